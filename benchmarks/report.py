@@ -15,6 +15,7 @@ from typing import Any
 
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
+    "gloo_threads": "gloo_threads",
     "goodput": "recovery.trace",
     "hang": "recovery.hang",
     "partition": "partition",

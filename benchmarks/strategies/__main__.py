@@ -44,8 +44,6 @@ def main() -> None:
     for part, what in _row_parts(chosen).items():
         if part in chosen.parts:
             for row in chosen_rows(chosen.only, BARE):
-                if part == "accuracy" and row.lesson is None:
-                    continue
                 with step(f"{part}: {row.name}"):
                     found["rows"].setdefault(row.name, {})[part] = what(row)
                 keep()

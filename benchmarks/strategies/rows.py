@@ -58,7 +58,7 @@ class Row:
     width: int = WIDTH
     """Of the model."""
     model: str = MATRICES
-    lesson: str | None = EXAMPLE
+    lesson: str = EXAMPLE
     """What is learnt when accuracy is measured, see `digits.LESSONS`."""
     chosen: dict[str, Any]
     """What differs from the defaults, for the bare loop."""
@@ -95,14 +95,12 @@ def _within(name: str, bare: str, **chosen: Any) -> Row:
 
 
 def _noisy_averaging() -> Row:
-    """Two workers drown in the noise that hides one of them: nothing to learn."""
+    """Two workers drown in the noise that hides one of them: their accuracy is that of chance."""
     row = _synchronized(
         "privacy worker", "modelAveraging", formulas.averaging(EVERY, moments=0), "noisy", every_steps=EVERY
     )
     privacy = replace(PRIVACY, unit=WORKER)
-    return replace(
-        row, config=replace(row.config, privacy=privacy), chosen=row.chosen | {"privacy": privacy}, lesson=None
-    )
+    return replace(row, config=replace(row.config, privacy=privacy), chosen=row.chosen | {"privacy": privacy})
 
 
 def _half_sharded() -> Row:

@@ -6,8 +6,8 @@ import ctypes
 import gc
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -99,14 +99,30 @@ def raced(name: str, blocks: int, batch: int = BATCH) -> dict[str, list[float]]:
         if len(found["ours"]) > blocks:
             raise Enough
         left = time.monotonic()
-        clock.start()
-        _repeat(bare.step)
-        clock.stop("bare")
+        with default_threads():
+            clock.start()
+            _repeat(bare.step)
+            clock.stop("bare")
         loop.elsewhere += time.monotonic() - left
         clock.start()
 
     loop.run(turn)
     return {arm: [seconds / BLOCK for seconds in times[1:]] for arm, times in found.items()}
+
+
+@contextmanager
+def default_threads() -> Iterator[None]:
+    """Inside, the threads of a group that our runtime has made are scheduled as those of bare torch code are (docs/decisions/0029)."""
+    threads = [int(task.name) for task in Path("/proc/self/task").iterdir()]
+    patient = []
+    for thread in threads:
+        with suppress(ProcessLookupError):  # not gloo's, which live as long as their group
+            if os.sched_getscheduler(thread) == os.SCHED_BATCH:
+                os.sched_setscheduler(thread, os.SCHED_OTHER, os.sched_param(0))
+                patient.append(thread)
+    yield
+    for thread in patient:
+        os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
 
 
 class _Clock:
@@ -130,7 +146,6 @@ def learnt(name: str, steps: int, seed: int) -> float:
     from benchmarks.strategies.digits import LESSONS
 
     row = named(name)
-    assert row.lesson is not None, "there is nothing to learn"
     loop = Loop(partial(LESSONS[row.lesson], steps), row.config, seed)
     loop.join()
     loop.run(lambda step: None)

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from disttrain_runtime.connections import Connections
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.gloo_threads import patient_threads
 
 CHUNK = 64 * 1024 * 1024
 """Bytes per broadcast: large enough for bandwidth, small enough that no rank needs the state twice."""
@@ -141,7 +142,7 @@ def start_telling(message: Tensor, over: dist.ProcessGroup | None = None) -> tup
     ranks = dist.get_world_size(over)
     rows = message.new_empty(ranks, message.numel())
     if message.device.type == "cpu":
-        work = dist.all_to_all_single(rows, message.repeat(ranks, 1), group=over, async_op=True)
+        work = dist.all_to_all_single(rows, message.expand(ranks, -1).contiguous(), group=over, async_op=True)
     else:
         work = dist.all_gather_into_tensor(rows.view(-1), message, group=over, async_op=True)
     return rows, begun(work)
@@ -164,7 +165,8 @@ def add_up(message: Tensor, over: dist.ProcessGroup | None = None) -> None:
 
 def make_channel() -> dist.ProcessGroup:
     """A collective. For threads, so that they and the loop's collectives never take each other's messages. CPU memory only."""
-    made = dist.new_group(backend="gloo")
+    with patient_threads():
+        made = dist.new_group(backend="gloo")
     assert isinstance(made, dist.ProcessGroup), "every rank is in it"
     return made
 

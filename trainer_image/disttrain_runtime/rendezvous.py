@@ -6,8 +6,10 @@ it should stop. Here every wait is a loop that looks; what is left to the librar
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401 - else the first look at an address imports it, while the group waits for this rank
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +22,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from disttrain_runtime.agent.devices import visible_gpus
 from disttrain_runtime.config import Place
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
+from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group
 
 TIMEOUT = timedelta(minutes=30)
@@ -34,14 +37,17 @@ _PAUSE = 0.002
 
 def device_of(place: Place) -> torch.device:
     """One GPU per process, if there are any. Raises NoGpuError where torch cannot use them: on the processor it would train for weeks."""
-    if torch.cuda.is_available():
-        return torch.device("cuda", place.local_rank)
-    if there := visible_gpus(os.environ):
+    device = _usable(place)
+    if device.type == "cpu" and (there := visible_gpus(os.environ)):
         raise NoGpuError(
             f"this pod has {there} GPUs, and torch {torch.__version__} can use none of them: is libcuda.so.1 of the node's driver on "
             "LD_LIBRARY_PATH, and new enough for this torch? To train on the processor, set CUDA_VISIBLE_DEVICES to -1 in spec.env"
         )
-    return torch.device("cpu")
+    return device
+
+
+def _usable(place: Place) -> torch.device:
+    return torch.device("cuda", place.local_rank) if torch.cuda.is_available() else torch.device("cpu")
 
 
 def form_group(place: Place, over: Callable[[], bool]) -> Group:
@@ -49,12 +55,15 @@ def form_group(place: Place, over: Callable[[], bool]) -> Group:
 
     `over` tells that this group is over before it was there. Raises a victim's error then (see errors.is_victim).
     """
-    device = device_of(place)
+    device = _usable(place)
     if device.type == "cuda":
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     store = _meet(place, over)
-    dist.init_process_group(backend, store=store, rank=place.rank, world_size=place.world_size, timeout=CONNECT)
+    hook = sys.excepthook
+    with patient_threads():
+        dist.init_process_group(backend, store=store, rank=place.rank, world_size=place.world_size, timeout=CONNECT)
+    sys.excepthook = hook  # torch wraps it once more for every group, and none would ever go
     dist.distributed_c10d.set_timeout(TIMEOUT)
     return Group(place.rank, place.world_size, device, place.per_worker)
 

@@ -30,6 +30,7 @@ from typing_extensions import override
 from disttrain_contract.strategy import NONE
 from disttrain_runtime.data import Batch
 from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group
 from disttrain_runtime.precision import Precision
 from disttrain_runtime.strategies.blocks import blocks_of, recompute
@@ -63,7 +64,8 @@ class FullyShard(Parted):
         sizes = {COPIES: group.world_size // self.parts, CUT: self.parts // shards, TENSOR: shards}
         needed = {COPIES, CUT} if self.inside else {CUT}  # also with one rank
         axes = {name: size for name, size in sizes.items() if size > 1 or name in needed}
-        self._mesh = init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
+        with patient_threads():
+            self._mesh = init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
         means = {CUT} if self.inside else {COPIES, CUT}
         self._over = tuple(name for name in axes if name in means)
         """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""

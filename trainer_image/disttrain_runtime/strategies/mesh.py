@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group
 
 DATA, STAGE, TENSOR = "data", "stage", "tensor"
@@ -55,7 +56,8 @@ class Mesh:
     def __init__(self, group: Group, stages: int, shards: int) -> None:
         self.spot = spot_of(group.rank, group.world_size, stages, shards)
         shape = (self.spot.replicas, stages, shards)
-        self._mesh = init_device_mesh(group.device.type, shape, mesh_dim_names=(DATA, STAGE, TENSOR))
+        with patient_threads():
+            self._mesh = init_device_mesh(group.device.type, shape, mesh_dim_names=(DATA, STAGE, TENSOR))
 
     def axis(self, name: str) -> DeviceMesh:
         """The ranks that differ from this one in this axis only."""
