@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import struct
+from hashlib import sha256
+
 import pytest
 
 pytest.importorskip("torch")
 
 import torch
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from disttrain_runtime.privacy_noise import BLOCK, noisy, normals
 
@@ -22,6 +27,16 @@ def test_the_numbers_are_normal_and_each_its_own() -> None:
     beyond = [float((drawn.abs() > n).double().mean()) for n in (1, 2, 3, 4)]
     assert beyond == pytest.approx([0.31731, 0.04550, 0.0027, 6.3e-5], rel=0.02, abs=4e-5)
     assert len(drawn.unique()) == len(drawn)
+
+
+def test_the_numbers_are_box_and_mullers_of_the_ciphers_blocks() -> None:
+    """Number by number, without a trick. Whoever changes this changes SCHEME, too."""
+    counters = b"".join(number.to_bytes(16, "big") for number in range(3))
+    blocks = Cipher(algorithms.AES(sha256(KEY).digest()), modes.ECB()).encryptor().update(counters)
+    uniform = [(word % 2**52 + 0.5) / 2**52 for word in struct.unpack("<6Q", blocks)]
+    polar = [(math.sqrt(-2 * math.log(u)), 2 * math.pi * v) for u, v in zip(uniform[:3], uniform[3:], strict=True)]
+    expected = [radius * side(angle) for side in (math.cos, math.sin) for radius, angle in polar]
+    assert normals(KEY, 6).tolist() == pytest.approx(expected, rel=1e-12)
 
 
 def test_every_bit_of_the_key_counts() -> None:

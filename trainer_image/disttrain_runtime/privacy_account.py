@@ -20,6 +20,7 @@ from disttrain_runtime.groups import Group
 from disttrain_runtime.privacy import Span, affordable, epsilon, reserve
 from disttrain_runtime.privacy_ledger import Book, Ledger, decode
 from disttrain_runtime.privacy_lineage import OPENING
+from disttrain_runtime.privacy_noise import SCHEME
 
 PATIENCE = 540.0
 """Seconds. The other ranks wait in a collective meanwhile, and their agents end them after 900."""
@@ -124,7 +125,7 @@ def run_name(config: WorkerConfig, device: torch.device, opening: int) -> str:
     """
     # These two may be edited while it trains, and pods keep what they were made with.
     run = replace(config.run, hang_timeout_seconds=None, buddy_every_steps=None)
-    text = f"{config.identity.job_uid}/{json.dumps(asdict(run), sort_keys=True)}"
+    text = f"{config.identity.job_uid}/{SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
     name = blake2b(text.encode(), digest_size=12).hexdigest()
     return name if device.type == "cpu" else f"{name}{OPENING}{opening}"
 

@@ -1,6 +1,6 @@
 """The noise of a private run: normal numbers that follow from a key, and from which nobody finds the key.
 
-SHAKE-128 (FIPS 202) stretches the key to uniform words, and Box and Muller 1958 make normal numbers of them. The same on
+AES-256 in counter mode (NIST SP 800-38A) stretches the key to uniform words, and Box and Muller 1958 make normal numbers of them. The same on
 any device: where gradients are on an accelerator, the processor draws.
 """
 
@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from hashlib import shake_128
+from hashlib import sha256
 from itertools import count
 
-import numpy as np
 import torch
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from torch import Tensor
 
 BLOCK = 1 << 16
 """Numbers at a time: they stay in the processor's cache."""
+SCHEME = "aes-ctr-box-muller"
+"""Part of a release's name: a step that is run again with noise of another making is another release, and counts beside the first."""
+_FRACTION, _ONE = (1 << 52) - 1, 0x3FF << 52
+"""Bits of a double: with any fraction behind the exponent of 1 it is uniform between 1 and 2."""
 
 
 @torch.no_grad()
@@ -41,7 +45,12 @@ def noisy(tensors: Sequence[Tensor], std: float, key: bytes) -> list[Tensor]:
 def normals(key: bytes, size: int) -> Tensor:
     """So many standard normal numbers, in double precision."""
     pairs = -(-size // 2)
-    words = np.frombuffer(shake_128(key).digest(16 * pairs), "<u8")
-    uniform = torch.from_numpy(((words >> np.uint64(12)) + 0.5) * 2.0**-52)  # between 0 and 1, never one of them
-    radius, angle = (-2 * uniform[:pairs].log()).sqrt(), 2 * math.pi * uniform[pairs:]
-    return torch.cat([radius * angle.cos(), radius * angle.sin()])[:size]
+    words = torch.empty(2 * pairs + 2, dtype=torch.int64)  # the library wants room for one block more
+    stream = Cipher(algorithms.AES(sha256(key).digest()), modes.CTR(bytes(16))).encryptor()  # no key serves twice
+    stream.update_into(bytes(16 * pairs), words.view(torch.uint8).numpy().data)
+    uniform = words.bitwise_and_(_FRACTION).bitwise_or_(_ONE).view(torch.float64)[: 2 * pairs].view(2, pairs)
+    first, second = uniform.sub_(1 - 2.0**-53)  # between 0 and 1, never one of them
+    radius, angle = first.log().mul_(-2).sqrt_(), second.mul_(2 * math.pi)
+    torch.cos(angle, out=first)
+    angle.sin_()
+    return uniform.mul_(radius).view(-1)[:size]

@@ -88,7 +88,7 @@ class PrivateAveraging(Releases, DiLoCo):
         size = self.group.world_size
         std = self.privacy.noise_multiplier * self.privacy.max_grad_norm / math.sqrt(size)
         told = noisy(told, std, noise_key(self.account.secret, self.account.span, number, self.group.rank))
-        self.outer_step(range(len(told)), weighted_sum(told, 1 / size))
+        self.outer_step(range(len(told)), weighted_sum(told, 1 / size, self.room))
         self.optimizer.state.clear()
 
     @override
@@ -120,7 +120,7 @@ class PrivateAveraging(Releases, DiLoCo):
 
 def clipped(tensors: Sequence[Tensor], bound: float) -> list[Tensor]:
     """All together have this norm at most. Raises NonFiniteError as `shrinking` does."""
-    factor = shrinking(math.sqrt(sum(float(t.double().square().sum()) for t in tensors)), bound)
+    factor = shrinking(math.sqrt(sum(float(t.to(torch.float64, copy=True).square_().sum()) for t in tensors)), bound)
     return [t * factor for t in tensors]
 
 
