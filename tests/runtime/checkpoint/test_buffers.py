@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import Buffers
+from disttrain_runtime.checkpoint.buffers import SHARED_FROM, Buffers
 from disttrain_runtime.checkpoint.tensor_file import parse
 
 pytestmark = pytest.mark.torch
@@ -42,3 +42,13 @@ def test_state_that_has_grown_gets_more_memory() -> None:
     weights(buffers, torch.ones(10))
     files = buffers.capture({"model": {"w": torch.ones(10), "v": torch.ones(20)}}).finish().files
     assert parse(b"".join(bytes(p) for p in files["model.safetensors"].parts))["v"].shape == (20,)
+
+
+def test_what_two_threads_copy_is_all_there_when_training_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    model = {str(n): torch.full((SHARED_FROM // 32,), float(n)) for n in range(1, 17)}
+    capture = Buffers().capture({"model": model})
+    for weight in reversed(model.values()):
+        weight.zero_()
+    saved = parse(b"".join(bytes(p) for p in capture.finish().files["model.safetensors"].parts))
+    assert all(bool((saved[name] == int(name)).all()) for name in model)

@@ -7,6 +7,8 @@ while the next step computes its gradients.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from threading import Thread
 from typing import Any
 
@@ -17,6 +19,11 @@ from disttrain_runtime.checkpoint.block import Block
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SUFFIX, File, Snapshot
 from disttrain_runtime.checkpoint.structure import take_apart
 from disttrain_runtime.checkpoint.tensor_file import Layout, lay_out
+
+Copy = tuple[Tensor, Tensor]
+"""Where to, and what."""
+SHARED_FROM = 16 * 1024 * 1024
+"""Bytes that are worth a second thread: milliseconds of copying, where its start takes a tenth of one."""
 
 
 class ChangedError(Exception):
@@ -38,22 +45,24 @@ class Buffers:
         places = {tensor.data_ptr() for tensor in restless}
         on_gpu = any(t.is_cuda for tensors in groups.values() for t in tensors.values())
         files = {STRUCTURE: File(structure)}
-        later: list[tuple[Layout, Mapping[str, Tensor], Tensor]] = []
+        now: list[Copy] = []
+        later: list[Copy] = []
         for key, tensors in groups.items():
             name, layout = f"{key}{SUFFIX}", lay_out(tensors)
             files[name] = File(layout.header)
             if layout.bytes:
                 buffer = self._buffer(name, layout.bytes, pinned=on_gpu)
                 waits = key in quiet and not on_gpu  # a GPU copies by itself, and fast
-                still = {n: t for n, t in tensors.items() if waits and t.data_ptr() not in places}
-                _copy(layout, {n: t for n, t in tensors.items() if n not in still}, buffer.flat)
-                if still:
-                    later.append((layout, still, buffer.flat))
+                for place, tensor in _placed(layout, tensors, buffer.flat):
+                    (later if waits and tensor.data_ptr() not in places else now).append((place, tensor))
                 files[name] = File(layout.header, buffer.block)
         for name in self._held.keys() - files.keys():  # of a rank that had another number
             self._held.pop(name).close()
         if on_gpu:
+            _copy(now)
             torch.cuda.synchronize()
+        else:
+            _copy_in_haste(now)
         return Capture(Snapshot(files), later)
 
     def release(self) -> None:
@@ -73,7 +82,7 @@ class Buffers:
 class Capture:
     """A snapshot, perhaps with a part that is still being copied."""
 
-    def __init__(self, snapshot: Snapshot, later: Sequence[tuple[Layout, Mapping[str, Tensor], Tensor]] = ()) -> None:
+    def __init__(self, snapshot: Snapshot, later: Sequence[Copy] = ()) -> None:
         self._snapshot, self._later = snapshot, later
         self._before = self._versions()
         self._error: BaseException | None = None
@@ -93,14 +102,13 @@ class Capture:
 
     def _copy(self) -> None:
         try:
-            for part in self._later:
-                _copy(*part)
+            _copy(self._later)
         except BaseException as error:
             self._error = error
 
     def _versions(self) -> list[int]:
         """torch counts the changes of each tensor in place."""
-        return [tensor._version for _, tensors, _ in self._later for tensor in tensors.values()]
+        return [tensor._version for _, tensor in self._later]
 
 
 class _Buffer:
@@ -124,9 +132,30 @@ def _cuda() -> Any:
     return torch.cuda.cudart()  # type: ignore[no-untyped-call]
 
 
-def _copy(layout: Layout, tensors: Mapping[str, Tensor], flat: Tensor) -> None:
-    """Those of them that are given, each to its place."""
-    for slot in layout.slots:
-        if slot.bytes and slot.name in tensors:
-            place = flat[slot.offset : slot.offset + slot.bytes].view(slot.dtype).view(slot.shape)
-            place.copy_(tensors[slot.name], non_blocking=True)
+def _placed(layout: Layout, tensors: Mapping[str, Tensor], flat: Tensor) -> list[Copy]:
+    """Each with its place in the file's memory."""
+    return [
+        (flat[slot.offset : slot.offset + slot.bytes].view(slot.dtype).view(slot.shape), tensors[slot.name])
+        for slot in layout.slots
+        if slot.bytes
+    ]
+
+
+def _copy(copies: Iterable[Copy]) -> None:
+    for place, tensor in copies:
+        place.copy_(tensor, non_blocking=True)
+
+
+def _copy_in_haste(copies: list[Copy]) -> None:
+    """Training waits, and one core does not fill the bus. Two threads take from one list: where no core is free, this one does it all."""
+    left = iter(copies)
+    if torch.get_num_threads() > 1 or sum(place.nbytes for place, _ in copies) < SHARED_FROM:
+        _copy(left)
+        return
+    with ThreadPoolExecutor(1, "checkpoint-copy") as beside:
+        helped = None
+        with suppress(RuntimeError):  # no room for a thread, and this may be the last save
+            helped = beside.submit(_copy, left)
+        _copy(left)
+        if helped is not None:
+            helped.result()
