@@ -22,7 +22,7 @@ class Meter:
     def add(self, loss: Tensor, batch: Batch, *, counts: bool = True) -> None:
         """One step: this rank's mean loss counts as often as it has samples (or what the task counts), unless another rank speaks for it."""
         if counts:
-            self._loss = self._loss + loss.double() * batch.own
+            self._loss.add_(loss, alpha=batch.own)
             self._own += batch.own
         self._total += batch.share.total
 

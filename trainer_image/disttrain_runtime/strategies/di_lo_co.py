@@ -53,8 +53,8 @@ class Outer:
     def step(self, common: Tensor, velocity: Tensor, delta: Tensor, into: tuple[Tensor, Tensor] | None = None) -> None:
         """By the outer gradient Δ. In place, or `into` other memory for the common model and the velocity."""
         new, speed = into or (common, velocity)
-        torch.mul(velocity, self.momentum, out=speed).add_(delta)
-        torch.sub(common, self.rate * (delta + self.momentum * speed), out=new)
+        torch.add(delta, velocity, alpha=self.momentum, out=speed)
+        torch.sub(common, delta.add(speed, alpha=self.momentum) if self.momentum else delta, alpha=self.rate, out=new)
 
 
 class DiLoCo(CommonModel):

@@ -138,7 +138,7 @@ class Replica(Strategy):
 
     def backward(self, batch: Batch, share_of: float) -> Tensor:
         """Gradients of the batch's mean loss times `share_of` (see `weight`), added to those that are there. Gives the mean loss."""
-        mean = torch.zeros((), device=self.device)
+        parts: list[Tensor] = []
         self._keep_buffers()
         for micro in self.passes(batch):
             with nullcontext() if micro.last else self.unsynchronised():
@@ -146,9 +146,9 @@ class Replica(Strategy):
                 require_finite(loss, batch.share.step, self.group.rank)
                 if not self._tries:
                     self.enter(Phase.BACKWARD)
-                torch.autograd.backward(self.precision.scaled(loss * (micro.part * share_of)))
-            mean += loss.detach() * micro.part
-        return mean
+                torch.autograd.backward(self.precision.scaled(_times(loss, micro.part * share_of)))
+            parts.append(_times(loss.detach(), micro.part).float())
+        return sum(parts[1:], parts[0])
 
     def update(self) -> bool:
         """One step of optimizer and schedule with the gradients that are there. False: it was left out, they overflowed."""
@@ -283,6 +283,11 @@ def rate_of(groups: Sequence[Mapping[str, Any]]) -> float | None:
     """A number or a tensor, as the optimizer has it."""
     rate = groups[0].get("lr")
     return float(rate) if rate is not None else None
+
+
+def _times(loss: Tensor, factor: float) -> Tensor:
+    """Mostly it is 1, and an operation with its place in the graph is felt in a short step."""
+    return loss if factor == 1.0 else loss * factor
 
 
 def _kind(value: object) -> str:
