@@ -1,10 +1,11 @@
-"""The operator's name, looked up by a real resolver at a name server that fails, is slow, or lies."""
+"""Names, looked up by a real resolver at a name server that fails, is slow, or lies."""
 
 from __future__ import annotations
 
 import os
 import socket
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -71,13 +72,44 @@ def names(tmp_path: Path) -> Iterator[NameServer]:
     server.close()
 
 
+def with_own_resolver(folder: Path) -> tuple[str, ...]:
+    return "unshare", "-m", "sh", "-c", f'mount --bind {folder}/resolv.conf /etc/resolv.conf && exec "$@"', "sh"
+
+
+MEETING = """
+import socket, torch.distributed as dist
+from disttrain_runtime.reverse_lookups import end_reverse_lookups
+
+def meet():
+    dist.TCPStore("127.0.0.9", 0, is_master=True, wait_for_workers=False).add("here", 1)
+
+for act in (meet, end_reverse_lookups, meet, lambda: socket.getnameinfo(("127.0.0.9", 1), 0)):
+    act()
+    input("done\\n")
+"""
+
+
+@pytest.mark.torch
+def test_ranks_meet_without_a_question_to_the_name_server(names: NameServer, tmp_path: Path) -> None:
+    """By itself torch asks for the name of every address; the task's own questions are still asked."""
+    names.says, asks = _NXDOMAIN, []
+    command, pipe = [*with_own_resolver(tmp_path), sys.executable, "-c", MEETING], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as rank:
+        assert rank.stdout is not None
+        for line in rank.stdout:
+            assert line == "done\n", "and nobody is warned"
+            asks.append(names.asked > 0)
+            names.asked = 0
+            print(file=rank.stdin, flush=True)
+    assert asks == [True, False, False, True]
+
+
 async def test_a_name_that_cannot_be_looked_up_is_looked_up_for_ever(
     rig: Rig, names: NameServer, dialling: Callable[..., AgentProcess], tmp_path: Path
 ) -> None:
     """First the name server does not answer, then it knows no such name, then it gives an address where nobody is."""
     agent = dialling(python("import time; time.sleep(100)")).change(operator_url=f"wss://{HOST}:{rig.port}")
-    mounted = f'mount --bind {tmp_path}/resolv.conf /etc/resolv.conf && exec "$@"'
-    agent.start(wrap=("unshare", "-m", "sh", "-c", mounted, "sh"))
+    agent.start(wrap=with_own_resolver(tmp_path))
     for says, words in (
         (None, "Temporary failure in name resolution"),
         (_SERVFAIL, "Temporary failure in name resolution"),

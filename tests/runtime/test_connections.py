@@ -5,8 +5,11 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -49,6 +52,51 @@ def test_what_was_open_before_stays_and_what_came_after_is_cut(before: Pair) -> 
         assert other.recv(1) == b"", "a wait for it has an end"
         before[0].send(b"x")
         assert before[1].recv(1) == b"x"
+
+
+def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gloo tells nobody of a write that fails in its event loop, and whoever waits for that one waits for ever."""
+    timers: list[threading.Timer] = []
+    monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
+        group = Connections()
+        with server.accept()[0] as ours:
+            group.cut()
+            assert ours.recv(1) == b"", "our own wait ends at once"
+            ours.sendall(b"x")
+        for _ in range(3):  # though its owner has closed it
+            peer.sendall(b"an answer")
+        assert peer.recv(1) == b"x"
+        timers[0].run()
+        with suppress(ConnectionResetError):
+            assert peer.recv(1) == b""
+
+
+@pytest.mark.parametrize(
+    ("kind", "call", "error"), [(socket.socket, "dup", OSError), (threading.Timer, "start", RuntimeError)]
+)
+def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
+    kind: type, call: str, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as peer:
+        group = Connections()
+        with server.accept()[0]:
+            monkeypatch.setattr(kind, call, Mock(side_effect=error))
+            group.cut()
+            assert peer.recv(1) == b""
+
+
+def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        assert not group.lost()
+        group.settle()
+        for end in joined():
+            end.close()
+        assert not group.lost(), "that was the user's"
+        one.close()
+        assert group.lost()
 
 
 def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
@@ -94,7 +142,7 @@ def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
 
 
 def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> None:
-    """Who cuts them in the middle of an exchange may leave a rank waiting for ever."""
+    """A group that is whole may still finish its step, or its last save."""
     group = Connections()
     one, other = joined()
     with one, other:

@@ -22,6 +22,7 @@ import torch
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Failure, Order, decode_rank_message, encode_order
+from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime import rendezvous
 from disttrain_runtime.config import from_env
@@ -140,6 +141,19 @@ def test_an_order_that_is_heard_while_the_next_group_begins_cuts_only_the_old_on
     worker._heard()
     moved.join(20)
     assert (old.cuts, new.cuts, worker._connections is new) == (1, 0, True)
+
+
+@pytest.mark.parametrize(("over", "lost", "cuts"), [(True, True, 1), (True, False, 0), (False, True, 0)])
+def test_only_a_group_that_is_over_and_has_lost_a_rank_is_cut_at_once(over: bool, lost: bool, cuts: int) -> None:
+    worker, group = Worker(from_env({contract.RUN: RUN}), Pulse.from_env({})), Counted()
+    worker._connect(group)
+    worker._is_replaced, group.lost = lambda: over, lambda: lost  # type: ignore[method-assign]
+    worker.pulse.enter(Phase.SAVING)
+    worker._bring_out()
+    assert group.cuts == 0, "who is gone in a last save may be done with it"
+    worker.pulse.enter(Phase.BACKWARD)
+    assert worker._bring_out() == (lost or not over)
+    assert group.cuts == cuts
 
 
 def test_an_order_that_lies_there_before_the_rank_is_ready_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:

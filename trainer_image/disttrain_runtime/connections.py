@@ -12,15 +12,18 @@ import socket
 import struct
 import sys
 import termios
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 SENT = "sentBytesPerStep"
 """The metric that tells what compression and rare meetings save."""
-_FDS = Path("/proc/self/fd")
+_FDS = "/proc/self/fd"
 _TRAFFIC = struct.Struct("=128xQ64xQQ")
 """The kernel's `struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
+LINGER_SECONDS = 0.05
+"""From a cut until peers see it: also on a busy machine they have answered by then what this rank had asked for."""
 _LOOKS = 8
 """After so many, what never rests is taken to rest: threads of an asynchronous strategy may exchange for ever."""
 
@@ -33,26 +36,62 @@ class Connections:
         self._settled: dict[int, str] | None = None
         self._seen: list[tuple[int, int]] | None = None
         self._looks = 0
+        self._held: dict[str, socket.socket] = {}
+        """By name: cut, and still open for their peers."""
 
     def settle(self) -> None:
         """The group is complete: what is opened from now on is somebody else's, the user's database say."""
         self._settled = dict(self._open())
 
     def at_rest(self) -> bool:
-        """Whether nothing has come or gone since this was asked last, and all that came was read: then a cut ends no exchange half-way, whose
-        end gloo may lose (docs/decisions/0018)."""
+        """Whether nothing has come or gone since this was asked last, and all that came was read: then a cut ends no exchange that could
+        have been finished."""
         group = self._group()
         before, self._seen = self._seen, [_traffic(fd, name) for fd, name in group]
         self._looks += 1
         return self._looks > _LOOKS or (self._seen == before and not any(_unread(fd, name) for fd, name in group))
 
+    def lost(self) -> bool:
+        """Whether one of a complete group's is gone. Each rank has one to every other, so all know of a death, whoever they wait for."""
+        return any(_name(fd) != name for fd, name in (self._settled or {}).items())
+
     def cut(self) -> None:
-        """Shut down those that are open now. A listening socket stays as it is: it has no peer."""
+        """Those that are open now end: here at once, for their peers a moment later. A listening socket stays as it is: it has no peer.
+
+        Only reading ends at first, and a descriptor of our own keeps each open when gloo has closed its one. So no write fails on either
+        side, which is what gloo tells nobody of (docs/decisions/0018).
+        """
         for fd, name in self._group():
             with suppress(OSError), _borrowed(fd, name) as connection:  # no peer, or closed in between
                 if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.type == socket.SOCK_STREAM:
                     connection.getpeername()
+                    self._stop_reading(name, connection)
+        try:
+            threading.Timer(LINGER_SECONDS, self.hang_up).start()
+        except RuntimeError:  # no room for a thread
+            self.hang_up()
+
+    def _stop_reading(self, name: str, connection: socket.socket) -> None:
+        try:
+            if name not in self._held:
+                self._held[name] = connection.dup()
+        except OSError:  # no room for a descriptor
+            connection.shutdown(socket.SHUT_RDWR)
+        else:
+            connection.shutdown(socket.SHUT_RD)
+
+    def hang_up(self) -> None:
+        """Those that were cut end for their peers, too, now. From any thread, and more than once."""
+        for name in list(self._held):
+            if (connection := self._held.pop(name, None)) is not None:
+                with connection, suppress(OSError):  # the peer was first
                     connection.shutdown(socket.SHUT_RDWR)
+
+    def linger(self) -> None:
+        """Before this process ends: loaders that it has forked have the same connections, and would keep them open."""
+        if self._held:
+            time.sleep(LINGER_SECONDS)
+            self.hang_up()
 
     def sent(self) -> int:
         """Bytes that the kernel has sent on those that are open now, each once: payload, without TCP's headers."""
@@ -68,13 +107,16 @@ class Connections:
 
 def _sockets() -> dict[int, str]:
     """Descriptor → the kernel's name of the socket. A number is used again, a name is not."""
-    found: dict[int, str] = {}
-    for entry in _FDS.iterdir():
-        with suppress(OSError):  # closed in between
-            name = str(entry.readlink())
-            if name.startswith("socket:"):
-                found[int(entry.name)] = name
-    return found
+    names = {fd: _name(fd) for fd in map(int, os.listdir(_FDS))}  # noqa: PTH208 - see _name
+    return {fd: name for fd, name in names.items() if name.startswith("socket:")}
+
+
+def _name(fd: int) -> str:
+    """Empty: it is closed."""
+    try:
+        return os.readlink(f"{_FDS}/{fd}")  # noqa: PTH115 - a recovery asks a hundred times, and paths take longer than the call
+    except OSError:
+        return ""
 
 
 def _traffic(fd: int, name: str) -> tuple[int, int]:
@@ -103,7 +145,7 @@ def _borrowed(fd: int, name: str) -> Iterator[socket.socket]:
     stayed open would keep the lock for as long as this process lives."""
     copy = os.dup(fd)
     try:
-        if str((_FDS / str(copy)).readlink()) != name:
+        if _name(copy) != name:
             raise OSError(f"{name} is closed")
         connection = socket.socket(fileno=copy)
     except BaseException:

@@ -2,9 +2,8 @@
 
 A thread listens, because the rank's own thread may be waiting inside a collective for a peer that will never answer.
 It does one thing: it notes the newest order and, as long as the rank has not come out by itself, looks again and again whether it may cut the
-connections of the group that is over, so that the wait ends. Not at once: who is cut in the middle of an exchange may wait for ever
-(docs/decisions/0018), and most come out by themselves, at the end of a step or of a dead peer's connection. Not once: a connection may just
-be in the making.
+connections of the group that is over, so that the wait ends. At once only where a peer is gone: a group that is whole ends its step,
+or its last save, and comes out by itself. Not once: a connection may just be in the making.
 """
 
 from __future__ import annotations
@@ -19,6 +18,8 @@ from disttrain_contract.messages import Order, decode_order
 
 _AGAIN_SECONDS = 0.125
 """From a newer order to the first call of `on_newer`, and between two calls."""
+_SOON_SECONDS, _SOON_LOOKS = 0.005, 25
+"""Before that, for `is_out`: the order outruns the end of a dead rank's connections by tens of milliseconds."""
 _LOOK_SECONDS = 0.05
 """How often a waiting rank looks whether it was told to stop: the signal's handler only sets a flag."""
 
@@ -26,10 +27,10 @@ _LOOK_SECONDS = 0.05
 class Orders:
     """The rank's end. Orders are levels: only the newest counts."""
 
-    def __init__(self, fd: int, on_newer: Callable[[], None]) -> None:
-        """`on_newer` is called on the listening thread, from time to time after a newer order. Not before `listen`:
-        an order may lie there already, and whoever is called must be ready for it."""
-        self._on_newer = on_newer
+    def __init__(self, fd: int, on_newer: Callable[[], None], is_out: Callable[[], bool]) -> None:
+        """`on_newer` is called on the listening thread, from time to time after a newer order; right behind it `is_out`, often, until it
+        says yes. Not before `listen`: an order may lie there already, and whoever is called must be ready for it."""
+        self._on_newer, self._is_out = on_newer, is_out
         self._changed = threading.Condition()
         self._newest: Order | None = None
         self._closed = False
@@ -66,8 +67,14 @@ class Orders:
 
     def _next(self, fd: int) -> bytes:
         """What is said next; empty at the end. Until the first order there is nothing to repeat."""
-        while self._newest is not None and _is_silent(fd):
-            self._on_newer()
+        if self._newest is not None:
+            for _ in range(_SOON_LOOKS):
+                if self._is_out() or not _is_silent(fd, _SOON_SECONDS):
+                    break
+            else:
+                self._on_newer()
+            while _is_silent(fd, _AGAIN_SECONDS):
+                self._on_newer()
         return _read(fd)
 
     def _hear(self, line: bytes) -> None:
@@ -90,10 +97,10 @@ def can_hear(fd: int | None) -> bool:
     return fd is not None and stat.S_ISSOCK(os.fstat(fd).st_mode)
 
 
-def _is_silent(fd: int) -> bool:
+def _is_silent(fd: int, seconds: float) -> bool:
     """Nothing has come for a while. Where nothing can come any more, reading says so."""
     try:
-        return not select.select([fd], [], [], _AGAIN_SECONDS)[0]
+        return not select.select([fd], [], [], seconds)[0]
     except OSError:
         return False
 

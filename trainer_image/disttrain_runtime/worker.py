@@ -32,6 +32,7 @@ from disttrain_runtime.pulse import Pulse, watch_compiler
 from disttrain_runtime.randomness import Stream
 from disttrain_runtime.rendezvous import device_of, form_group
 from disttrain_runtime.reporting import Reporter, print_line
+from disttrain_runtime.reverse_lookups import end_reverse_lookups
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.survivors import NOTHING
 from disttrain_runtime.train import Training
@@ -50,14 +51,17 @@ class Worker:
         """Where this rank was when it was last asked whether it waits: NCCL sends nothing by TCP that would tell."""
         self._connections: Connections | None = None
         """Of the present group; None between two groups."""
+        self._broken: Connections | None = None
+        """Those that were cut last."""
         fd = config.report_fd
-        self.orders = Orders(fd, self._heard) if fd is not None and can_hear(fd) else None
+        self.orders = Orders(fd, self._heard, self._bring_out) if fd is not None and can_hear(fd) else None
         if self.orders is not None:
             self.orders.listen()
 
     def run(self) -> int:
         """Build, meet the others, train. The task is built first: a mistake in it needs nobody else to be found."""
         make_deterministic()
+        end_reverse_lookups()
         training = None
         if self.config.spare:
             training = None if torch.cuda.is_available() else self._build()  # which GPU, its place will tell
@@ -94,6 +98,8 @@ class Worker:
         training.measures.begin(connections)
         self.pulse.enter(Phase.MEETING)
         group = form_group(self.config.place, self._is_over)
+        if self._broken is not None:  # all have left that group, and nothing more of it may arrive in this one's memory
+            self._broken.hang_up()
         self.pulse.enter(Phase.STARTING)
         if self._is_over():  # said before there were connections to cut
             raise PeerGoneError("the group was over before it began")
@@ -141,6 +147,16 @@ class Worker:
         """The same, or no group any more."""
         return self._is_replaced() or (self.training is not None and self.training.stop.asked)
 
+    def _bring_out(self) -> bool:
+        """On the listening thread: a group that is over and has lost a rank has nothing left to finish. Whether no wait is left to end."""
+        with self._guard:
+            if not self._is_replaced() or self._connections is None:
+                return True
+            # In a last save that all write together, a peer may be gone because it is done.
+            if lost := self.pulse.phase is not Phase.SAVING and self._connections.lost():
+                self._break()
+            return lost
+
     def _heard(self) -> None:
         """On the listening thread: end the wait of the rank's own thread. Whoever was told to stop needs its group for the last save."""
         with self._guard:
@@ -159,10 +175,11 @@ class Worker:
 
     def _break(self) -> None:
         if self._connections is not None:
-            break_group(self._connections)
+            self._broken = self._connections
+            break_group(self._broken)
 
     def fail(self, error: BaseException) -> int:
-        """Say what happened, let go of the peers at once, and give the exit code."""
+        """Say what happened, let go of the peers, and give the exit code."""
         if self.training is not None and self.training.stop.asked and is_victim(error):
             return Exit.STOPPED  # told to stop, and a peer was quicker
         verdict = judge(error)
@@ -172,6 +189,8 @@ class Worker:
         with suppress(Exception):
             leave_group()
         sys.stderr.write(verdict.traceback or f"{type(error).__name__}: {verdict.message}\n")
+        if self._broken is not None:
+            self._broken.linger()
         if self.training is not None:
             with suppress(Exception):
                 self.training.abandon()
