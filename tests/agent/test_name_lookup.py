@@ -17,8 +17,8 @@ from tests.channel.rig import HOST, Rig
 
 from disttrain_contract.messages import AgentState
 
-ADDRESS = "127.0.0.53"
-"""Of the name server, on the port that resolvers ask."""
+ADDRESS = f"127.53.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+"""Of the name server, on the port that resolvers ask. Stories that are told at the same time have one each."""
 HERE, ELSEWHERE = "127.0.0.1", "127.0.0.99"
 _NXDOMAIN, _SERVFAIL = 3, 2
 
