@@ -196,6 +196,25 @@ def test_a_ledger_that_is_older_than_the_model_is_completed() -> None:
         completed(known[:1], model, 20)
 
 
+def test_exchanges_of_a_run_that_met_at_other_steps_are_counted_by_the_ledger_or_not_at_all() -> None:
+    """It met behind every second step, the present one behind every hundredth: the model cannot say how many exchanges are in it."""
+    model, seldom = trained(("often", 2, 0)), lambda step: step // 100
+    early = replace(span(0, 3, run=name_of(model)), reach=6)
+    late = replace(span(8, 10, run=name_of(model)), reach=20)
+    assert completed((early, late), model, 20, seldom, "seldom") == (replace(early, end=10, reach=20),)
+    for old in ((early,), ()):
+        with pytest.raises(EntrypointError, match="older than the model"):
+            completed(old, model, 20, seldom, "seldom")
+
+
+def test_the_ledger_learns_how_far_exchanges_reach(tmp_path: Path) -> None:
+    ledger = Ledger(tmp_path, FIRST)
+    account = Account(PRIVACY, ledger, ledger.open(0), span(0, 0), print, last=3, among=1000, meetings=[8, 16, 20])
+    for number in range(2):
+        account.reserve(number, lambda _: None)
+    assert [(s.end, s.reach) for s in ledger.open(16).spans] == [(2, 16)]
+
+
 def test_what_may_be_edited_while_a_job_runs_makes_no_other_run(tmp_path: Path) -> None:
     """A pod that is made again has the new value, the others have the old one, and all must draw the same samples."""
     old = from_command_line(["--entrypoint", "a:b", "--checkpoints", str(tmp_path)], {})

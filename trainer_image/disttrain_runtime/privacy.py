@@ -41,15 +41,17 @@ class Span:
     end: int = 0
     unit: str = SAMPLE
     """Whose contribution is bounded."""
+    reach: int = 0
+    """Of exchanges: the step behind which the last one is. A later run may meet at other steps, and cannot tell."""
 
 
 def merged(spans: Iterable[Span]) -> tuple[Span, ...]:
     """The same steps, each once."""
     found: list[Span] = []
-    for span in sorted(spans, key=lambda s: (s.run, s.unit, s.world_size, s.noise_multiplier, s.sample_rate, s.first)):
+    for span in sorted(spans, key=lambda s: (_kind(s), s.first)):
         last = found[-1] if found else None
-        if last is not None and replace(span, first=last.first, end=last.end) == last and span.first <= last.end:
-            found[-1] = replace(last, end=max(last.end, span.end))
+        if last is not None and _kind(span) == _kind(last) and span.first <= last.end:
+            found[-1] = replace(last, end=max(last.end, span.end), reach=max(last.reach, span.reach))
         elif span.end > span.first:
             found.append(span)
     return tuple(found)
@@ -110,6 +112,10 @@ def spans_to_json(spans: Iterable[Span]) -> list[dict[str, Any]]:
 def spans_from_json(raw: Iterable[Mapping[str, Any]]) -> tuple[Span, ...]:
     """The inverse. Raises TypeError when something is missing."""
     return tuple(Span(**span) for span in raw)
+
+
+def _kind(span: Span) -> tuple[str, str, int, float, float]:
+    return span.run, span.unit, span.world_size, span.noise_multiplier, span.sample_rate
 
 
 def _draw(secret: bytes, purpose: str, span: Span, step: int, size: int) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, replace
 from hashlib import blake2b
 
@@ -32,14 +32,14 @@ class Account:
 
     def __init__(
         self, privacy: Privacy, ledger: Ledger | None, book: Book, span: Span, say: Callable[[str], None],
-        *, last: int, among: int,
+        *, last: int, among: int, meetings: Sequence[int] = (),
     ) -> None:  # fmt: skip
         """With what `opened` gave. `span` begins and ends with the release that comes next; the task would make `last` of them.
-        `among`: how many there are of what hides. `say` tells a person."""
+        `among`: how many there are of what hides. `say` tells a person. `meetings`: steps behind which releases are, if not behind each."""
         require_same_unit(book.spans, span)
         self._ledger, self.secret, self.span = ledger, book.secret, span
         self._past, self._reserved = book.spans, span.first
-        self._say, self._said = say, ""
+        self._say, self._said, self._meetings = say, "", meetings
         if ledger is not None and (sentence := doubt(privacy, among)):
             say(sentence)
         self.delta = usual_delta(among) if privacy.delta is None else privacy.delta
@@ -53,9 +53,10 @@ class Account:
         if self._ledger is None or number < self._reserved:
             return
         end, patience = reserve(number, self.limit), time.monotonic() + PATIENCE
+        reach = self._meetings[end - 1] if self._meetings else 0
         while number >= self._reserved:
             try:
-                self._ledger.add(replace(self.span, end=end))
+                self._ledger.add(replace(self.span, end=end, reach=reach))
                 self._reserved = end
             except StorageError as error:
                 if time.monotonic() > patience:

@@ -41,23 +41,28 @@ def completed(
     spans: tuple[Span, ...], lineage: Lineage, step: int, count: Callable[[int], int] = int, run: str | None = None
 ) -> tuple[Span, ...]:
     """With all that has trained the model until this step: a ledger that was put back, or copied before the model, may be older than that.
-    `count`: releases in so many steps of this `run`; of others it is only required that they are known.
-    Raises EntrypointError for one that is not."""
+    `count`: releases in so many steps of this `run`. Those of another run only the ledger can count.
+    Raises EntrypointError where it cannot."""
     past = tuple(stretch for stretch in lineage if stretch[2] < step)
     ends = [*(first for *_, first in past[1:]), step][: len(past)]
-    for number, ((*_, first), end) in enumerate(zip(past, ends, strict=True), start=1):
-        if count(first) == count(end):
-            continue
-        known = next((span for span in spans if span.run == name_of(past[:number])), None)
-        if known is None:
+    for number, ((trained_by, _, first), end) in enumerate(zip(past, ends, strict=True), start=1):
+        known = [span for span in spans if span.run == name_of(past[:number])]
+        if known and (run is None or _configured(trained_by) == _configured(run)):
+            whole = replace(known[0], first=count(first), end=count(end))
+        elif any(span.reach >= end for span in known):  # with gaps, if it was put back while that run went on
+            whole = replace(known[0], first=min(s.first for s in known), end=max(s.end for s in known))
+        else:
             raise EntrypointError(
-                f"privacy.json is older than the model: it does not know who has trained it from step {first} on, and so not what that has spent: "
+                f"privacy.json is older than the model: it does not know all that has trained it from step {first} on, and so not what that has spent: "
                 "put a newer copy back, or give the job another name"
             )
-        trained_by = past[number - 1][0]
-        if run is None or trained_by.split(OPENING)[0] == run.split(OPENING)[0]:  # whichever group went on with it
-            spans = merged([*spans, replace(known, first=count(first), end=count(end))])
+        spans = merged([*spans, whole])
     return spans
+
+
+def _configured(run: str) -> str:
+    """Whichever group went on with it."""
+    return run.split(OPENING)[0]
 
 
 def name_of(lineage: Lineage) -> str:

@@ -57,7 +57,9 @@ class Releases(Spending):
             unit=WORKER,
         )
         last = len(meetings)
-        self.account = Account(self.privacy, ledger, book, span, self.say, last=last, among=self.workers)
+        self.account = Account(
+            self.privacy, ledger, book, span, self.say, last=last, among=self.workers, meetings=meetings
+        )
         limit = self.account.limit
         if limit >= last:
             return None
