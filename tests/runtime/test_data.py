@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset, default_collate
 from typing_extensions import override
 
 from disttrain_runtime.data import to_device, training_batches
@@ -118,3 +119,24 @@ def test_a_stream_that_is_used_up_does_not_look_like_the_end_of_training(workers
     given = task(train_data=UsedUp(), num_loader_workers=workers)
     with pytest.raises(RuntimeError, match="raised StopIteration, as a stream does that is used up"):
         list(training_batches(given, ORDER, shares(range(2), 0, 1), CPU))
+
+
+def test_rows_of_tensors_are_what_collating_them_one_by_one_gives() -> None:
+    images = torch.randn(10, 3, 2, 2).to(memory_format=torch.channels_last)
+    data = TensorDataset(images, torch.arange(10))
+    for batch in training_batches(task(train_data=data), ORDER, shares(range(3), 1, 3), CPU):
+        inputs, targets = default_collate([data[i] for i in batch.share.indices])
+        assert torch.equal(batch.inputs, inputs) and torch.equal(batch.targets, targets)
+        assert batch.inputs.stride() == inputs.stride()
+
+
+def test_a_data_set_that_can_give_many_samples_at_once_is_asked_once() -> None:
+    asked = []
+
+    class Table(Noisy):
+        def __getitems__(self, indices: list[int]) -> list[tuple[Any, int]]:
+            asked.append(tuple(indices))
+            return [self[i] for i in indices]
+
+    (batch,) = training_batches(task(train_data=Table()), ORDER, shares(range(1), 0, 1), CPU)
+    assert asked == [batch.share.indices] == [tuple(batch.targets.tolist())]

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
-from torch.utils.data import DataLoader, Dataset, default_collate
+from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
@@ -115,7 +115,7 @@ class _Fetch(Dataset[Any]):
 
     def _fetched(self, share: Share) -> _Fetched:
         reseed(self.seed, Stream.DATA, share.step, share.rank)
-        batch = self.collate([self.data[i] for i in share.indices])
+        batch = self._collated(list(share.indices))
         if not isinstance(batch, (tuple, list)) or len(batch) != 2:
             got = (
                 f"{type(batch).__name__} of {len(batch)}" if isinstance(batch, (tuple, list)) else type(batch).__name__
@@ -126,6 +126,14 @@ class _Fetch(Dataset[Any]):
             )
         weights = _weights(self.weight(batch[1]), share) if self.weight is not None else None
         return share, batch[0], batch[1], weights
+
+    def _collated(self, indices: list[int]) -> Any:
+        """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors, which take a tenth of the time."""
+        if type(self.data) is TensorDataset and self.collate is default_collate:
+            rows = torch.tensor(indices)
+            return [tensor[rows].contiguous() for tensor in self.data.tensors]
+        at_once = getattr(self.data, "__getitems__", None)
+        return self.collate(at_once(indices) if at_once else [self.data[i] for i in indices])
 
 
 def _weights(found: Any, share: Share) -> Tensor:

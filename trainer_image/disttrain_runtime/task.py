@@ -51,7 +51,8 @@ class Task:
     """On the CPU; the runtime moves it, and calls its `train()`: a layer that shall stay in evaluation mode overrides that. All ranks build
     the same one: the generators are seeded alike."""
     train_data: Any
-    """A map-style torch Dataset: `len(data)` and `data[i]`, which gives a pair (inputs, targets)."""
+    """A map-style torch Dataset: `len(data)` and `data[i]`, which gives a pair (inputs, targets). As in a DataLoader,
+    `__getitems__` is asked for a whole batch if there is one."""
     loss: Loss
     """A mean over the samples, or over what `weight` says."""
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
