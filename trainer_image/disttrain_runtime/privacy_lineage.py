@@ -53,8 +53,8 @@ def completed(
             whole = replace(known[0], first=min(s.first for s in known), end=max(s.end for s in known))
         else:
             raise EntrypointError(
-                f"privacy.json is older than the model: it does not know all that has trained it from step {first} on, and so not what that has spent: "
-                "put a newer copy back, or give the job another name"
+                f"privacy.json is older than the model: it does not know all that has trained it from step {first} on, "
+                "and so not what that has spent: put a newer copy back, or give the job another name"
             )
         spans = merged([*spans, whole])
     return spans

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.conv import _ConvNd
 from typing_extensions import override
@@ -30,12 +30,11 @@ from typing_extensions import override
 from disttrain_contract.strategy import NONE
 from disttrain_runtime.data import Batch
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group
 from disttrain_runtime.precision import Precision
 from disttrain_runtime.strategies.blocks import blocks_of, recompute
 from disttrain_runtime.strategies.compression.half import Narrow
-from disttrain_runtime.strategies.mesh import TENSOR, placed, spot_of
+from disttrain_runtime.strategies.mesh import TENSOR, device_mesh, placed, spot_of
 from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parted import Parted
 from disttrain_runtime.strategies.reduce_scatter import ExchangeAndAdd
@@ -64,8 +63,7 @@ class FullyShard(Parted):
         sizes = {COPIES: group.world_size // self.parts, CUT: self.parts // shards, TENSOR: shards}
         needed = {COPIES, CUT} if self.inside else {CUT}  # also with one rank
         axes = {name: size for name, size in sizes.items() if size > 1 or name in needed}
-        with patient_threads():
-            self._mesh = init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
+        self._mesh = device_mesh(group, axes)
         means = {CUT} if self.inside else {COPIES, CUT}
         self._over = tuple(name for name in axes if name in means)
         """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""

@@ -6,6 +6,7 @@ between layers; replicas talk once a step.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch.distributed as dist
@@ -50,14 +51,18 @@ def placed(mesh: DeviceMesh) -> DeviceMesh:
     return mesh
 
 
+def device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
+    """torch's groups for axes of these names and degrees, the outermost first. A collective."""
+    with patient_threads():
+        return init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
+
+
 class Mesh:
     """The grid of the present group. Making it is a collective."""
 
     def __init__(self, group: Group, stages: int, shards: int) -> None:
         self.spot = spot_of(group.rank, group.world_size, stages, shards)
-        shape = (self.spot.replicas, stages, shards)
-        with patient_threads():
-            self._mesh = init_device_mesh(group.device.type, shape, mesh_dim_names=(DATA, STAGE, TENSOR))
+        self._mesh = device_mesh(group, {DATA: self.spot.replicas, STAGE: stages, TENSOR: shards})
 
     def axis(self, name: str) -> DeviceMesh:
         """The ranks that differ from this one in this axis only."""
