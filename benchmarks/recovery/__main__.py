@@ -33,8 +33,6 @@ OURS = "disttrain"
 ARMS = ("torchrun", "torchft", OURS)
 ROUNDS = 5
 """Each arm is started so many times a size, in turns, and lives through its share of the faults."""
-BRIEF_ROUNDS = 2
-"""For arms of `--brief`: one that takes minutes for each fault."""
 RANKS = (1, 0)
 """Who is killed: a rank like any other, and the one that holds the store and writes the checkpoints."""
 
@@ -47,13 +45,13 @@ def main() -> None:
         machine = limits.measure(chosen.sizes)
     found = _others(chosen)
     for megabytes in map(str, chosen.sizes):
-        found["options"][megabytes] = {"trials": chosen.trials, "rounds": chosen.rounds}
+        found["options"][megabytes] = {"trials": chosen.trials, "rounds": chosen.rounds, "brief": chosen.brief}
         found["limits"][megabytes] = {**machine, "by_megabytes": machine["by_megabytes"][megabytes]}
     scratch = Path(tempfile.mkdtemp(prefix="recovery-", dir=chosen.scratch))
     for megabytes in chosen.sizes:
         ours = []
         for number in range(chosen.rounds):
-            for arm in turned([a for a in arms if number < BRIEF_ROUNDS or a.name not in chosen.brief], number):
+            for arm in turned(arms, number):
                 outcome = _session(arm, scratch, megabytes, number, chosen)
                 found["samples"] += outcome.samples
                 ours += [outcome] if arm.name == OURS else []
@@ -88,7 +86,7 @@ def _options() -> argparse.Namespace:
         "--sizes", type=int, nargs="+", default=[4, 40, 400], choices=sorted(EVERY_STEPS), help="MB of state"
     )
     options.add_argument("--arms", nargs="+", default=list(ARMS), choices=ARMS)
-    options.add_argument("--brief", nargs="+", default=[], choices=ARMS, help="arms of the first two rounds only")
+    options.add_argument("--brief", nargs="+", default=[], choices=ARMS, help="arms of which only rank 1 is killed")
     options.add_argument("--add", action="store_true", help="keep what the file has of other sizes")
     options.add_argument("--quick", action="store_true", help="3 trials at 4 MB in one round: does it work at all?")
     options.add_argument("--out", type=Path, default=OUT)
@@ -120,6 +118,7 @@ def turned(arms: list[Arm], by: int) -> list[Arm]:
 def _session(arm: Arm, scratch: Path, megabytes: int, number: int, chosen: argparse.Namespace) -> Outcome:
     share = len(range(number, chosen.trials, chosen.rounds))
     faults = draw(1000 * megabytes + number, list(RANKS) * share, EVERY_STEPS[megabytes])
+    faults = [fault for fault in faults if fault.rank or arm.name not in chosen.brief]
     run = Run(
         folder=scratch / f"{megabytes}-{number}-{arm.name}", megabytes=megabytes, every_steps=EVERY_STEPS[megabytes]
     )
