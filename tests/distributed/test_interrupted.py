@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -83,6 +84,25 @@ def test_the_taker_of_the_state_dies_in_the_middle_and_its_successor_takes_it(tm
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
     assert ranks.told.restores[-1] == Restore(step=13, source="survivor")
     assert digests(tmp_path / "job", STEPS) == large(tmp_path)
+
+
+def test_a_rank_that_was_cut_off_does_not_finish_its_backward_pass_and_no_bit_is_lost(tmp_path: Path) -> None:
+    """Twice: the second time in the first step of a group, in which DDP notes the order of the gradients."""
+    config = replace(TASK, args=(*TASK.args, "--width=40000"))
+    doors = Door(tmp_path, 13), Door(tmp_path, 14)
+    waiting = replace(config, args=(*config.args, f"--doors={tmp_path}", "--at=[13, 14]", "--rank=2"))
+    with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
+        for incarnation, door in enumerate(doors, start=2):
+            with door:
+                ranks.told.messages.clear()
+                ranks.kill(1)
+                holding(ranks, 0)
+                ranks.regroup(incarnation=incarnation)
+                time.sleep(1)  # for its listening thread to cut
+            holding(ranks, 2)
+            assert "in the middle of a backward pass" in ranks.told.of(Holding, 2)[0].failure.message
+        assert ranks.ended() == [0] * WORLD, ranks.output(2)
+    assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
 @pytest.mark.parametrize(("ahead", "behind"), [(0, 1), *more((1, 0))])

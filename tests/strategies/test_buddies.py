@@ -15,7 +15,7 @@ from tests.strategies.test_pipeline import STEPS, TASK, piped, run, state
 
 from disttrain_contract.env import EvaluationConfig, RunConfig
 from disttrain_contract.messages import Holding, RankEvent
-from disttrain_contract.strategy import Parallelism, Synchronization
+from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from support.cases import more
 from support.gloo_group import together
 from support.gloo_ranks import Door, Ranks, digests
@@ -92,6 +92,23 @@ def test_all_go_back_to_the_last_copies_and_no_bit_is_lost(
         assert ranks.ended() == [0] * world, "\n".join(ranks.output(r) for r in range(world))
         assert [ranks.processes[r].pid for r in others] == pids
     assert went_on(ranks) == [(0, "none"), (6, "buddy")]
+    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+
+
+def test_stages_without_replicas_do_not_wait_for_each_other_and_a_step_apart_go_back_to_the_copies(
+    tmp_path: Path,
+) -> None:
+    """Copies are of the very steps that were asked for, though such short steps ask each other only now and then."""
+    unclipped = StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4))  # a norm is of all stages
+    config = replace(SPLIT, entrypoint="support.interrupted_tasks:staged", args=(), strategy=unclipped)
+    run(tmp_path, "quiet", config, 2)
+    config = replace(config, args=("--at=7",))
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
+        holding(ranks, 0, 1)
+        assert [ranks.told.of(Holding, rank)[0].failure.step for rank in (0, 1)] == [7, 8]
+        ranks.regroup(incarnation=2)
+        assert ranks.ended() == [0, 0], ranks.output(0)
+    assert [step for step, _ in went_on(ranks)] == [0, 6]
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 

@@ -12,13 +12,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.groups import Group
+from disttrain_runtime.strategies.parted import Parted
 from disttrain_runtime.strategies.replica import Replica
 from disttrain_runtime.task import Task
-from support import gloo_tasks
+from support import gloo_tasks, split_tasks
 from support.gloo_tasks import wait_at
 
-SENT = 3
+SENT = 1
 """Chunks of a state that its giver has sent when it comes to the door."""
 GIVES = 0
 """Its door."""
@@ -44,6 +46,17 @@ def build(
     if here == behind:
         _once(Replica, "update", at, before=partial(_fall_behind, doors, at, dead))
     return gloo_tasks.build(steps=24, norm=False, width=width, doors=doors, rank=rank, at=[at])
+
+
+def staged(at: int = -1) -> Task:
+    """For a pipeline. In step `at` its first stage has all its gradients, and then its group breaks though nobody dies."""
+    if os.environ["RANK"] == "0":
+        _once(Parted, "update", at, before=_break_off)
+    return split_tasks.build(dropout=0.2)
+
+
+def _break_off() -> None:
+    raise PeerGoneError("broken off")
 
 
 def _once(

@@ -23,10 +23,10 @@ MOST_SILENT = 7
 """Steps in a row. An exchange for every eight costs little, and if steps should get slow all at once, a stop waits for seven of them."""
 
 
-def silent_steps(step_seconds: float, until_due: int | None) -> int:
+def silent_steps(step_seconds: float, *until_due: int | None) -> int:
     """How many steps nobody asks. `until_due`: so many steps from now something happens that goes by their number."""
     fit = int(SILENT_SECONDS / step_seconds) - 1 if step_seconds > 0 else MOST_SILENT
-    return max(0, min(fit, MOST_SILENT, MOST_SILENT if until_due is None else until_due - 1))
+    return max(0, min(fit, MOST_SILENT, *(steps - 1 for steps in until_due if steps is not None)))
 
 
 @dataclass(frozen=True, slots=True)

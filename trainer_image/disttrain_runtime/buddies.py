@@ -21,6 +21,7 @@ from typing import Any, Protocol
 import xxhash
 from torch import Tensor
 
+from disttrain_runtime.cadence import Cadence
 from disttrain_runtime.groups import Group
 from disttrain_runtime.survivors import NOTHING, Sharing, give, take
 
@@ -220,6 +221,10 @@ class Buddies:
         if self._every is not None:
             return step // self._every > self._last // self._every
         return self._exchange.over and now - self._ended >= (self._cost + self._exchange.seconds) / MAX_SHARE
+
+    def steps_until_due(self, step: int) -> int | None:
+        """From this step to the next that is copied for its number."""
+        return Cadence(every_steps=self._every).steps_until(step) if self._channel is not None else None
 
     def keep(self, step: int) -> None:
         """Copy the part as it is now, and begin to send the copy. A collective, called at a meeting."""

@@ -23,7 +23,7 @@ from disttrain_runtime.agent.devices import visible_gpus
 from disttrain_runtime.config import Place
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
 from disttrain_runtime.gloo_threads import patient_threads
-from disttrain_runtime.groups import Group
+from disttrain_runtime.groups import Group, leave_group
 
 TIMEOUT = timedelta(minutes=30)
 """torch's own default for gloo. A dead peer is seen at once by its closed connection; this only ends what nobody watches."""
@@ -75,7 +75,7 @@ def alone() -> Iterator[None]:
     try:
         yield
     finally:
-        dist.destroy_process_group()
+        leave_group()  # who lets go of it last waits 10 ms for gloo's event loop, and that would be DDP, in a recovery
 
 
 def _meet(place: Place, over: Callable[[], bool]) -> Store:

@@ -25,8 +25,8 @@ from disttrain_runtime.checkpoint.tensor_file import NAMES
 from disttrain_runtime.errors import TransferError
 from disttrain_runtime.groups import Group
 
-CHUNK = 2 * 1024 * 1024
-"""Bytes on the wire at a time: packing the next one, and the digest of the last one, hide behind it."""
+CHUNK = 4 * 1024 * 1024
+"""Bytes on the wire at a time: packing the next one, and the digest of the last one, hide behind it. Of 2 to 16 MiB the fastest on loopback."""
 LONG = 256 * 1024
 """Tensors of so many bytes are not copied together with others: what a message costs is little beside them."""
 UNDER_WAY = 4

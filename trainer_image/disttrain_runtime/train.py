@@ -132,7 +132,7 @@ class Training:
                 break  # an evaluation has said so
             if self.is_over():
                 raise PeerGoneError("the group is over")
-            early = self.early and not self.strategy.sharded and self.strategy.meets(self.step + 1)
+            early = self.early and not self.strategy.lockstep and self.strategy.meets(self.step + 1)
             self.asked = self._ask(self.step + 1) if early and self._is_question(self.step + 1) else None
             began = self.clock()
             reseed(luck, Stream.MODEL, batch.share.step, seat.luck)
@@ -237,7 +237,7 @@ class Training:
     def _before_update(self) -> None:
         self.group.arrived()
         self.checkpoints.settle_copy()
-        if self.strategy.sharded:  # nobody may change its part before all can
+        if self.strategy.lockstep:
             agreed = self._ask(self.step + 1)()
             self.asked = lambda: agreed
 
@@ -247,6 +247,7 @@ class Training:
         wishes = Wishes(stop=told, writing=self.checkpoints.writing)
         if not self.group.leads:
             return self.group.start_agree(wishes.row())
+        until_copy = self.buddies.steps_until_due(step) if self.buddies is not None else None
         wishes = replace(
             wishes,
             save=self.checkpoints.due(step, now),
@@ -254,7 +255,7 @@ class Training:
             check=self.guard.due(now),
             copy=self.buddies is not None and self.buddies.due(step, now),
             early=self.step_seconds <= EARLY_SECONDS,
-            silent=silent_steps(self.step_seconds, self.checkpoints.steps_until_due(step, now)),
+            silent=silent_steps(self.step_seconds, self.checkpoints.steps_until_due(step, now), until_copy),
         )
         return self.group.start_agree(wishes.row())
 

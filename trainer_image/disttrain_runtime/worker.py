@@ -89,6 +89,7 @@ class Worker:
         training = Training(config, task, strategy, self.reporter, time.monotonic, self.pulse)
         training.is_over, training.outlives = self._is_replaced, self.orders is not None
         training.rehearse()
+        strategy.is_cut_off = lambda: self._broken is self._connections
         watch_compiler(self.pulse)
         return training
 

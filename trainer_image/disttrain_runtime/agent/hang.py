@@ -47,7 +47,7 @@ PATIENCE = {
     Phase.LOADING: 60.0,  # a stall of the data's storage
     Phase.REGROUPING: math.inf,  # the operator's business
     Phase.MEETING: 30.0,  # the others may be late, but if all are here and do not meet, nobody is
-    Phase.TAKING_UP: 30.0,  # a chunk of the state takes milliseconds; 2 MB in half a minute is no link to train over
+    Phase.TAKING_UP: 30.0,  # a chunk of the state takes milliseconds; 4 MB in half a minute is no link to train over
 }
 """Limits of what is not a part of every step, or waits for a disk: much longer than it should ever take."""
 UNHEARD_SECONDS = 60.0

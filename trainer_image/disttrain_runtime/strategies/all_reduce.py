@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.data import Batch
-from disttrain_runtime.errors import TaskError
+from disttrain_runtime.errors import PeerGoneError, TaskError
 from disttrain_runtime.groups import Group
 from disttrain_runtime.strategies.compression import make_compressor, names_of
 from disttrain_runtime.strategies.replica import Replica, passing
@@ -24,6 +24,8 @@ from disttrain_runtime.task import Task
 _MEGABYTE = 1024 * 1024
 _LARGEST_BUCKET = 4096
 """Megabytes: topK tells places in a bucket in 32 bits."""
+_WORTH_A_LOOK = 1 << 18
+"""Values of a parameter whose gradient takes a hundred times as long as a call into Python. A GPU's are not waited for one by one."""
 
 
 class AllReduce(Replica):
@@ -43,6 +45,14 @@ class AllReduce(Replica):
         """Not every pass uses all parameters: DDP has to look in each which it did."""
         self.compressor = make_compressor(config.compression, names_of(self.model))
         self.has_own = self.compressor is not None and self.compressor.feedback
+        for parameter in self.model.parameters():
+            if parameter.requires_grad and parameter.numel() >= _WORTH_A_LOOK and device.type == "cpu":
+                parameter.register_post_accumulate_grad_hook(self._give_up_if_cut_off)  # type: ignore[no-untyped-call]
+
+    def _give_up_if_cut_off(self, _: Tensor) -> None:
+        """DDP looks at its exchanges only behind the whole backward pass, and the next group would wait for that."""
+        if self.is_cut_off():
+            raise PeerGoneError("the group was over in the middle of a backward pass")
 
     @override
     def rehearse(self, batch: Batch) -> None:

@@ -45,7 +45,7 @@ _EPSILON = 1e-6
 class Parted(Replica):
     """A rank dies and takes its part along: see `buddies`."""
 
-    sharded = True
+    sharded = lockstep = True
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         self._layout: Mapping[str, Any] = {}
@@ -236,7 +236,7 @@ class Parted(Replica):
 
     @override
     def update(self) -> bool:
-        """The loop lets all ranks wait for each other in `before_update`. So once one of them has updated its part, none lacks
+        """In `lockstep` all ranks wait for each other in `before_update`. So once one of them has updated its part, none lacks
         anything to update its own: who is broken off while it waits can still do it (`complete`)."""
         self._overflowed = self._overflows()
         if self.config.max_grad_norm is not None and not self._overflowed:

@@ -96,6 +96,8 @@ class Pipeline(Parted):
         _check_batch_norm(self.task, spot.replicas, self._count)  # before a collective: each rank says it by itself
         self._mesh = Mesh(group, self._plan.stages, self._plan.tensor)
         self._told = []
+        # Without replicas a death sends all back to copies anyway; and late stages update while early ones are still on the way back.
+        self.lockstep = group.world_size > self.parts
 
     @property
     @override

@@ -56,16 +56,20 @@ class Strategy(ABC):
     """Hears in which part of a step the rank is: that tells who hangs from who waits for it. The loop sets it."""
     say: Callable[[str], None] = staticmethod(lambda sentence: None)
     """Tells a person, in the log. The loop sets it."""
+    is_cut_off: Callable[[], bool] = staticmethod(lambda: False)
+    """Whether the group's connections have been cut: the step under way cannot be finished. The worker sets it."""
     has_own = False
     """Whether `own` gives anything; alike on all ranks."""
     tells_loss = True
     """False: the training loss says more about the data than may be known, and stays here."""
     sharded = False
     """Each rank holds a part of the state, and no rank all of it."""
+    lockstep = False
+    """No rank changes its state before all can: parts are of use to a next group only if they are of one step."""
 
     before_update: Callable[[], None] = staticmethod(lambda: None)
-    """Called once in a step, when the gradients are there and nothing of the state has been changed by them yet; with a
-    `sharded` strategy it returns when all ranks have come so far. The loop sets it."""
+    """Called once in a step, when the gradients are there and nothing of the state has been changed by them yet; in
+    `lockstep` it returns when all ranks have come so far. The loop sets it."""
     quiet_until_update: frozenset[str] = frozenset()
     """Top-level keys of the state that only an update changes, but for what is `restless`. Who names some calls `before_update` in each
     step: until then a copy of them can be made beside the next step instead of before it."""
