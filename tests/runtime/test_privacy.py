@@ -218,7 +218,7 @@ def test_the_ledger_learns_how_far_exchanges_reach(tmp_path: Path) -> None:
 def test_what_may_be_edited_while_a_job_runs_makes_no_other_run(tmp_path: Path) -> None:
     """A pod that is made again has the new value, the others have the old one, and all must draw the same samples."""
     old = from_command_line(["--entrypoint", "a:b", "--checkpoints", str(tmp_path)], {})
-    new = replace(old, run=replace(old.run, hang_timeout_seconds=60.0, buddy_every_steps=0))
+    new = replace(old, run=replace(old.run, hang_timeout_seconds=60.0, buddy_every_steps=0, elastic=True))
     cpu = torch.device("cpu")
     assert (
         run_name(old, cpu, 0) == run_name(new, cpu, 0) != run_name(replace(old, run=replace(old.run, seed=9)), cpu, 0)

@@ -95,20 +95,21 @@ def test_all_go_back_to_the_last_copies_and_no_bit_is_lost(
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
-def test_stages_without_replicas_do_not_wait_for_each_other_and_a_step_apart_go_back_to_the_copies(
-    tmp_path: Path,
+@pytest.mark.parametrize(("elastic", "held", "goes_on"), [(False, [7, 8], 6), (True, [7, 7], 7)])
+def test_stages_without_replicas_wait_for_each_other_only_if_their_group_may_grow(
+    tmp_path: Path, elastic: bool, held: list[int], goes_on: int
 ) -> None:
-    """Copies are of the very steps that were asked for, though such short steps ask each other only now and then."""
+    """A step apart they go back to the copies, which are of the very steps that were asked for, though short steps ask seldom."""
     unclipped = StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4))  # a norm is of all stages
-    config = replace(SPLIT, entrypoint="support.interrupted_tasks:staged", args=(), strategy=unclipped)
+    config = replace(SPLIT, entrypoint="support.interrupted_tasks:staged", args=(), strategy=unclipped, elastic=elastic)
     run(tmp_path, "quiet", config, 2)
     config = replace(config, args=("--at=7",))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
         holding(ranks, 0, 1)
-        assert [ranks.told.of(Holding, rank)[0].failure.step for rank in (0, 1)] == [7, 8]
+        assert [ranks.told.of(Holding, rank)[0].failure.step for rank in (0, 1)] == held
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(0)
-    assert [step for step, _ in went_on(ranks)] == [0, 6]
+    assert [step for step, _ in went_on(ranks)] == [0, goes_on]
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 

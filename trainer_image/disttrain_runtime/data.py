@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
-from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
@@ -129,7 +129,8 @@ class _Fetch(Dataset[Any]):
 
     def _collated(self, indices: list[int]) -> Any:
         """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors, which take a tenth of the time."""
-        if type(self.data) is TensorDataset and self.collate is default_collate:
+        here = get_worker_info() is None  # a loader collates into shared memory, and can say so when that is full
+        if here and type(self.data) is TensorDataset and self.collate is default_collate:
             rows = torch.tensor(indices)
             return [tensor[rows].contiguous() for tensor in self.data.tensors]
         at_once = getattr(self.data, "__getitems__", None)

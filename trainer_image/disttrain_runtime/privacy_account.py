@@ -124,8 +124,8 @@ def run_name(config: WorkerConfig, device: torch.device, opening: int) -> str:
     what another group runs there is another release: noise of its own, and it counts beside the first. `opening`: the number that the
     ledger has drawn for this group. Its incarnation would not do: who starts a run again by hand begins with the first one each time.
     """
-    # These two may be edited while it trains, and pods keep what they were made with.
-    run = replace(config.run, hang_timeout_seconds=None, buddy_every_steps=None)
+    # These may be edited while it trains, and pods keep what they were made with.
+    run = replace(config.run, hang_timeout_seconds=None, buddy_every_steps=None, elastic=False)
     text = f"{config.identity.job_uid}/{SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
     name = blake2b(text.encode(), digest_size=12).hexdigest()
     return name if device.type == "cpu" else f"{name}{OPENING}{opening}"

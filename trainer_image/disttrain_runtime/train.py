@@ -106,14 +106,8 @@ class Training:
         self.group = group
         if self.step != NOTHING:
             self._moved()  # from memory: who stands still here is missed in seconds, not after the hour of a first start
-        self.strategy.enter, self.strategy.say = self.pulse.enter, self.reporter.note
-        self.strategy.before_update = self._before_update
-        self.strategy.join(group)
+        self._join(group, identity)
         seat = self.strategy.seat
-        if self.buddies is not None:
-            self.buddies.join(group)
-        self.measures.joined()
-        self.checkpoints.join(group, identity)
         unsettled = self._take_up()
         self.guard = Guard(group, self.strategy.replicated, self.clock, self.strategy.held, begins=not self.step)
         take_apart()  # a strategy may have held the last group's parts until now
@@ -152,6 +146,19 @@ class Training:
             self.pulse.enter(Phase.LOADING)
         self._finish()
         return True
+
+    def _join(self, group: Group, identity: Identity) -> None:
+        """Each part belongs to this group from now on. A collective."""
+        self.strategy.enter, self.strategy.say = self.pulse.enter, self.reporter.note
+        self.strategy.before_update = self._before_update
+        self.strategy.join(group)
+        if self.strategy.sharded and not self.strategy.lockstep:
+            # Growth ends a group at any moment, and must cost no step. Pods keep the value that they were made with.
+            self.strategy.lockstep = bool(group.agree([self.config.run.elastic])[0])
+        if self.buddies is not None:
+            self.buddies.join(group)
+        self.measures.joined()
+        self.checkpoints.join(group, identity)
 
     def _go_on_from_here(self, config: WorkerConfig) -> bool:
         """What else goes on from the step that was taken up. Gives whether its evaluation is not written down yet."""

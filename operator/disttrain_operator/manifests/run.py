@@ -51,6 +51,7 @@ def run_config(job: Job) -> RunConfig:
         evaluation=_evaluation(raw.obj(spec, "evaluation")),
         buddy_every_steps=raw.integer(raw.obj(spec, "recovery"), "buddyEverySteps"),
         hang_timeout_seconds=raw.number(raw.obj(spec, "recovery"), "hangTimeoutSeconds"),
+        elastic=job.spec.min_workers is not None,
         grace_seconds=float(grace_seconds(job)),
     )
 

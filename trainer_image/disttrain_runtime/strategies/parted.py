@@ -247,7 +247,7 @@ class Parted(Replica):
 
     def take(self) -> None:
         """The step that the gradients say."""
-        self._ready = True
+        self._ready = self.lockstep  # else that a peer is ahead does not say that its gradients have reached this GPU
         self.before_update()
         self.complete()
 

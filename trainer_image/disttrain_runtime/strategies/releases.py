@@ -15,7 +15,7 @@ from disttrain_contract.strategy import WORKER
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.privacy import Span
-from disttrain_runtime.privacy_account import Account, opened
+from disttrain_runtime.privacy_account import Account, opened, require_same_unit
 from disttrain_runtime.privacy_lineage import completed, continued, name_of
 from disttrain_runtime.sampler import SampleOrder, Share, split
 from disttrain_runtime.strategies.spending import Spending
@@ -45,8 +45,7 @@ class Releases(Spending):
         meetings, done = self.meetings, self.released(step)
         ledger, book = opened(config, self.group, step)
         run = self.run_name(config, book.opening)
-        book = replace(book, spans=completed(book.spans, self.lineage, step, self.released, run))
-        self.lineage = continued(self.lineage, run, self.workers, step)
+        before, self.lineage = self.lineage, continued(self.lineage, run, self.workers, step)
         span = Span(
             run=name_of(self.lineage),
             world_size=self.workers,
@@ -56,6 +55,8 @@ class Releases(Spending):
             end=done,
             unit=WORKER,
         )
+        require_same_unit(book.spans, span)  # or steps of samples would look like exchanges that nobody has counted
+        book = replace(book, spans=completed(book.spans, before, step, self.released, run))
         last = len(meetings)
         self.account = Account(
             self.privacy, ledger, book, span, self.say, last=last, among=self.workers, meetings=meetings
