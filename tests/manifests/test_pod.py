@@ -234,6 +234,11 @@ def test_who_tolerates_everything_but_that_or_for_a_while_is_taken_at_their_word
     assert render(tolerations=[toleration])["spec"]["tolerations"] == [toleration]
 
 
+def test_ranks_are_told_whether_their_group_may_grow() -> None:
+    pods = render(), render(elastic={"minWorkers": 1, "maxWorkers": 4})
+    assert [WorkerEnv.from_env(env_of(pod["spec"]["containers"][0])).run.elastic for pod in pods] == [False, True]
+
+
 def test_a_dying_worker_leaves_its_last_words_and_has_time_to_save() -> None:
     rendered = render(podTemplate={"terminationGracePeriodSeconds": 120})
     only = rendered["spec"]["containers"][0]
