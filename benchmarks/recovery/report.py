@@ -83,3 +83,4 @@ def _plot(samples: Sequence[Sample], file: Path) -> None:
     axes[0][0].set_ylabel("seconds from the fault to the first new step")
     figure.tight_layout()
     figure.savefig(file, dpi=110)
+    pyplot.close(figure)

@@ -1,5 +1,5 @@
 """torchft, tuned: a lighthouse with a heartbeat timeout of 0.3 s (default 5 s), a tick of 10 ms (100 ms) and a join timeout
-of 0.3 s (60 s); each rank a replica group of its own, started again the moment it dies. After a death the survivors wait
+of 0.3 s, at 400 MB 5 s (60 s); each rank a replica group of its own, started again the moment it dies. After a death the survivors wait
 for the heartbeat timeout, so it is most of their recovery; below 0.3 s a busy machine takes the living for dead.
 
 It has a virtual environment of its own (see README.md), because we do not want to depend on it.
@@ -21,7 +21,7 @@ PYTHON = ENVIRONMENT / "bin" / "python"
 LIGHTHOUSE = """
 import sys, time
 from torchft.coordination import LighthouseServer
-server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=10, heartbeat_timeout_ms=300)
+server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=int(sys.argv[1]), quorum_tick_ms=10, heartbeat_timeout_ms=300)
 print(server.address(), flush=True)
 sys.stdin.read()
 """
@@ -51,9 +51,12 @@ class Torchft:
 @contextmanager
 def lighthouse(run: Run) -> Iterator[str]:
     """Its address."""
+    join_ms = (
+        300 if run.megabytes < 400 else 5000
+    )  # shorter than a healing, two replicas miss every other quorum for good
     with (run.folder / "lighthouse.log").open("wb") as log:
         started = subprocess.Popen(
-            [PYTHON, "-c", LIGHTHOUSE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
+            [PYTHON, "-c", LIGHTHOUSE, str(join_ms)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
             start_new_session=True,
         )  # fmt: skip
     try:
