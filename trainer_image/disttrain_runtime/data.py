@@ -128,7 +128,7 @@ class _Fetch(Dataset[Any]):
         return share, batch[0], batch[1], weights
 
     def _collated(self, indices: list[int]) -> Any:
-        """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors, which take a tenth of the time."""
+        """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors."""
         here = get_worker_info() is None  # a loader collates into shared memory, and can say so when that is full
         if here and type(self.data) is TensorDataset and self.collate is default_collate:
             rows = torch.tensor(indices)

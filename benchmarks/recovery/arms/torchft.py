@@ -51,9 +51,8 @@ class Torchft:
 @contextmanager
 def lighthouse(run: Run) -> Iterator[str]:
     """Its address."""
-    join_ms = (
-        300 if run.megabytes < 400 else 5000
-    )  # shorter than a healing, two replicas miss every other quorum for good
+    # Where it is shorter than a healing, two replicas may miss every other quorum for good.
+    join_ms = 300 if run.megabytes < 400 else 5000
     with (run.folder / "lighthouse.log").open("wb") as log:
         started = subprocess.Popen(
             [PYTHON, "-c", LIGHTHOUSE, str(join_ms)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
