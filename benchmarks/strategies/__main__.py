@@ -35,7 +35,7 @@ def main() -> None:
     found = _before(chosen.out)
     found |= {
         "platform": platform.platform(), "cores": os.cpu_count(),
-        "options": {name: getattr(chosen, name) for name in ("blocks", "steps", "seconds", "seeds")},
+        "options": {name: getattr(chosen, name) for name in ("blocks", "patience", "steps", "seconds", "seeds")},
     }  # fmt: skip
 
     def keep() -> None:
@@ -66,10 +66,10 @@ def _row_parts(chosen: argparse.Namespace) -> dict[str, Callable[[Row], Any]]:
         return measure.accuracy(row, chosen.steps, seeds)
 
     def race(row: Row) -> dict[str, Any]:
-        return measure.race(row, chosen.blocks)
+        return measure.race(row, chosen.blocks, chosen.patience)
 
     def long(row: Row) -> dict[str, Any]:
-        return measure.race(row, chosen.blocks, measure.LONG * workload.BATCH)
+        return measure.race(row, chosen.blocks, chosen.patience, measure.LONG * workload.BATCH)
 
     return {"counts": measure.counts, "race": race, "long": long, "accuracy": accuracy}
 
@@ -78,7 +78,8 @@ def _options() -> argparse.Namespace:
     options = argparse.ArgumentParser(prog="python -m benchmarks.strategies", description=__doc__)
     options.add_argument("--only", nargs="+", metavar="NAME", help="rows and arms of these names")
     options.add_argument("--parts", nargs="+", default=list(PARTS), choices=PARTS)
-    options.add_argument("--blocks", type=int, default=15, help="of 16 steps, ours and bare in turns")
+    options.add_argument("--blocks", type=int, default=15, help="of 16 steps, ours and bare in turns, at least")
+    options.add_argument("--patience", type=float, default=180, help="seconds for a row whose ratio stays in doubt")
     options.add_argument("--steps", type=int, default=450, help="of the digits example")
     options.add_argument(
         "--seconds", type=float, default=LIMIT, help="of training on the slow link, at most, for each arm"
@@ -88,7 +89,7 @@ def _options() -> argparse.Namespace:
     options.add_argument("--out", type=Path, default=OUT)
     chosen = options.parse_args()
     if chosen.quick:
-        chosen.blocks, chosen.steps, chosen.seconds, chosen.seeds = 3, 100, 10, 1
+        chosen.blocks, chosen.patience, chosen.steps, chosen.seconds, chosen.seeds = 3, 0, 100, 10, 1
     return chosen
 
 

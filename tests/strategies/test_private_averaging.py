@@ -23,10 +23,10 @@ from disttrain_runtime.errors import NonFiniteError
 from disttrain_runtime.generators import reseed
 from disttrain_runtime.privacy import Span, noise_key
 from disttrain_runtime.privacy_ledger import Book, decode
-from disttrain_runtime.privacy_noise import noisy
+from disttrain_runtime.privacy_noise import cover_, noisy
 from disttrain_runtime.randomness import Stream
 from disttrain_runtime.sampler import SampleOrder
-from disttrain_runtime.strategies.private_averaging import clipped
+from disttrain_runtime.strategies.private_averaging import length, shrinking
 from disttrain_runtime.strategies.releases import own_share
 from support.cases import more
 from support.gloo_ranks import Door, Ranks, digests
@@ -244,15 +244,15 @@ def test_the_shares_of_all_ranks_add_up_to_the_noise_that_was_promised() -> None
 
 def test_what_is_told_has_the_norm_that_was_promised_at_most() -> None:
     big = [torch.full((10, 10), 3.0), torch.full((5,), -4.0)]
-    told = clipped(big, 0.5)
+    told = [t.clone() for t in big]
+    cover_(told, 0.0, SECRET, shrinking(length(big), 0.5))
     norm = float(torch.cat([t.flatten() for t in told]).double().norm())
     assert norm == pytest.approx(0.5, rel=3e-6)
     assert norm <= 0.5
     torch.testing.assert_close(told[0] / told[0][0, 0], big[0] / big[0][0, 0])
-    small = [torch.full((4,), 0.01)]
-    assert torch.equal(clipped(small, 0.5)[0], small[0])
+    assert shrinking(length([torch.full((4,), 0.01)]), 0.5) == 1.0
     with pytest.raises(NonFiniteError, match="NaN or infinite"):
-        clipped([torch.tensor([float("nan")])], 0.5)
+        shrinking(length([torch.tensor([float("nan")])]), 0.5)
 
 
 def test_each_worker_sees_its_own_part_of_the_data_and_all_of_it() -> None:

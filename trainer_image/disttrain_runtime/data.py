@@ -114,8 +114,7 @@ class _Fetch(Dataset[Any]):
             ) from error
 
     def _fetched(self, share: Share) -> _Fetched:
-        reseed(self.seed, Stream.DATA, share.step, share.rank)
-        batch = self._collated(list(share.indices))
+        batch = self._collated(share)
         if not isinstance(batch, (tuple, list)) or len(batch) != 2:
             got = (
                 f"{type(batch).__name__} of {len(batch)}" if isinstance(batch, (tuple, list)) else type(batch).__name__
@@ -127,12 +126,16 @@ class _Fetch(Dataset[Any]):
         weights = _weights(self.weight(batch[1]), share) if self.weight is not None else None
         return share, batch[0], batch[1], weights
 
-    def _collated(self, indices: list[int]) -> Any:
+    def _collated(self, share: Share) -> Any:
         """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors."""
+        indices = list(share.indices)
         here = get_worker_info() is None  # a loader collates into shared memory, and can say so when that is full
-        if here and type(self.data) is TensorDataset and self.collate is default_collate:
+        as_rows = here and type(self.data) is TensorDataset and self.collate is default_collate
+        if not as_rows or self.weight is not None:  # else none of the task's code runs, and nothing is drawn
+            reseed(self.seed, Stream.DATA, share.step, share.rank)
+        if as_rows:
             rows = torch.tensor(indices)
-            return [tensor[rows].contiguous() for tensor in self.data.tensors]
+            return [tensor.index_select(0, rows.to(tensor.device)).contiguous() for tensor in self.data.tensors]
         at_once = getattr(self.data, "__getitems__", None)
         return self.collate(at_once(indices) if at_once else [self.data[i] for i in indices])
 

@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.generators import reseed_torch
+from disttrain_runtime.pipeline.inbox import Inbox, Messages, addressed, tag_of
 from disttrain_runtime.precision import Precision
 from disttrain_runtime.randomness import further, key
 from disttrain_runtime.task import call
@@ -33,6 +34,8 @@ class Turn:
     feed: Sequence[Any] = ()
     """Of the first run of a model, by microbatch."""
     luck: int = 0
+    weights: Sequence[float] = ()
+    """Of the last run: by which each microbatch's loss counts."""
     microbatch: int = 0
 
 
@@ -59,7 +62,7 @@ class Chunk(nn.ModuleList):
                 value = call(layer, value)
         if isinstance(value, tuple):
             return tuple(t.to(d) for t, d in zip(value, self.dtypes, strict=True))
-        return value.to(self.dtypes[0])
+        return value if value.dtype is self.dtypes[0] else value.to(self.dtypes[0])
 
 
 def forward_phase(device: torch.device, *, shared: bool) -> Phase:
@@ -104,6 +107,7 @@ class Stage(PipelineStage):
     @override
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, full_backward: bool = True, **kwargs: Any) -> Any:
         """torch finds the second half of a backward pass on the way to the inputs: where none of them needs a gradient, there is only one half."""
+        self._chunk.turn.microbatch = bwd_chunk_id
         if not full_backward and not self.is_first:
             given = self._forward_chunk_states[bwd_chunk_id].input_values
             if not any(isinstance(value, Tensor) and value.requires_grad for value in given):
@@ -115,6 +119,15 @@ class Stage(PipelineStage):
             (bwd_chunk_id, *args),
             {"full_backward": full_backward, **kwargs},
         )
+
+    @override
+    def backward_maybe_with_nosync(self, backward_type: str, bwd_kwargs: Any, last_backward: bool = False) -> Any:
+        """A backward pass begins with the loss's weight where torch would begin with 1: a product would be two operations more."""
+        if self.is_last and backward_type != "weight":
+            loss, turn = bwd_kwargs["stage_output"], self._chunk.turn
+            weight = torch.full_like(as_tuple(loss)[0], turn.weights[turn.microbatch])
+            bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
+        return super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
 
     @override
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
@@ -131,3 +144,41 @@ class Stage(PipelineStage):
             raise error.__cause__ or error from None
         self._enter(Phase.SYNCHRONISING)
         return done
+
+
+class EarlyStage(Stage):
+    """On a CPU. Its receives are under way before the schedule wants them (see `inbox`), so the schedule is given none."""
+
+    def look_ahead(self, ahead: int, microbatches: int) -> None:
+        """Before the first step. Each microbatch that is asked for early takes the memory of what passes between two runs."""
+        run = self.stage_index
+        self._inputs = Inbox(super().get_fwd_recv_ops, tag_of(run, backward=False), ahead, microbatches)
+        self._gradients = Inbox(super().get_bwd_recv_ops, tag_of(run, backward=True), ahead, microbatches)
+
+    @override
+    def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Messages:
+        self._inputs.ask(fwd_chunk_id)
+        return []
+
+    @override
+    def get_bwd_recv_ops(self, bwd_chunk_id: int) -> Messages:
+        self._gradients.ask(bwd_chunk_id)
+        return []
+
+    @override
+    def get_fwd_send_ops(self, fwd_chunk_id: int) -> Messages:
+        return addressed(super().get_fwd_send_ops(fwd_chunk_id), tag_of(self.stage_index + 1, backward=False))
+
+    @override
+    def get_bwd_send_ops(self, bwd_chunk_id: int) -> Messages:
+        return addressed(super().get_bwd_send_ops(bwd_chunk_id), tag_of(self.stage_index - 1, backward=True))
+
+    @override
+    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        self._inputs.wait(fwd_chunk_id)
+        return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
+
+    @override
+    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        self._gradients.wait(bwd_chunk_id)
+        return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)

@@ -33,7 +33,7 @@ class Kept:
         for key, tensors in groups.items():
             kept[key] = {}
             for name, tensor in tensors.items():
-                place = copies.get(place_of(tensor))
+                place = copies.get(place_of(tensor)) if copies else None
                 if place is None or not _alike(place, tensor):
                     place = _place(self._tensors.get(key, {}).get(name), tensor)
                     into.append(place)

@@ -201,6 +201,10 @@ class Local(Replica):
         """Of the state behind this meeting: those that there are anyway. Whoever gives them never writes there again."""
         return {}
 
+    def own_to_keep(self) -> Mapping[str, Any]:
+        """What `become_own` needs of `own` to come back to this meeting."""
+        return self.own()
+
     def _keep(self, copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
         self._kept.keep(self.state(), copies)
-        self._kept_own.keep(self.own())
+        self._kept_own.keep(self.own_to_keep())

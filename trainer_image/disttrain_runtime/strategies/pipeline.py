@@ -32,7 +32,7 @@ from disttrain_runtime.pipeline.cost import measure
 from disttrain_runtime.pipeline.pieces import Piece, outputs_of, pieces
 from disttrain_runtime.pipeline.relay import Relay
 from disttrain_runtime.pipeline.schedules import Schedule, make_schedule
-from disttrain_runtime.pipeline.stage import Chunk, Stage, Turn
+from disttrain_runtime.pipeline.stage import Chunk, EarlyStage, Stage, Turn
 from disttrain_runtime.sampler import split
 from disttrain_runtime.strategies.blocks import chain_of, recompute
 from disttrain_runtime.strategies.fsdp import policy_of, spread
@@ -71,7 +71,8 @@ class Pipeline(Parted):
         self._told: list[Run] = []
         """Where the layers were cut in the group that this one goes on from."""
         self._schedules: dict[Any, Schedule] = {}
-        self._losses: list[Tensor] = []
+        self._losses: list[tuple[Tensor, float]] = []
+        """Of this step's microbatches, with their weights."""
 
     @property
     @override
@@ -195,7 +196,7 @@ class Pipeline(Parted):
         if self._shards:
             counted /= self._mesh.spot.replicas  # as FSDP gives the mean over replicas, not the sum
         self.through(pieces(batch, self._count, counted))
-        total = torch.stack(self._losses).sum() if self._losses else torch.zeros((), device=self.device)
+        total = _weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(total, batch.share.step, self.group.rank)  # once for all microbatches: nothing has changed yet
         if self._plan.sequence:
             complete((p for p in self.model.parameters() if not p.is_meta), self._mesh.ranks(TENSOR))
@@ -211,7 +212,7 @@ class Pipeline(Parted):
         if self._shards:
             self._gather()
         for chunk in self._chunks.values():
-            chunk.turn = Turn([piece.inputs for piece in cut], torch.initial_seed())
+            chunk.turn = Turn([piece.inputs for piece in cut], torch.initial_seed(), [piece.weight for piece in cut])
         self._losses = []
         schedule.step(arg_mbs=[()] * self._count, target_mbs=cut, return_outputs=False)
 
@@ -229,9 +230,8 @@ class Pipeline(Parted):
             loss = self.task.loss(outputs_of(piece, outputs), piece.targets)
         if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.requires_grad:
             raise TaskError("Task: loss must give a scalar tensor that depends on the parameters")
-        weighted = loss * piece.weight
-        self._losses.append(weighted.detach())
-        return self.precision.scaled(weighted)
+        self._losses.append((loss.detach(), piece.weight))
+        return self.precision.scaled(loss)
 
     def _schedule(self, cut: Sequence[Piece]) -> Schedule:
         """One for each shape of microbatch: buffers are made once."""
@@ -239,8 +239,9 @@ class Pipeline(Parted):
         if key not in self._schedules:
             between = self._between(cut[0].inputs)
             group, shared = self._mesh.ranks(STAGE), TENSOR in self.cut_axes()
+            kind = EarlyStage if self.device.type == "cpu" else Stage
             stages = [
-                Stage(
+                kind(
                     chunk, n, self._runs, between[n - 1] if n else (), between[n], self.device, group, self.enter, shared=shared
                 )
                 for n, chunk in sorted(self._chunks.items())
@@ -263,6 +264,11 @@ class Pipeline(Parted):
 
     def _home(self, number: int) -> int:
         return home(number, self._plan.stages, self._plan.schedule)
+
+
+def _weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
+    values = torch.stack([loss for loss, _ in losses])
+    return (values * values.new_tensor([weight for _, weight in losses])).sum()
 
 
 def _check_batch_norm(task: Task, replicas: int, count: int) -> None:

@@ -21,6 +21,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
@@ -31,13 +32,13 @@ from disttrain_runtime.errors import NonFiniteError
 from disttrain_runtime.groups import Group
 from disttrain_runtime.privacy import noise_key
 from disttrain_runtime.privacy_lineage import KEY
-from disttrain_runtime.privacy_noise import noisy
+from disttrain_runtime.privacy_noise import cover_
 from disttrain_runtime.strategies.di_lo_co import DiLoCo, Outer
 from disttrain_runtime.strategies.local import GROUPS
 from disttrain_runtime.strategies.model_averaging import ModelAveraging
 from disttrain_runtime.strategies.releases import Releases, require_parts
 from disttrain_runtime.strategies.still import require_still
-from disttrain_runtime.strategies.weighted_sum import weighted_sum
+from disttrain_runtime.strategies.weighted_sum import pack, unpack
 from disttrain_runtime.task import Task
 
 AVERAGING = "modelAveraging"
@@ -82,13 +83,18 @@ class PrivateAveraging(Releases, DiLoCo):
     @torch.no_grad()
     def come_together(self) -> None:
         number = self.released(self.finished) - 1
-        self.require_alike()
-        told = clipped([c - p for c, p in zip(self.common, self.live, strict=True)], self.privacy.max_grad_norm)
-        self.account.reserve(number, self.enter)
         size = self.group.world_size
         std = self.privacy.noise_multiplier * self.privacy.max_grad_norm / math.sqrt(size)
-        told = noisy(told, std, noise_key(self.account.secret, self.account.span, number, self.group.rank))
-        self.outer_step(range(len(told)), weighted_sum(told, 1 / size, self.room))
+        with self.alike():
+            buckets = pack(self.common, self.room, minus=self.live)
+            told = unpack(buckets, self.live)
+            factor = shrinking(length(told), self.privacy.max_grad_norm)
+            self.account.reserve(number, self.enter)
+            key = noise_key(self.account.secret, self.account.span, number, self.group.rank)
+            cover_(told, std / size, key, factor / size)
+        for bucket in buckets:
+            dist.all_reduce(bucket.flat)
+        self.outer_step(range(len(told)), told)
         self.optimizer.state.clear()
 
     @override
@@ -118,10 +124,9 @@ class PrivateAveraging(Releases, DiLoCo):
         return self.account.metrics(self.released(self.finished))
 
 
-def clipped(tensors: Sequence[Tensor], bound: float) -> list[Tensor]:
-    """All together have this norm at most. Raises NonFiniteError as `shrinking` does."""
-    factor = shrinking(math.sqrt(sum(float(t.to(torch.float64, copy=True).square_().sum()) for t in tensors)), bound)
-    return [t * factor for t in tensors]
+def length(tensors: Sequence[Tensor]) -> float:
+    """The norm of all together, in double precision."""
+    return math.hypot(*(float(torch.linalg.vector_norm(t, dtype=torch.float64)) for t in tensors))
 
 
 def shrinking(norm: float, bound: float) -> float:

@@ -240,7 +240,7 @@ class PrivatePipeline(PrivateParts, Pipeline):
     def _listened(self, cut: Sequence[Piece]) -> Squares:
         """What the layers that are here tell: (microbatches, samples). Leaves the sum of all samples' gradients behind."""
         with self._norms.listening(cut[0].size):
-            super().through(cut)
+            super().through([replace(piece, weight=1.0) for piece in cut])
         like = torch.zeros(cut[0].size, dtype=torch.float64, device=self.device)
         parts, wholes = zip(*(self._norms.squares(number, like) for number in range(len(cut))), strict=True)
         self._norms.forget()
@@ -257,10 +257,10 @@ class PrivatePipeline(PrivateParts, Pipeline):
             return nothing(outputs)
         own = outputs_of(piece, outputs)
         loss, gradient = loss_of(self.task, own, piece.targets)
-        self._losses.append(loss * piece.weight)
+        self._losses.append((loss, piece.weight))
         counts = torch.full((piece.counted,), float(piece.counted), device=self.device)
         if piece.counts is not None:
-            counts = piece.counts[: piece.counted] * piece.weight
+            counts = piece.counts[: piece.counted]
         surrogate: Tensor = (own * gradient * rows(counts, gradient)).sum()
         return surrogate
 

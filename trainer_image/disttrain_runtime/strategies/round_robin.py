@@ -19,6 +19,7 @@ and its turn passes to whoever has its place in the next group, or to the next i
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,7 +28,7 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.groups import Group
-from disttrain_runtime.strategies.common_model import CommonModel, copy
+from disttrain_runtime.strategies.common_model import REPLICA, CommonModel, copy
 from disttrain_runtime.strategies.compression import names_of
 from disttrain_runtime.strategies.compression.letters import Letters
 from disttrain_runtime.strategies.kept import Place, place_of
@@ -83,12 +84,14 @@ class RoundRobin(CommonModel):
             self._mine = self.turn(self.finished) == self.group.rank
             told = self._tell()
         self.group.arrived()  # what was broken off would be in what `catch_up` goes on from
-        for p, c, new, u in zip(self.live, self.common, self._spare, told, strict=True):
+        for c, new, u in zip(self.common, self._spare, told, strict=True):
             torch.add(c, u, out=new)
-            p.add_(u)
         self.common, self._spare = self._spare, self.common
         if self._mine:
             self._after_turn(told)
+        else:
+            for p, u in zip(self.live, told, strict=True):
+                p.add_(u)
 
     def _after_turn(self, told: Sequence[Tensor]) -> None:
         """What this rank has told is in the common model now, and goes from its replica."""
@@ -97,20 +100,29 @@ class RoundRobin(CommonModel):
             copy(self.common, self.live)
         elif weight:
             for p, u in zip(self.live, told, strict=True):
-                p.sub_(u, alpha=1 / weight)
+                p.add_(u).sub_(u, alpha=1 / weight)
         self.untold = [Samples()]
 
     def _tell(self) -> list[Tensor]:
         """One rank's progress times its weight, on all ranks."""
         buckets = _packed(self.live, self.common, self.untold[0].weight if self._mine else None, self.room)
-        self.group.barrier()  # nobody has the new model before everybody has made the step
+        all_are_here = self.group.start_agree([0])
         _spread(buckets, self.turn(self.finished), self._letters)
+        all_are_here()  # nobody has the new model before everybody has made the step
         return unpack(buckets, self.live)
 
     @override
     def copies(self) -> Mapping[Place, Tensor]:
         """The common model stays as it is until a turn makes another one, elsewhere."""
         return {place_of(c): c for c in self.common}
+
+    @override
+    def own_to_keep(self) -> Mapping[str, Any]:
+        """Behind its own turn a replica is the common model, and needs no copy."""
+        own = dict(self.own())
+        if not (self._goes_on or self.untold[0].total):
+            del own[REPLICA]
+        return own
 
     @override
     def catch_up(self, live: Sequence[Tensor], common: Sequence[Tensor]) -> None:
