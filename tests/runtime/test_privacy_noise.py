@@ -13,10 +13,14 @@ pytest.importorskip("torch")
 import torch
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from disttrain_runtime.privacy_noise import BLOCK, noisy, normals
+from disttrain_runtime.privacy_noise import BLOCK, Normals, noisy
 
 pytestmark = pytest.mark.torch
 KEY = b"k" * 32
+
+
+def normals(key: bytes, size: int) -> torch.Tensor:
+    return noisy([torch.zeros(size, dtype=torch.float64)], 1.0, key)[0]
 
 
 def test_the_numbers_are_normal_and_each_its_own() -> None:
@@ -69,7 +73,8 @@ def test_what_is_smaller_than_the_last_bit_moves_as_many_results_as_it_should() 
 def test_noise_is_added_in_double_precision_and_the_sum_is_rounded_once() -> None:
     """To the bit: after a restart the same noise is drawn again, perhaps by another version."""
     values = torch.randn(BLOCK + 3)
-    drawn = torch.cat([normals(KEY + bytes([block] + [0] * 7), size) for block, size in enumerate((BLOCK, 3))])
+    stream = Normals(KEY)
+    drawn = torch.cat([stream.draw(size, 2.5).clone() for size in (BLOCK, 3)])
     for dtype in (torch.float32, torch.bfloat16, torch.float64):
         plain = values.to(dtype)
-        assert torch.equal(noisy([plain], 2.5, KEY)[0], (plain.double() + 2.5 * drawn).to(dtype))
+        assert torch.equal(noisy([plain], 2.5, KEY)[0], (plain.double() + drawn).to(dtype))

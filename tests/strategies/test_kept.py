@@ -67,7 +67,7 @@ def meetings(meet: Meet, count: int) -> tuple[list[bool], bool]:
     for number in range(count):
         run.train(range(2 * number, 2 * number + 2))
         met = run.weights
-        places.append(strategy._kept._tensors["model"]["0.weight"].data_ptr())
+        places.append(strategy._kept.held()["model"]["0.weight"].data_ptr())
         average, strategy.share_scale = strategy.share_scale, _break
         try:
             run.train(range(2 * number + 2, 2 * number + 4))  # breaks off in the middle of the next meeting

@@ -2,66 +2,82 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import put_together, take_apart
+from disttrain_runtime.checkpoint.structure import take_apart
 
 Place = tuple[int, tuple[int, ...]]
 """Where a tensor's values lie in memory: the first one, and how far it is to the next ones."""
+_PLAIN = (int, float, str, type(None))
 
 
 class Kept:
     """One copy, on the device of the original. Memory once made is used again."""
 
     def __init__(self) -> None:
-        self._structure = b""
-        self._tensors: dict[str, dict[str, Tensor]] = {}
+        self._state: dict[str, Any] | None = None
 
     def __bool__(self) -> bool:
-        return bool(self._structure)
+        return self._state is not None
 
+    @torch.no_grad()
     def keep(self, state: Mapping[str, Any], copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
-        """Copy all of it. `copies`: those that there are already, by the place of the original; they are ours from now on."""
-        self._structure, groups = take_apart(state)
-        kept: dict[str, dict[str, Tensor]] = {}
+        """Copy all of it. `copies`: those that there are already, by the place of the original; they are ours from now on.
+
+        Raises TaskError for what no checkpoint could hold.
+        """
         into, out_of = [], []
-        for key, tensors in groups.items():
-            kept[key] = {}
-            for name, tensor in tensors.items():
-                place = copies.get(place_of(tensor)) if copies else None
-                if place is None or not _alike(place, tensor):
-                    place = _place(self._tensors.get(key, {}).get(name), tensor)
-                    into.append(place)
-                    out_of.append(tensor)
-                kept[key][name] = place
+
+        def kept(value: Any, old: Any) -> Any:
+            if not isinstance(value, Tensor):
+                take_apart(state)  # which says what is wrong with it, if anything is
+                return value
+            place = copies.get(place_of(value)) if copies else None
+            if place is None or not _alike(place, value):
+                place = old if isinstance(old, Tensor) and _alike(old, value) else torch.empty_like(value)
+                into.append(place)
+                out_of.append(value)
+            return place
+
+        found = _mapped(state, self._state, kept)
         if into:
             torch._foreach_copy_(into, out_of)
-        self._tensors = kept
+        self._state = found
 
     def held(self) -> dict[str, Any]:
         """What was kept, itself: to be read only, until the next time."""
-        return put_together(self._structure, self._tensors) if self else {}
+        return dict(_mapped(self._state or {}, None, lambda value, _: value))
 
     def give(self) -> dict[str, Any]:
         """What was kept, as copies: whoever loads it may hold on to it."""
-        return put_together(
-            self._structure,
-            {key: {name: t.clone() for name, t in tensors.items()} for key, tensors in self._tensors.items()},
-        )
+        return dict(_mapped(self._state or {}, None, lambda v, _: v.clone() if isinstance(v, Tensor) else v))
+
+
+def _mapped(value: Any, old: Any, leaf: Callable[[Any, Any], Any]) -> Any:
+    """In new containers, with `leaf(it, what old has in its place)` for all that is not plain. It runs at every meeting, and torch's trees, or
+    the JSON of a checkpoint, take twice as long."""
+    if isinstance(value, _PLAIN):
+        return value
+    if isinstance(value, (list, tuple)):
+        olds = old if isinstance(old, (list, tuple)) and len(old) == len(value) else [None] * len(value)
+        items = [_mapped(item, before, leaf) for item, before in zip(value, olds, strict=True)]
+        return tuple(items) if isinstance(value, tuple) else items
+    if not isinstance(value, Tensor) and isinstance(value, Mapping):
+        known = old if isinstance(old, dict) else {}
+        found = {key: _mapped(item, known.get(key), leaf) for key, item in value.items()}
+        return Counter(found) if isinstance(value, Counter) else found
+    return leaf(value, old)
 
 
 def place_of(tensor: Tensor) -> Place:
     """Tensors of one place and shape have the same values."""
     return tensor.data_ptr(), tensor.stride()
-
-
-def _place(old: Tensor | None, new: Tensor) -> Tensor:
-    return old if old is not None and _alike(old, new) else torch.empty_like(new)
 
 
 def _alike(one: Tensor, other: Tensor) -> bool:

@@ -55,8 +55,8 @@ class PrivateApart(Releases, SpendingParts, Apart):
         number = self.released(self._finished) - 1
         # Before all wait for each other: others than rank 0 tell each other something, too.
         self.account.reserve(number, self.enter)
-        with self.alike():
-            require_still(self.model, self._still)
+        self.require_alike()
+        require_still(self.model, self._still)
         common: Mapping[str, Tensor] = self._met.held()["model"]
         named = [(n, p) for n, p in self.model.named_parameters()]
         live = {name: own_part(p) for name, p in named if name in self._velocity}

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -73,15 +72,11 @@ class Releases(Spending):
         """From a part of the data that no other worker ever sees, in an order of its own."""
         return own_share(order, step, self.seat.replica, self.seat.replicas)
 
-    @contextmanager
-    def alike(self) -> Iterator[None]:
-        """A collective, which goes on beside what is done inside. The optimizer's numbers are saved: they may follow from the step, not from
-        the data. Raises TaskError in the end if they do."""
+    def require_alike(self) -> None:
+        """A collective. The optimizer's numbers are saved: they may follow from the step, not from the data."""
         groups: Any = self.optimizer.state_dict()["param_groups"]
         digest = zlib.crc32(repr(groups).encode())
-        agreed = self.group.start_agree([digest, -digest])
-        yield
-        largest, negative_smallest = agreed()
+        largest, negative_smallest = self.group.agree([digest, -digest])
         if largest != -negative_smallest:
             raise TaskError(
                 "Task: with strategy.privacy.unit worker the optimizer's groups hold other numbers on this rank than on another, so they follow from "
