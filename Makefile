@@ -43,7 +43,7 @@ test: check test-fast test-torch test-cluster ## from pure functions to the real
 
 .PHONY: test-all
 test-all: ## the same with every case of every story: some two hours on two cores
-	@$(MAKE) --no-print-directory test BUT=
+	@$(MAKE) --no-print-directory test accuracy BUT=
 
 .PHONY: check
 check: setup ## format, lint, types, import contracts
@@ -74,7 +74,7 @@ test-torch: setup ## real gloo processes
 	@$(PY) -m pytest -q -n $(STORIES) $(AGAIN) -m 'torch and not accuracy $(BUT)'
 
 .PHONY: accuracy
-accuracy: setup ## asynchronous strategies beside the spread of five synchronous seeds: minutes, not part of `make test`
+accuracy: setup ## asynchronous strategies beside the spread of five synchronous seeds; part of `make test-all`
 	@$(PY) -m pytest -q -m accuracy
 
 .PHONY: test-cluster

@@ -38,7 +38,7 @@ def _costs(rows: dict[str, Any], file: Path) -> None:
             times.plot([r["low"], r["high"]], [place + shift] * 2, color=colour, linewidth=1.5)
             times.plot([r["median"]], [place + shift], "o", color=colour, markersize=5)
     times.axvline(1, color="grey", linewidth=0.8)
-    times.set(xlabel="bare time / our time: wall clock (red), processor (green); quartiles", xlim=(0.5, 1.5))
+    times.set(xlabel="bare time / our time: wall clock (red), processor (green); 95 % intervals", xlim=(0.5, 1.5))
     figure.savefig(file, dpi=110)
     pyplot.close(figure)
 

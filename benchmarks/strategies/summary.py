@@ -20,7 +20,7 @@ def sentence(found: Found) -> str:
     idle = max(abs(b["measured"] - b["formula"]) for b in found["bubble"])
     return (
         f"bytes on the wire: {_within(wire, report.BYTES_OFF)} of {len(wire)} rows within {report.BYTES_OFF:.0%}, at most {max(wire):.1%} off. "
-        f"Idle time of pipelines: at most {100 * idle:.1f} points off. Step time, five groups of processes each: {_times(rows, 'race')}; "
+        f"Idle time of pipelines: at most {100 * idle:.1f} points off. Step time, five or more groups of processes each: {_times(rows, 'race')}; "
         f"with batches four times as large {_times(rows, 'long')}. {_link(found['link'])}"
     ).replace("%", " %")
 

@@ -74,11 +74,6 @@ def test_a_parameter_server_says_how_many_and_how_old(synchronization: dict[str,
             {"privacy": NOISE, "parallelism": {"tensor": 2}, "precision": "bf16"},
             "is rounded and may be longer: use fp32",
         ),
-        ({"privacy": NOISE, "parallelism": {"tensor": 2, "sequence": True}}, "with privacy leave sequence out"),
-        (
-            {"privacy": NOISE, "parallelism": {"pipeline": {"stages": 2, "schedule": "zeroBubble"}}},
-            "with privacy choose another schedule",
-        ),
         ({"synchronization": {"servers": 2}}, "servers is for parameterServer"),
         ({"synchronization": {"maxStaleness": 2}}, "maxStaleness is for parameterServer and asyncRing"),
         (
@@ -130,6 +125,7 @@ SERVERS = {"synchronization": {"method": "parameterServer", "servers": 4}}
         ({"parallelism": {"tensor": 2, "shard": "full"}, "compression": HALF}, 2, 2, None),
         ({"parallelism": {"tensor": 2}}, 2, 1, None),
         ({"parallelism": {"shard": "full"}, "compression": HALF}, 1, 1, None),
+        ({"parallelism": {"shard": "hybrid", "pipeline": {"stages": 2}}}, 2, 2, None),
     ],
 )
 def test_what_so_few_ranks_cannot_do_is_refused_by_the_api_server_and_by_torchrun(
@@ -140,6 +136,12 @@ def test_what_so_few_ranks_cannot_do_is_refused_by_the_api_server_and_by_torchru
     assert len(said) == (reason is not None) and all(str(reason) in words for words in said)
     ours = combinations.too_few_ranks(strategy_config(strategy), workers * processes)
     assert [words.partition(" (auto is ")[0] for words in said] == [f"strategy.{words}" for words in ours]
+
+
+def test_workers_that_are_stages_come_in_whole_pipelines() -> None:
+    strategy = {"parallelism": {"shard": "hybrid", "pipeline": {"stages": 2}}}
+    (said,) = refusals({"image": "x", "entrypoint": "a:b", "workers": 3, "processesPerWorker": 2, "strategy": strategy})
+    assert "pipeline.stages must divide workers" in said
 
 
 def test_a_job_may_have_more_servers_than_ranks_while_it_is_small() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from benchmarks.strategies import report
-from benchmarks.strategies.ratio import ratio
+from benchmarks.strategies.ratio import ratio, sure_ratio
 
 COUNTS = {"ranks": 3, "ours_bytes": 101.0, "formula_bytes": 100.0, "ours_megabytes": 39.4, "bare_megabytes": 37.0}
 SPREAD = {"low": 0.9, "median": 1.0, "high": 1.1}
@@ -111,3 +111,10 @@ def test_a_ratio_is_taken_pair_by_pair() -> None:
     """While the machine was three times slower both were."""
     assert ratio([1.0, 3.0, 1.0], [2.0, 6.0, 2.0]) == {"low": 0.5, "median": 0.5, "high": 0.5}
     assert ratio([1.0, 1.0, 1.0], [1.0, 2.0, 4.0])["median"] == pytest.approx(0.5)
+
+
+def test_the_more_pairs_the_surer_the_median() -> None:
+    """Tables of the binomial distribution say: of 15 the 4th and the 12th, of 100 the 40th and the 61st."""
+    for pairs, low, high in ((15, 4, 12), (100, 40, 61)):
+        found = sure_ratio([float(n) for n in range(1, pairs + 1)], [1.0] * pairs)
+        assert found == {"low": low, "median": (pairs + 1) / 2, "high": high}

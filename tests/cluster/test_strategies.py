@@ -107,7 +107,7 @@ def stages(schedule: str) -> Wire:
 SAMPLES_HIDE = {"noiseMultiplier": 0.6, "maxGradNorm": 1.0, "delta": 1e-5}
 WORKERS_HIDE = {"unit": "worker", "noiseMultiplier": 0.01, "maxGradNorm": 4.0, "delta": 1e-5}
 CASES = {
-    "all-reduce": Case({"synchronization": {"method": "allReduce"}}, workers=2, processes=1),
+    "all-reduce": Case({"synchronization": {"method": "allReduce", "staticGraph": True, "bucketMegabytes": 1}}, workers=2, processes=1),
     "fp16-gradients": compressed("fp16"),
     "bf16-gradients": compressed("bf16"),
     "power-sgd": compressed("powerSGD", rank=2),
@@ -141,7 +141,7 @@ CASES = {
     "fsdp-tensor": cut(processes=4, learning=LANGUAGE, shard="full", tensor=2),
     "tensor": cut(learning=LANGUAGE, tensor=2),
     "sequence": cut(learning=LANGUAGE, tensor=2, sequence=True),
-    "gpipe": cut(pipeline=stages("gpipe")),
+    "gpipe": cut(pipeline=stages("gpipe") | {"split": ["5"]}),
     "one-forward-one-backward": cut(pipeline=stages("1f1b")),
     "interleaved-1f1b": cut(pipeline=stages("interleaved1f1b")),
     "zero-bubble": cut(pipeline=stages("zeroBubble")),
@@ -149,6 +149,14 @@ CASES = {
     "pipeline-shard": cut(workers=2, pipeline=stages("1f1b"), shard="full"),
     "transformer-pipeline-data": cut(processes=4, learning=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b")),
     "pipeline-tensor": cut(processes=4, learning=LANGUAGE, pipeline=stages("1f1b"), tensor=2),
+    "pipeline-tensor-data": cut(workers=2, processes=4, learning=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b"), tensor=2),
+    "pipeline-hybrid": cut(workers=2, pipeline=stages("1f1b"), shard="hybrid"),
+    "model-averaging-top-k": together(method("modelAveraging", 8), 8, compression={"method": "topK", "ratio": 0.1}),
+    "gossip-sign": together(method("gossip", 10, meetEverySteps=10), 10, compression={"method": "sign"}),
+    "private-servers": replace(
+        together(method("parameterServer", 15), 15, privacy=SAMPLES_HIDE, activationCheckpointing=True),
+        learning=PRIVATE_DIGITS, measures=("epsilon",),
+    ),
     "diloco-top-k": together(method("diLoCo", 10, everySteps=10), 10, compression={"method": "topK", "ratio": 0.1}),
     "diloco-tensor": together(
         cut(workers=2, learning=LANGUAGE, sources=SURVIVOR, tensor=2), 10, synchronization={"method": "diLoCo", "everySteps": 10}
@@ -204,7 +212,7 @@ CASES = {
 
 ALWAYS = (
     "all-reduce", "power-sgd", "parameter-server-late", "diloco", "round-robin", "async-ring", "gossip", "private",
-    "speech", "fsdp-full", "zero-bubble", "transformer-pipeline-data", "diloco-tensor", "private-fsdp",
+    "speech", "fsdp-full", "zero-bubble", "transformer-pipeline-data", "diloco-tensor", "private-fsdp", "model-averaging",
 )  # fmt: skip
 """One of each kind; `make test-all` trains in the other ways, too."""
 

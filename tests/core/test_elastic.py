@@ -204,6 +204,11 @@ def test_where_two_workers_hold_a_model_both_leave_and_the_one_that_lives_waits(
     assert orders[f"uid-{other}"].membership is None and orders["uid-2"].membership.workers == 2
 
 
+def test_workers_that_are_stages_leave_together_however_many_ranks_they_have() -> None:
+    job = stages_of_two(running(), processes=2, workers_per_replica=2)
+    assert ask(job, dead(0), at_work(1), at_work(2), at_work(3)).status.seats == (2, 3)
+
+
 def test_of_broken_replicas_those_stay_who_have_all_parts_together() -> None:
     """Three stages, two replicas; one has lost its second stage, the other one its third."""
     job = an_elastic_job(running(), workers=6, least=1, ranks_per_replica=3)

@@ -94,11 +94,11 @@ def test_an_unknown_method_is_named(tmp_path: Path) -> None:
 
 def test_what_makes_no_sense_together_is_refused_also_without_an_api_server(tmp_path: Path) -> None:
     strategy = StrategyConfig(
-        synchronization=Synchronization(method="modelAveraging"), compression=Compression(method="topK")
+        synchronization=Synchronization(method="modelAveraging"), compression=Compression(method="topK", rank=2)
     )
     code, (failure,) = heard(RunConfig(entrypoint="support.gloo_tasks:build", strategy=strategy), tmp_path)
     assert (code, failure.failure_class) == (64, "EntrypointError")
-    assert failure.message.startswith("strategy: modelAveraging and gossip exchange whole models")
+    assert failure.message.startswith("strategy: compression.rank is for powerSGD")
 
 
 RUN = json.dumps(asdict(RunConfig(entrypoint="a:b")))

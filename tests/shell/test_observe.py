@@ -38,6 +38,11 @@ def test_another_number_of_workers_rewinds_a_model_that_is_cut_over_all_ranks() 
     assert rewinds == {"full": True, "hybrid": False}
 
 
+def test_where_a_worker_is_a_stage_a_replica_is_as_many_workers() -> None:
+    cuts = {s: {"parallelism": {"shard": s, "pipeline": {"stages": 3}}} for s in ("full", "hybrid")}
+    assert {s: a_seen_job(strategy=c).spec.workers_per_replica for s, c in cuts.items()} == {"full": None, "hybrid": 3}
+
+
 def test_recovery_rules_and_budget_are_understood() -> None:
     rules = [{"onExitCodes": [3, 4], "action": "Fail"}, {"onReason": "OutOfMemory", "action": "Ignore"}]
     spec = a_seen_job(recovery={"rules": rules, "budget": {"failures": 0}}).spec

@@ -181,7 +181,32 @@ def test_compressed_changes_that_say_nearly_all_train_the_same(cut: str, method:
             )
 
 
-@pytest.mark.parametrize("method", ["asyncRing", *more("roundRobin")])
+@pytest.mark.parametrize("cut", ["pipeline", *more("tensor", "shard")])
+def test_compressed_averaging_of_a_cut_model_trains_what_that_of_whole_ones_trains(cut: str) -> None:
+    """Changes are averaged, moments stay at home; the first step is synchronous."""
+    every = Compression(method="topK", ratio=1.0)
+    whole = Way(2, StrategyConfig(synchronization=METHODS["modelAveraging"], compression=every), *UNEVEN)
+    expected, _ = together(2, trained, whole)
+    found, *_ = together(4, trained, way(cut, "modelAveraging", compression=every))
+    torch.testing.assert_close(row_of(found), row_of(expected), rtol=5e-4, atol=5e-4)
+
+
+def row_of(model: dict[str, object]) -> torch.Tensor:
+    return torch.cat([torch.tensor(value).flatten() for value in model.values()])
+
+
+@pytest.mark.parametrize("method", ["allReduce", *more("diLoCo", "gossip")])
+def test_two_pipelines_of_workers_train_what_two_ranks_train(method: str) -> None:
+    """`shard: hybrid`: each stage is cut over two ranks. What goes from one pipeline to the other is compressed, and loses nothing."""
+    every, chosen = Compression(method="topK", ratio=1.0), METHODS.get(method, Synchronization())
+    whole = StrategyConfig(synchronization=chosen, compression=every, max_grad_norm=0.5)
+    expected, _ = together(2, trained, Way(2, whole, 24, 8))
+    cut = replace(whole, parallelism=replace(CUTS["pipeline"], shard="hybrid", microbatches=2))
+    found, *_ = together(8, trained, Way(8, cut, 24, 8, per_worker=2))
+    torch.testing.assert_close(row_of(found), row_of(expected), rtol=5e-4, atol=5e-4)
+
+
+@pytest.mark.parametrize("method", ["asyncRing", "gossip", *more("roundRobin")])
 @pytest.mark.parametrize("cut", ["tensor", *more("shard", "pipeline")])
 def test_compressed_progress_that_says_nearly_all_trains_the_same(cut: str, method: str) -> None:
     """Between two meetings. At a meeting all is told that was left out."""

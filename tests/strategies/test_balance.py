@@ -71,6 +71,15 @@ def test_every_spot_of_the_grid_is_taken_once(replicas: int, stages: int, shards
     assert {s.replicas for s in spots} == {replicas}
 
 
+@given(st.integers(1, 3), st.integers(1, 3), st.integers(2, 3), st.integers(1, 2))
+def test_a_stage_that_is_cut_lies_in_one_worker(copies: int, stages: int, cut: int, shards: int) -> None:
+    per_worker = cut * shards
+    world = copies * stages * per_worker
+    spots = [spot_of(rank, world, stages, shards, cut) for rank in range(world)]
+    assert len({(s.replica, s.stage, s.shard) for s in spots}) == world
+    assert [s.stage for s in spots] == [rank // per_worker % stages for rank in range(world)]
+
+
 @pytest.mark.parametrize(
     ("begins", "says"),
     [

@@ -129,6 +129,28 @@ def test_a_part_that_a_replica_holds_costs_no_step(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.parametrize(
+    ("how", "world", "victim", "steps", "source"),
+    [({"tensor": 2}, 8, 2, (7, 8), "survivor"), *more(({"shard": "hybrid"}, 8, 2, (7, 8), "survivor"), ({"shard": "hybrid"}, 4, 1, (6,), "buddy"))],
+    ids=str,
+)  # fmt: skip
+def test_a_death_in_a_grid_of_three_axes_costs_no_bit(
+    tmp_path: Path, how: dict[str, object], world: int, victim: int, steps: tuple[int, ...], source: str
+) -> None:
+    """Two stages of two ranks each. With a second replica of them, that one has the dead rank's part."""
+    config, env = cut(stages=2, microbatches=2, **how), {"LOCAL_WORLD_SIZE": "2"}
+    run(tmp_path, "quiet", config, world, env=env)
+    ranks, door = stopped(tmp_path, config, world, 7 * 2 - 1, env=env)
+    with ranks:
+        ranks.kill(victim)
+        door.open()
+        holding(ranks, *(r for r in range(world) if r != victim))
+        ranks.regroup(incarnation=2)
+        assert ranks.ended() == [0] * world, "\n".join(ranks.output(r) for r in range(world))
+    assert went_on(ranks)[-1] in [(step, source) for step in steps]
+    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+
+
 def test_a_replica_fewer_is_no_reason_to_go_back_either(tmp_path: Path) -> None:
     """Two replicas of a pipeline become one."""
     config = piped(2, config=SPLIT)

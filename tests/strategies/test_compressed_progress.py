@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.strategies import test_async_ring, test_di_lo_co, test_round_robin
+from tests.strategies import test_async_ring, test_di_lo_co, test_gossip, test_round_robin
 from tests.strategies.test_local_recovery import killed_at_13
 
 from disttrain_contract.env import RunConfig
@@ -97,10 +97,32 @@ def test_the_largest_changes_go_round_the_ring_and_the_rest_does_before_a_meetin
     torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
 
 
+def test_models_are_averaged_by_their_largest_changes(tmp_path: Path) -> None:
+    """That is diLoCo with an outer step of 1 and no momentum, as often as modelAveraging meets: every 8 steps."""
+    run(tmp_path, "job", sparse(config("modelAveraging")))
+    formula = test_di_lo_co.expected(3, 8, 1, 1.0, 0.0, told=largest)
+    torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
+
+
+def test_in_gossip_a_rank_gives_away_just_what_its_letter_says(tmp_path: Path) -> None:
+    run(tmp_path, "job", sparse(config("gossip", meet_every_steps=6)))
+    torch.testing.assert_close(weights(tmp_path, "job"), test_gossip.expected(3, 6, largest), rtol=1e-3, atol=1e-4)
+
+
+def test_compressed_gossip_goes_on_from_its_last_meeting_with_the_same_bits(tmp_path: Path) -> None:
+    """Plain SGD, so that the dead rank had nothing of its own. Survivor and successor must know where all have met."""
+    chosen = sparse(config("gossip", "--optimizer=sgd", meet_every_steps=4))
+    run(tmp_path, "quiet", chosen)
+    with killed_at_13(tmp_path, chosen) as ranks:
+        ranks.regroup(incarnation=2)
+        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+
+
 NEARLY_ALL: dict[str, dict[str, Any]] = {"powerSGD": {"rank": 24}, "topK": {"ratio": 1.0}, "bf16": {}, "fp16": {}}
 
 
-@pytest.mark.parametrize("method", ["roundRobin", "asyncRing"])
+@pytest.mark.parametrize("method", ["roundRobin", "asyncRing", *more("gossip")])
 def test_with_the_rest_kept_what_says_nearly_all_trains_the_same(tmp_path: Path, method: str) -> None:
     plain = config(method, every_steps=4)
     plain = replace(plain, entrypoint=SLOW_RING) if method == "asyncRing" else plain

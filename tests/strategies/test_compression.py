@@ -224,19 +224,40 @@ def drawn(rank: int, count: int) -> torch.Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(rank))
 
 
+UNTIED: dict[str, Any] = {"classes": 3}
+"""With two, their gradients are equally large, and rounding would say which is among the largest."""
+
+
+def signs(values: list[torch.Tensor]) -> list[torch.Tensor]:
+    """(‖v‖₁ / n) · sign(v) of each parameter."""
+    return [v.abs().mean() * v.sign() for v in values]
+
+
+def tenth(values: list[torch.Tensor]) -> list[torch.Tensor]:
+    """The largest of all parameters together."""
+    row = torch.cat([v.flatten() for v in values]).abs()
+    least = row.topk(math.ceil(0.1 * len(row))).values[-1]
+    return [v * (v.abs() >= least) for v in values]
+
+
 @pytest.mark.parametrize("world", [3, *more(2, 4)])
-def test_signs_train_what_the_formula_of_the_paper_trains(world: int) -> None:
+@pytest.mark.parametrize(
+    ("how", "told"),
+    [(Compression(method="sign"), signs), (Compression(method="topK", ratio=0.1), tenth)],
+    ids=["sign", "topK"],
+)
+def test_a_coarse_message_trains_what_the_formula_of_its_paper_trains(world: int, how: Compression, told: Any) -> None:
     """Through the end of an epoch, whose batch has 4 samples in place of 8; whole batches, and parts of them."""
-    expected = signed(world, steps=8)
-    configs = {"whole": compressed("sign"), "in parts": compressed("sign", accumulate=3)}
-    for found in together(world, each, configs, trained, {}, 8):
+    expected = with_feedback(world, 8, told)
+    configs = {parts: StrategyConfig(compression=how, accumulate=parts) for parts in (1, 3)}
+    for found in together(world, each, configs, trained, UNTIED, 8):
         for weights in found.values():
             torch.testing.assert_close(torch.tensor(weights), expected, rtol=1e-5, atol=1e-6)
 
 
-def signed(world: int, steps: int) -> torch.Tensor:
-    """v = g + e, sent (‖v‖₁ / n) · sign(v) of each parameter, e ← v - what was sent; all ranks apply the mean."""
-    task = smooth()
+def with_feedback(world: int, steps: int, told: Any) -> torch.Tensor:
+    """v = g + e, sent what is `told` of v, e ← v - what was sent; all ranks apply the mean."""
+    task = smooth(**UNTIED)
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
     parameters = list(task.model.parameters())
     optimizer = task.optimizer(parameters)
@@ -250,9 +271,9 @@ def signed(world: int, steps: int) -> torch.Tensor:
             share = order.share(step, rank, world)
             inputs, targets = zip(*(task.train_data[i] for i in share.indices), strict=True)
             loss = share.weight(world) * task.loss(task.model(torch.stack(inputs)), torch.stack(targets))
-            for p, e, g in zip(parameters, residual, torch.autograd.grad(loss, parameters), strict=True):
-                sent = (g + e).abs().mean() * (g + e).sign()
-                e.add_(g - sent)
+            values = [g + e for g, e in zip(torch.autograd.grad(loss, parameters), residual, strict=True)]
+            for p, e, v, sent in zip(parameters, residual, values, told(values), strict=True):
+                e.copy_(v - sent)
                 p.grad += sent / world
         optimizer.step()
         schedule.step()

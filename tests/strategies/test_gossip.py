@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -54,9 +55,10 @@ def test_pairs_are_drawn_anew() -> None:
     assert partners == [set(range(1, 8))] * 2
 
 
-def expected(world: int, meet: int) -> torch.Tensor:
-    """The formula, plainly."""
+def expected(world: int, meet: int, told: Callable[[torch.Tensor], torch.Tensor] | None = None) -> torch.Tensor:
+    """The formula, plainly. `told`: what compression leaves of how far a rank has come since the last meeting."""
     group = Replicas(world)
+    met = group.parameters(0)
     for step in range(STEPS):
         before = [group.parameters(r) for r in range(world)]
         group.counts[:] = 0
@@ -67,8 +69,12 @@ def expected(world: int, meet: int) -> torch.Tensor:
             [b + f * (group.parameters(r) - b) for r, (b, f) in enumerate(zip(before, factors, strict=True))]
         )
         mixed = torch.tensor(mixing(step + 1, world)) @ after
+        if told is not None:
+            letters = torch.stack([told(x - met) for x in after])
+            mixed = after + torch.tensor(mixing(step + 1, world)) @ letters - letters
         if (step + 1) % meet == 0 or step + 1 == STEPS:
-            mixed = mixed.mean(dim=0).expand(world, -1)
+            met = mixed.mean(dim=0)
+            mixed = met.expand(world, -1)
         for rank in range(world):
             group.put(rank, mixed[rank])
     return group.parameters(0)

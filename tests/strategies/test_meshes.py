@@ -40,12 +40,15 @@ CHOSEN = [
     Way(4, stages(2, "zeroBubble", 3, tensor=2)),
     Way(8, StrategyConfig(parallelism=Parallelism(shard="hybrid", tensor=2), max_grad_norm=0.5), per_worker=4),
     Way(4, StrategyConfig(parallelism=Parallelism(tensor=2), accumulate=3, max_grad_norm=0.5), samples=33, batch_size=16),
+    Way(4, stages(2, "zeroBubble", 3, shard="hybrid"), per_worker=2),
+    Way(8, stages(2, "1f1b", 2, shard="hybrid"), per_worker=2),
+    Way(8, stages(2, "gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(
     "way",
-    [*CHOSEN[2:4], *SAMPLE[::2], *more(*CHOSEN[:2], *CHOSEN[4:], *SAMPLE[1::2])],
+    [CHOSEN[0], *CHOSEN[2:4], CHOSEN[7], *SAMPLE[::2], *more(CHOSEN[1], *CHOSEN[4:7], *CHOSEN[8:], *SAMPLE[1::2])],
     ids=lambda way: f"{way.world}-{way}",
 )
 def test_it_trains_what_one_process_trains(way: Way) -> None:

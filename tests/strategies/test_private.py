@@ -23,7 +23,7 @@ from torch import nn
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Progress, Restore
-from disttrain_contract.strategy import Privacy, StrategyConfig
+from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.data import Batch, training_batches
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.generators import reseed
@@ -38,6 +38,7 @@ from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.accounted import drawn_share
 from disttrain_runtime.strategies.private import Private, require_single_samples
 from disttrain_runtime.task import Task
+from support import split_tasks
 from support.cases import more
 from support.gloo_ranks import Door, Ranks, digests
 from support.gloo_tasks import build
@@ -93,9 +94,9 @@ def plain(**more: Any) -> Task:
 
 
 def one_process(
-    secret: bytes, span: Span, privacy: Privacy = PRIVACY, make: Callable[[], Task] = plain
+    secret: bytes, span: Span, privacy: Privacy = PRIVACY, make: Callable[[], Task] = plain, limit: float | None = None
 ) -> dict[str, torch.Tensor]:
-    """The formula, sample by sample."""
+    """The formula, sample by sample. `limit`: of the norm of the whole gradient, noise and all."""
     reseed(0, Stream.BUILD, 0, 0)
     task = make()
     parameters = list(task.model.parameters())
@@ -115,6 +116,8 @@ def one_process(
         std = privacy.noise_multiplier * privacy.max_grad_norm
         for parameter, total in zip(parameters, noisy(sums, std, noise_key(secret, span, step)), strict=True):
             parameter.grad = total / BATCH
+        if limit is not None:
+            nn.utils.clip_grad_norm_(parameters, limit)
         optimizer.step()
         schedule.step()
     return dict(task.model.state_dict())
@@ -140,6 +143,46 @@ def test_any_number_of_ranks_trains_what_the_formula_says_sample_by_sample(
     assert '"loss"' not in history
     measured = [line["training"] for line in map(json.loads, history.splitlines()) if "training" in line]
     assert len(measured) == STEPS and measured[-1]["epsilon"] == told.progress.metrics["epsilon"]
+
+
+@pytest.mark.parametrize(
+    "chosen",
+    [
+        {"activation_checkpointing": True, "max_grad_norm": 0.2},
+        {"synchronization": Synchronization(method="parameterServer", servers=2), "max_grad_norm": 0.2},
+    ],
+    ids=["recomputed", "servers"],
+)
+def test_whatever_else_is_chosen_the_sum_is_the_same(tmp_path: Path, chosen: dict[str, Any]) -> None:
+    """Blocks that are computed again count once; the whole gradient is clipped behind its noise, which costs no privacy."""
+    strategy, entrypoint = StrategyConfig(privacy=PRIVACY, **chosen), "support.split_tasks:build"
+    config = replace(TASK, entrypoint=entrypoint, args=(*PLAIN[:3], "--sgd=0.5"), strategy=strategy)
+    told = run(tmp_path, volume(tmp_path, "job"), config, world=3).told
+    (span,) = book(tmp_path / "job").spans
+    make = partial(split_tasks.build, steps=STEPS, samples=SAMPLES, batch_size=BATCH, sgd=0.5)
+    found = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
+    for name, value in one_process(b"s" * 32, span, make=make, limit=0.2).items():
+        torch.testing.assert_close(found[name], value, rtol=2e-5, atol=2e-6)
+    assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
+
+
+def test_steps_that_servers_run_again_after_a_death_are_the_same_releases(tmp_path: Path) -> None:
+    """All go back to the meeting after step 16."""
+    strategy = StrategyConfig(privacy=PRIVACY, synchronization=Synchronization(method="parameterServer"))
+    door = Door(tmp_path, 19)
+    config = replace(TASK, args=("--steps=24", *PLAIN[1:], f"--doors={tmp_path}", "--at=[19]"), strategy=strategy)
+    for name in ("quiet", "job"):
+        with Ranks(tmp_path / f"{name}-logs", config, 2, job_dir=volume(tmp_path, name), regroups=True) as ranks:
+            door.arrive()
+            if name == "job":
+                ranks.kill(1)
+            door.open()
+            if name == "job":
+                ranks.regroup(incarnation=2)
+            assert ranks.ended() == [0, 0], ranks.output(0)
+    assert ranks.told.of(Restore)[-1] == Restore(step=16, source="survivor")
+    assert digests(tmp_path / "job", 24) == digests(tmp_path / "quiet", 24)
+    assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
 
 
 class Aside(nn.Module):

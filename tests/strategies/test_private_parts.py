@@ -29,7 +29,7 @@ from disttrain_runtime.strategies.private_parts import PrivateParts
 from disttrain_runtime.strategies.sample_norms import require_measurable
 from disttrain_runtime.task import Task
 from support import split_tasks
-from support.cases import more
+from support.cases import chosen, more
 from support.gloo_ranks import Door, Ranks, digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -88,6 +88,32 @@ def test_any_cut_trains_what_the_formula_says_sample_by_sample(tmp_path: Path, n
             found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5, msg=lambda m, w=weight: f"{w}: {m}"
         )
     assert told.progress.loss is None, "the loss on training data is not covered by epsilon, so nobody is told"
+
+
+BESIDE = {
+    "sequence": (2, Parallelism(tensor=2, sequence=True)),
+    "zero bubble": (2, Parallelism(stages=2, microbatches=2, schedule="zeroBubble")),
+    "shard and sequence": (4, Parallelism(shard="full", tensor=2, sequence=True)),
+    "pipeline and sequence": (4, Parallelism(stages=2, microbatches=2, tensor=2, sequence=True)),
+    "pipeline and hybrid": (4, Parallelism(stages=2, microbatches=2, shard="hybrid")),
+    "shard": CUTS["shard"],
+}
+
+
+@pytest.mark.parametrize("recomputed", [True, *more(False)])
+@pytest.mark.parametrize("name", chosen(BESIDE, "sequence", "zero bubble"))
+def test_each_layer_is_heard_once_and_whole_however_it_is_computed(tmp_path: Path, name: str, recomputed: bool) -> None:
+    """Places of a sequence on several ranks, a backward pass in halves, blocks that are computed again. The whole gradient is clipped, too."""
+    world, parallelism = BESIDE[name]
+    strategy = StrategyConfig(
+        privacy=SILENT, parallelism=parallelism, activation_checkpointing=recomputed, max_grad_norm=0.2
+    )
+    config = replace(PARTS, entrypoint="support.split_tasks:build_sequences", strategy=strategy)
+    trained(tmp_path, volume(tmp_path, "job"), config, world)
+    (span,) = book(tmp_path / "job").spans
+    found, make = state(tmp_path, "job"), partial(split_tasks.build_sequences, **SMALL)
+    for weight, value in one_process(b"s" * 32, span, SILENT, make, limit=0.2).items():
+        torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 
 @pytest.mark.parametrize("name", ["tensor", "pipeline and shard", *more("shard", "hybrid", "pipeline and tensor")])

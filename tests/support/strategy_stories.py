@@ -37,12 +37,17 @@ LOOK_SECONDS = 0.0005
 
 
 def smooth(
-    steps: int = 32, samples: int = 44, batch_size: int = 8, width: int = 16, learning_rate: float = 0.05
+    steps: int = 32,
+    samples: int = 44,
+    batch_size: int = 8,
+    width: int = 16,
+    learning_rate: float = 0.05,
+    classes: int = 2,
 ) -> Task:
     """Nothing random in it: what one rank trains, many must train."""
     torch.manual_seed(3)
     return Task(
-        model=nn.Sequential(nn.Linear(12, width), nn.Tanh(), nn.Linear(width, 2)),
+        model=nn.Sequential(nn.Linear(12, width), nn.Tanh(), nn.Linear(width, classes)),
         train_data=Points(samples, 0.0),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.SGD, lr=learning_rate, momentum=0.9),

@@ -114,6 +114,12 @@ class StrategyConfig:
         return split.tensor == split.stages == 1 and split.shard == NONE
 
     @property
+    def steps_outside(self) -> bool:
+        """Replicas exchange what they have changed, and a common model takes a step with it. Whole models can be neither compressed nor clipped."""
+        method, hides_workers = self.synchronization.method, self.privacy is not None and self.privacy.unit == WORKER
+        return method == "diLoCo" or (method == "modelAveraging" and (self.compression.method != NONE or hides_workers))
+
+    @property
     def home(self) -> str | None:
         """module:class of the technique; None: no such method. Where ranks have no whole model, that decides; stages may be cut in turn."""
         split, in_step = self.parallelism, self.synchronization.method == ALL_REDUCE
@@ -123,11 +129,13 @@ class StrategyConfig:
         if self.privacy is not None:
             if self.privacy.unit == WORKER:
                 return PRIVATE.format("_averaging:PrivateAveraging" if self.replicas_only else f"_apart:Private{cut}")
+            if self.synchronization.method == "parameterServer":
+                return PRIVATE.format("_served:PrivateServed")
             whole, alone = self.replicas_only, not in_step
             module = ("" if whole else "_parts") + ("_alone" if alone else "")
             return PRIVATE.format(f"{module}:Private{'' if whole else cut}{'Alone' if alone else ''}")
         if self.replicas_only:
-            return METHODS[self.synchronization.method]
+            return METHODS["diLoCo" if self.steps_outside else self.synchronization.method]
         return CUTS[cut] if in_step else APART.format(cut)
 
 

@@ -55,7 +55,7 @@ class Parallelism(ApiModel):
     pipeline: Pipeline | None = Field(None, description="Split layers into stages.")
     shard: Literal["none", "full", "hybrid"] = Field(
         "none",
-        description="Shard parameters, gradients and optimizer state over replicas (FSDP): full over all ranks (with pipeline: those that have the stage), hybrid over those of a worker.",
+        description="Shard parameters, gradients and optimizer state over replicas (FSDP): full over all ranks (with pipeline: those that have the stage), hybrid over those of a worker (with pipeline: a worker is a stage).",
     )
 
 

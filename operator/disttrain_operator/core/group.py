@@ -53,7 +53,7 @@ def free(world: World) -> Iterator[int]:
 def together(job: Job, processes: int) -> int:
     """Workers that hold one replica of the model."""
     ranks = job.spec.ranks_per_replica
-    return ranks // gcd(ranks, processes)
+    return job.spec.workers_per_replica or ranks // gcd(ranks, processes)
 
 
 def whole(world: World, places: tuple[int, ...]) -> tuple[int, ...]:

@@ -68,6 +68,8 @@ class Spec:
     """How small the group may become; None: it keeps its size."""
     ranks_per_replica: int = 1
     """So many hold a model together, and come and go together."""
+    workers_per_replica: int | None = None
+    """The same, where it does not depend on how many ranks a worker has."""
     standby: int = 0
     processes: int | None = None
     suspend: bool = False

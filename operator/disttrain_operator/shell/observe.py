@@ -149,6 +149,7 @@ def _spec(spec: Raw, name: str) -> Spec:
         avoid_marked_nodes=recovery.get("avoidMarkedNodes") is not False,
         tells_steps=raw.text(spec, "entrypoint") is not None,
         ranks_per_replica=(raw.integer(cut, "tensor") or 1) * (raw.integer(raw.obj(cut, "pipeline"), "stages") or 1),
+        workers_per_replica=raw.integer(raw.obj(cut, "pipeline"), "stages") if cut.get("shard") == "hybrid" else None,
         meets_seldom=_method(spec) not in (None, "allReduce"),
         resize_rewinds=cut.get("shard") == "full",
         drills=tuple(_planned(spec)),

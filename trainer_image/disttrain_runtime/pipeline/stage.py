@@ -36,6 +36,8 @@ class Turn:
     luck: int = 0
     weights: Sequence[float] = ()
     """Of the last run: by which each microbatch's loss counts."""
+    halves: bool = True
+    """Whether a schedule may go backward to the inputs first, and to the weights later."""
     microbatch: int = 0
 
 
@@ -110,7 +112,8 @@ class Stage(PipelineStage):
         self._chunk.turn.microbatch = bwd_chunk_id
         if not full_backward and not self.is_first:
             given = self._forward_chunk_states[bwd_chunk_id].input_values
-            if not any(isinstance(value, Tensor) and value.requires_grad for value in given):
+            wanted = any(isinstance(value, Tensor) and value.requires_grad for value in given)
+            if not (wanted and self._chunk.turn.halves):
                 self._in_one_go.add(bwd_chunk_id)
                 full_backward = True
         return self._within(

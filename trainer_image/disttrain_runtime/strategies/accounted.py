@@ -73,8 +73,8 @@ class Accounted(Spending):
         self.finished = batch.share.step + 1
 
 
-class AccountedAlone(Accounted):
-    """Comes before a way to train alone and to meet: each replica has samples of its own, and adds all the noise by itself."""
+class AccountedToMeetings(Accounted):
+    """Comes before a way to train that has a model at its meetings only."""
 
     @override
     def begin(self, config: WorkerConfig, step: int) -> Limit | None:
@@ -84,6 +84,10 @@ class AccountedAlone(Accounted):
             return None
         end = next((s for s in range(limit.step, step, -1) if self.meets(s)), step)
         return Limit(end, self.account.ending(end, self.task.total_steps))
+
+
+class AccountedAlone(AccountedToMeetings):
+    """Comes before a way to train alone and to meet: each replica has samples of its own, and adds all the noise by itself."""
 
     @override
     def share(self, order: SampleOrder, step: int) -> Share:

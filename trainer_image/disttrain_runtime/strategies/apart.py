@@ -31,10 +31,10 @@ from disttrain_runtime.strategies.common_model import UNTOLD, copy
 from disttrain_runtime.strategies.compression.half import Narrow, narrowing
 from disttrain_runtime.strategies.cut_tensors import is_cut, own_part
 from disttrain_runtime.strategies.di_lo_co import OUTER, DiLoCo, Outer, due, names_by_fragment
-from disttrain_runtime.strategies.fsdp import CUT, FullyShard
+from disttrain_runtime.strategies.fsdp import FullyShard
 from disttrain_runtime.strategies.gossip import Pairs
 from disttrain_runtime.strategies.kept import Kept
-from disttrain_runtime.strategies.mesh import TENSOR
+from disttrain_runtime.strategies.mesh import CUT, TENSOR
 from disttrain_runtime.strategies.model_averaging import ModelAveraging
 from disttrain_runtime.strategies.moments import Moments
 from disttrain_runtime.strategies.parted import Parted
@@ -57,8 +57,8 @@ class Apart(Parted):
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         chosen = config.synchronization
-        self._outer = Outer.of(chosen) if chosen.method == "diLoCo" else None
-        self.every = chosen.every_steps or (DiLoCo if self._outer else ModelAveraging).default_every
+        self._outer = Outer.of(chosen) if config.steps_outside else None
+        self.every = chosen.every_steps or (DiLoCo if chosen.method == "diLoCo" else ModelAveraging).default_every
         self._talks = TALKS.get(chosen.method)
         self._talk: Talk | None = None
         """With the other replicas; None: they talk at meetings only."""
@@ -85,11 +85,11 @@ class Apart(Parted):
         every = self.every
         if self._talks is not None:
             every = self._talks.meets_every(self.config.synchronization, self.twins().size())
-        return finished <= self.synchronous_steps or bool(self._due(finished, every))
+        return bool(self._due(finished, every))
 
     def _due(self, finished: int, every: int) -> list[int]:
         """Fragments that are exchanged after so many steps. All but diLoCo have one."""
-        return due(finished, self.task.total_steps, every, len(self._untold.fragments))
+        return due(finished, self.task.total_steps, every, len(self._untold.fragments), self.synchronous_steps)
 
     @override
     def cut_anew(self) -> None:
@@ -330,7 +330,13 @@ class TensorApart(Apart, TensorParallel):
 
 
 class PipelineApart(Apart, Pipeline):
-    """A replica is a pipeline."""
+    """A replica is a pipeline; with `shard: hybrid` the ranks of a stage share parameters, not samples."""
+
+    inside = True
+
+    @override
+    def partners(self) -> dist.ProcessGroup | None:
+        return self.cut_axes().get(CUT)
 
 
 class ShardApart(Apart, FullyShard):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -52,6 +53,11 @@ def recompute(blocks: Sequence[nn.Module]) -> None:
     """
     for block in blocks:
         block.forward = partial(_recomputed, block.forward)
+
+
+def is_recomputing() -> bool:
+    """Asked in a forward pass: whether it runs inside a backward pass. torch's own `ModuleTracker.is_bw` asks so."""
+    return torch._C._current_graph_task_id() != -1
 
 
 def _recomputed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -29,12 +29,15 @@ from disttrain_runtime.strategies.common_model import CommonModel, copy
 from disttrain_runtime.strategies.compression import names_of
 from disttrain_runtime.strategies.compression.progress import Progress
 from disttrain_runtime.strategies.kept import Place, place_of
+from disttrain_runtime.strategies.model_averaging import ModelAveraging
 from disttrain_runtime.strategies.weighted_sum import Samples, weighted_sum
 from disttrain_runtime.task import Task
 
 OUTER_LEARNING_RATE, OUTER_MOMENTUM = 0.7, 0.9
 """What the paper found best."""
 OUTER = "outer"
+AVERAGING = "modelAveraging"
+"""Where it is compressed or private, only changes may travel: then it is this method with η = 1 and μ = 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +50,17 @@ class Outer:
     @classmethod
     def of(cls, chosen: Synchronization) -> Outer:
         """As the job says, or the paper."""
+        if chosen.method == AVERAGING:
+            return cls(rate=1.0, momentum=0.0)
         rate, momentum = chosen.outer_learning_rate, chosen.outer_momentum
         return cls(OUTER_LEARNING_RATE if rate is None else rate, OUTER_MOMENTUM if momentum is None else momentum)
 
     def step(self, common: Tensor, velocity: Tensor, delta: Tensor, into: tuple[Tensor, Tensor] | None = None) -> None:
         """By the outer gradient Δ. In place, or `into` other memory for the common model and the velocity."""
         new, speed = into or (common, velocity)
-        torch.add(delta, velocity, alpha=self.momentum, out=speed)
-        torch.sub(common, delta.add(speed, alpha=self.momentum) if self.momentum else delta, alpha=self.rate, out=new)
+        if self.momentum:  # else the velocity stays zero
+            delta = delta.add(torch.add(delta, velocity, alpha=self.momentum, out=speed), alpha=self.momentum)
+        torch.sub(common, delta, alpha=self.rate, out=new)
 
 
 class DiLoCo(CommonModel):
@@ -66,7 +72,9 @@ class DiLoCo(CommonModel):
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         super().__init__(task, config, device)
         chosen = config.synchronization
-        self.outer = Outer.of(chosen)
+        self.outer, self.synchronous_steps = Outer.of(chosen), chosen.synchronous_steps or 0
+        if chosen.method == AVERAGING:
+            self.every = self.meet_every = chosen.every_steps or ModelAveraging.default_every
         self.fragments = fragments([p.numel() for p in self.live], chosen.fragments or 1)
         self.drifts = len(self.fragments) > 1
         self.velocity = [torch.zeros_like(c) for c in self.common]
@@ -84,7 +92,7 @@ class DiLoCo(CommonModel):
         """Of an exchange that was broken off it may be that what was before is still kept in what was spare."""
         super().join(group)
         self._spare = [
-            (torch.empty_like(c), torch.empty_like(v)) for c, v in zip(self.common, self.velocity, strict=True)
+            (torch.empty_like(c), torch.zeros_like(v)) for c, v in zip(self.common, self.velocity, strict=True)
         ]
 
     @override
@@ -93,7 +101,7 @@ class DiLoCo(CommonModel):
 
     def due(self, finished: int) -> list[int]:
         """Fragments that are exchanged after so many steps; in the end all are."""
-        return due(finished, self.task.total_steps, self.every, len(self.fragments))
+        return due(finished, self.task.total_steps, self.every, len(self.fragments), self.synchronous_steps)
 
     @override
     def count(self, own: float, total: float) -> None:
@@ -194,8 +202,8 @@ def names_by_fragment(model: nn.Module, chosen: Synchronization) -> list[list[st
     return [[named[i][0] for i in places] for places in fragments([n for _, n in named], chosen.fragments or 1)]
 
 
-def due(finished: int, last: int, every: int, count: int) -> list[int]:
-    """Which of so many fragments are exchanged after so many steps. Pure."""
-    if finished == last:
+def due(finished: int, last: int, every: int, count: int, synchronous: int = 0) -> list[int]:
+    """Which of so many fragments are exchanged after so many steps: all after the last one, and after the first `synchronous`. Pure."""
+    if finished == last or 0 < finished <= synchronous:
         return list(range(count))
     return [f for f in range(count) if finished % every == (f + 1) * every // count % every]

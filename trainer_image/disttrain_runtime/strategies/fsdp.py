@@ -34,7 +34,7 @@ from disttrain_runtime.groups import Group
 from disttrain_runtime.precision import Precision
 from disttrain_runtime.strategies.blocks import blocks_of, recompute
 from disttrain_runtime.strategies.compression.half import Narrow
-from disttrain_runtime.strategies.mesh import TENSOR, device_mesh, placed, spot_of
+from disttrain_runtime.strategies.mesh import CUT, TENSOR, device_mesh, placed, spot_of
 from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parted import Parted
 from disttrain_runtime.strategies.reduce_scatter import ExchangeAndAdd
@@ -42,7 +42,7 @@ from disttrain_runtime.strategies.replica import lasting
 from disttrain_runtime.strategies.strategy import Seat
 from disttrain_runtime.strategies.tensor import cut_model
 
-COPIES, CUT = "copies", "cut"
+COPIES = "copies"
 _NARROWED = (nn.Linear, _ConvNd, nn.MultiheadAttention)
 """Layers whose parameters autocast makes narrow."""
 
@@ -79,7 +79,7 @@ class FullyShard(Parted):
     @override
     def parts(self) -> int:
         plan = self.config.parallelism
-        return self.group.world_size if plan.shard == "full" else _ranks_of_worker(self.group, plan.tensor)
+        return self.group.world_size if plan.shard == "full" else ranks_of_worker(self.group, plan.tensor)
 
     @override
     def part(self, model: nn.Module) -> nn.Module:
@@ -204,8 +204,8 @@ def _in_precision(precision: Precision, forward: Callable[..., Any], *args: Any,
         return forward(*args, **kwargs)
 
 
-def _ranks_of_worker(group: Group, tensor: int) -> int:
-    """Ranks of one worker."""
+def ranks_of_worker(group: Group, tensor: int) -> int:
+    """Raises EntrypointError where `hybrid` cannot cut over them."""
     if group.per_worker < 2 * tensor or group.world_size % group.per_worker:
         raise EntrypointError(
             f"strategy.parallelism.shard hybrid cuts the model over the ranks of a worker, "

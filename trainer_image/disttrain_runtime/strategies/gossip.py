@@ -12,6 +12,13 @@ letters are 1 for ever, which is why there are none here.
 A step counts as many times as its share of the samples: Σ x_r moves by W Σ_r w_r u_r, u_r being the optimizer's change. Of samples
 also where the task counts something else: to know what the others have, all would have to wait for each other.
 
+With compression C what travels is how far a rank has come since the last meeting, where all were at a:
+
+    x_r ← x_r + ½ C(x_i - a) - ½ C(x_r - a)
+
+A rank gives away just what the other one gets, so Σ x_r stays here, too, and what a letter leaves out stays in the replica (Carli et al. 2010,
+"Gossip consensus algorithms via quantized communication", the compensating rule).
+
 Eventually consistent: at a meeting all take the mean. `replicaDistance` is what it was before, relative to the mean:
 sqrt(Σ_r |x_r - mean|² / W) / |mean|.
 """
@@ -19,6 +26,8 @@ sqrt(Σ_r |x_r - mean|² / W) / |mean|.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
 
 import torch
 import torch.distributed as dist
@@ -29,6 +38,10 @@ from disttrain_contract.strategy import MEET_EVERY, StrategyConfig
 from disttrain_runtime.groups import Group
 from disttrain_runtime.randomness import permutation
 from disttrain_runtime.sampler import Share
+from disttrain_runtime.strategies.common_model import copy
+from disttrain_runtime.strategies.compression import names_of
+from disttrain_runtime.strategies.compression.letters import Letters
+from disttrain_runtime.strategies.kept import Place
 from disttrain_runtime.strategies.local import Local
 from disttrain_runtime.strategies.talk import Part, Talk
 from disttrain_runtime.strategies.weighted_sum import Room, laid_out, pack, unpack, weighted_sum
@@ -48,11 +61,22 @@ class Gossip(Local):
         super().__init__(task, config, device)
         self.meet_every = config.synchronization.meet_every_steps or MEET_EVERY
         self._distance = 0.0
+        self._post = Post(self.live, names_of(self.model), config, self.room)
 
     @override
     def join(self, group: Group) -> None:
         super().join(group)
-        self._arriving = Room()
+        self._post = Post(self.live, names_of(self.model), self.config, self.room)
+
+    @override
+    def _keep(self, copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
+        super()._keep(copies)
+        self._post.begin()
+
+    @override
+    def undo(self) -> None:
+        super().undo()
+        self._post.begin()
 
     @override
     def move(self, share: Share) -> None:
@@ -61,7 +85,7 @@ class Gossip(Local):
     @override
     def exchange(self) -> None:
         if self.finished % self.every == 0:
-            mix(self.live, self.finished, self.room, self._arriving)
+            self._post.mix(self.finished)
 
     @override
     @torch.no_grad()
@@ -87,8 +111,13 @@ class Pairs(Talk):
 
     def __init__(self, config: StrategyConfig, part: Part) -> None:
         super().__init__(config, part)
-        self._leaving, self._arriving = Room(), Room()
+        self._room = Room()
+        self._post = Post(part.live, part.names, config, self._room, part.twins)
         self._squares = self._norm = 0.0
+
+    @override
+    def begin(self) -> None:
+        self._post.begin()
 
     @override
     def move(self, update: Callable[[], None], share: float) -> None:
@@ -97,13 +126,13 @@ class Pairs(Talk):
     @override
     def exchange(self, finished: int, counted: float) -> None:
         if finished % self.every == 0:
-            mix(self.part.live, finished, self._leaving, self._arriving, self.part.twins)
+            self._post.mix(finished)
 
     @override
     def agree(self, finished: int, counted: float) -> Sequence[Tensor]:
         self.exchange(finished, counted)
         live = self.part.live
-        mean = weighted_sum(live, 1 / self.part.twins.size(), self._leaving, over=self.part.twins)
+        mean = weighted_sum(live, 1 / self.part.twins.size(), self._room, over=self.part.twins)
         self._squares = float(self.part.squares([p - m for p, m in zip(live, mean, strict=True)]))
         self._norm = float(self.part.squares(mean))
         return mean
@@ -123,23 +152,59 @@ def moved(live: Sequence[Tensor], update: Callable[[], object], factor: float) -
         p.copy_(old + factor * (p - old))
 
 
-@torch.no_grad()
-def mix(
-    live: Sequence[Tensor], step: int, leaving: Room, arriving: Room, over: dist.ProcessGroup | None = None
-) -> None:
-    """Give half to one rank and take half from another one. `over`: not all ranks, but these."""
-    rank, size = dist.get_rank(over), dist.get_world_size(over)
-    if size == 1:
-        return
-    targets = sends(step, size)
+class Post:
+    """Gives half to one rank and takes half from another one."""
+
+    def __init__(
+        self, live: Sequence[Tensor], names: Mapping[Tensor, str], config: StrategyConfig, room: Room,
+        over: dist.ProcessGroup | None = None,
+    ) -> None:  # fmt: skip
+        """`names`: of the first of `live`, those that may be compressed. `room`: for what leaves. `over`: not all ranks, but these."""
+        self._letters = Letters.of(config.compression, names)
+        first = len(names) if self._letters is not None else 0
+        self._compressed, self._plain, self._over = live[:first], live[first:], over
+        self._met = [torch.empty_like(p) for p in self._compressed]
+        self._leaving, self._arriving, self._changes = room, Room(), Room()
+
+    def begin(self) -> None:
+        """All replicas are alike."""
+        copy(self._compressed, self._met)
+
+    @torch.no_grad()
+    def mix(self, step: int) -> None:
+        """Behind this step. A collective."""
+        if dist.get_world_size(self._over) == 1:
+            return
+        trade = partial(_trade, sends(step, dist.get_world_size(self._over)), self._over)
+        _halve(self._plain, self._leaving, self._arriving, trade)
+        if self._letters is None:
+            return
+        buckets = pack(self._compressed, self._changes, minus=self._met)
+        for number, bucket in enumerate(buckets):
+            mine = self._letters.write(number, bucket.flat).clone()  # it may lie in the values
+            theirs = torch.empty_like(mine)
+            trade(mine, theirs)
+            self._letters.add(number, bucket.flat.zero_(), theirs, 0.5)
+            self._letters.add(number, bucket.flat, mine, -0.5)
+        for p, change in zip(self._compressed, unpack(buckets, self._compressed), strict=True):
+            p.add_(change)
+
+
+def _trade(targets: Sequence[int], over: dist.ProcessGroup | None, leaves: Tensor, arrives: Tensor) -> None:
+    rank = dist.get_rank(over)
+    talks = [
+        dist.P2POp(dist.isend, leaves, group=over, group_peer=targets[rank]),
+        dist.P2POp(dist.irecv, arrives, group=over, group_peer=targets.index(rank)),
+    ]
+    for work in dist.batch_isend_irecv(talks):
+        work.wait()
+
+
+def _halve(live: Sequence[Tensor], leaving: Room, arriving: Room, trade: Callable[[Tensor, Tensor], None]) -> None:
+    """What travels as it is."""
     buckets, others = pack(live, leaving), laid_out(live, arriving)
     for bucket, other in zip(buckets, others, strict=True):
-        talks = [
-            dist.P2POp(dist.isend, bucket.flat, group=over, group_peer=targets[rank]),
-            dist.P2POp(dist.irecv, other.flat, group=over, group_peer=targets.index(rank)),
-        ]
-        for work in dist.batch_isend_irecv(talks):
-            work.wait()
+        trade(bucket.flat, other.flat)
     theirs = unpack(others, live)
     if live and all(p.dtype == told.dtype for p, told in zip(live, theirs, strict=True)):
         torch._foreach_add_(list(live), theirs)

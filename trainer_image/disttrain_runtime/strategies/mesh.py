@@ -1,7 +1,7 @@
 """Ranks as a grid: data × stage × tensor. Pure, but for the making of torch's groups.
 
 The tensor axis is the innermost: its ranks talk in every layer, so they should share a pod. Then come the stages, which talk
-between layers; replicas talk once a step.
+between layers; replicas talk once a step. With `shard: hybrid` a worker is one stage, cut over its ranks: data × stage × cut × tensor.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group
 
-DATA, STAGE, TENSOR = "data", "stage", "tensor"
+DATA, STAGE, CUT, TENSOR = "data", "stage", "cut", "tensor"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,17 +31,23 @@ class Spot:
     shards: int
 
 
-def spot_of(rank: int, world_size: int, stages: int, shards: int) -> Spot:
-    """Raises EntrypointError when the grid does not come out even."""
+def spot_of(rank: int, world_size: int, stages: int, shards: int, cut: int = 1) -> Spot:
+    """`cut`: so many replicas of a stage lie side by side. Raises EntrypointError when the grid does not come out even."""
     replicas, rest = divmod(world_size, stages * shards)
     if rest or not replicas:
         raise EntrypointError(
             f"strategy.parallelism: tensor {shards} × pipeline.stages {stages} = {stages * shards} does not divide the world size {world_size}: "
             f"choose workers × processesPerWorker as a multiple of {stages * shards}"
         )
+    if replicas % cut:
+        raise EntrypointError(
+            f"strategy.parallelism.shard hybrid makes each worker one of {stages} stages, but there are {world_size // (cut * shards)} workers: "
+            f"choose a multiple of {stages}"
+        )
     row, shard = divmod(rank, shards)
-    replica, stage = divmod(row, stages)
-    return Spot(replica, stage, shard, replicas, stages, shards)
+    worker, place = divmod(row, cut)
+    copy, stage = divmod(worker, stages)
+    return Spot(copy * cut + place, stage, shard, replicas, stages, shards)
 
 
 def placed(mesh: DeviceMesh) -> DeviceMesh:
@@ -60,13 +66,14 @@ def device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
 class Mesh:
     """The grid of the present group. Making it is a collective."""
 
-    def __init__(self, group: Group, stages: int, shards: int) -> None:
-        self.spot = spot_of(group.rank, group.world_size, stages, shards)
-        self._mesh = device_mesh(group, {DATA: self.spot.replicas, STAGE: stages, TENSOR: shards})
+    def __init__(self, group: Group, stages: int, shards: int, cut: int = 1) -> None:
+        self.spot = spot_of(group.rank, group.world_size, stages, shards, cut)
+        inside = {CUT: cut} if cut > 1 else {}
+        self._mesh = device_mesh(group, {DATA: self.spot.replicas // cut, STAGE: stages, **inside, TENSOR: shards})
 
-    def axis(self, name: str) -> DeviceMesh:
-        """The ranks that differ from this one in this axis only."""
-        return placed(self._mesh[name])
+    def axis(self, *names: str) -> DeviceMesh:
+        """The ranks that differ from this one in these axes only."""
+        return placed(self._mesh[names])
 
     def ranks(self, name: str) -> dist.ProcessGroup:
         """The same as a group."""

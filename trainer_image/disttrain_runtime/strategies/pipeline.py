@@ -4,11 +4,13 @@ A step is that of one process: the gradient is the sum over the microbatches of 
 batch. Replicas of a stage (the data axis) add their gradients up when all microbatches are through. Bytes a rank sends each
 step: 2 × activations of its boundaries (there and back), and 2 (D - 1) / D × its parameters with D replicas. With `shard` these are
 cut over the replicas (FSDP2): gathered before the first microbatch and scattered, as gradients, behind the last one, for the same bytes.
+With `hybrid` each worker is a stage, which is cut over its ranks only.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
@@ -35,8 +37,8 @@ from disttrain_runtime.pipeline.schedules import Schedule, make_schedule
 from disttrain_runtime.pipeline.stage import Chunk, EarlyStage, Stage, Turn
 from disttrain_runtime.sampler import split
 from disttrain_runtime.strategies.blocks import chain_of, recompute
-from disttrain_runtime.strategies.fsdp import policy_of, spread
-from disttrain_runtime.strategies.mesh import DATA, STAGE, TENSOR, Mesh, spot_of
+from disttrain_runtime.strategies.fsdp import policy_of, ranks_of_worker, spread
+from disttrain_runtime.strategies.mesh import CUT, DATA, STAGE, TENSOR, Mesh, spot_of
 from disttrain_runtime.strategies.parted import Parted
 from disttrain_runtime.strategies.sequence import complete, cut_sequences
 from disttrain_runtime.strategies.strategy import Seat
@@ -53,7 +55,8 @@ class Pipeline(Parted):
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         super().__init__(task, config, device)
         self._plan = config.parallelism
-        self._shards = self._plan.shard != NONE
+        self._over: tuple[str, ...] = ()
+        """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""
         self._count = self._plan.microbatches or _PER_STAGE * self._plan.stages
         self._whole = [layer for _, layer in chain_of(task.model)]
         self._shapes = without_memory(self._whole)
@@ -93,17 +96,25 @@ class Pipeline(Parted):
     @override
     def join(self, group: Group) -> None:
         self._group = group
-        spot = spot_of(group.rank, group.world_size, self._plan.stages, self._plan.tensor)
+        stages, tensor, shard = self._plan.stages, self._plan.tensor, self._plan.shard
+        cut = ranks_of_worker(group, tensor) // tensor if shard == "hybrid" else 1
+        spot = spot_of(group.rank, group.world_size, stages, tensor, cut)
         _check_batch_norm(self.task, spot.replicas, self._count)  # before a collective: each rank says it by itself
-        self._mesh = Mesh(group, self._plan.stages, self._plan.tensor)
+        self._mesh = Mesh(group, stages, tensor, cut)
+        self._over = {NONE: (), "full": (DATA,), "hybrid": (CUT,) if self.inside else (DATA, CUT)}[shard]
         self._told = []
         # Without replicas a death sends all back to copies anyway; and late stages update while early ones are still on the way back.
         self.lockstep = group.world_size > self.parts
 
     @property
+    def inside(self) -> bool:
+        """With `hybrid`: FSDP knows the ranks of one worker only, as what travels between workers is not what it would send."""
+        return self.config.compression.method != NONE
+
+    @property
     @override
     def parts(self) -> int:
-        held = self._mesh.spot.replicas if self._shards else 1
+        held = self._mesh.ranks(self._over[-1]).size() if self._over else 1
         return held * self._plan.stages * self._plan.tensor
 
     @override
@@ -136,8 +147,8 @@ class Pipeline(Parted):
 
     @override
     def cut_axes(self) -> Mapping[str, dist.ProcessGroup]:
-        cut = {DATA: self._shards, TENSOR: self._plan.tensor > 1}
-        return {axis: self._mesh.ranks(axis) for axis, is_cut in cut.items() if is_cut}
+        cut = [*self._over[-1:], *([TENSOR] if self._plan.tensor > 1 else [])]
+        return {axis: self._mesh.ranks(axis) for axis in cut}
 
     @override
     def part(self, model: nn.Module) -> nn.Module:
@@ -161,9 +172,9 @@ class Pipeline(Parted):
             if self.config.activation_checkpointing:
                 recompute(run)
             chunk = self._chunks[number] = Chunk(run, first, self.precision)
-            if self._shards:
-                policy = policy_of(chunk, self.precision.dtype)
-                spread(chunk, self._mesh.axis(DATA), policy, keep=True, narrow=self.narrow)
+            if self._over:
+                policy, narrow = policy_of(chunk, self.precision.dtype), self.narrow if DATA in self._over else None
+                spread(chunk, self._mesh.axis(*self._over), policy, keep=True, narrow=narrow)
         return model
 
     def _agree_on_bounds(self) -> list[Run]:
@@ -193,26 +204,27 @@ class Pipeline(Parted):
         self._keep_buffers()
         counted = self.total(batch)
         self.enter(Phase.SYNCHRONISING)  # most stages wait for the first microbatch
-        if self._shards:
-            counted /= self._mesh.spot.replicas  # as FSDP gives the mean over replicas, not the sum
+        counted /= math.prod(self._mesh.ranks(axis).size() for axis in self._over)  # FSDP gives the mean, not the sum
         self.through(pieces(batch, self._count, counted))
         total = _weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(total, batch.share.step, self.group.rank)  # once for all microbatches: nothing has changed yet
         if self._plan.sequence:
             complete((p for p in self.model.parameters() if not p.is_meta), self._mesh.ranks(TENSOR))
-        if not self._shards:
+        if DATA not in self._over:
             self.over_replicas()
         self.update()
         return total * (counted / batch.own) if batch.own else total
 
-    def through(self, cut: Sequence[Piece]) -> None:
-        """All microbatches, forward and backward: adds up their gradients, and lists their losses."""
+    def through(self, cut: Sequence[Piece], *, halves: bool = True) -> None:
+        """All microbatches, forward and backward: adds up their gradients, and lists their losses. `halves`: see `Turn`."""
         schedule = self._schedule(cut)
         # Behind that: where a schedule is new, torch moves its layers, and FSDP lets go of what was gathered.
-        if self._shards:
+        if self._over:
             self._gather()
         for chunk in self._chunks.values():
-            chunk.turn = Turn([piece.inputs for piece in cut], torch.initial_seed(), [piece.weight for piece in cut])
+            chunk.turn = Turn(
+                [piece.inputs for piece in cut], torch.initial_seed(), [piece.weight for piece in cut], halves
+            )
         self._losses = []
         schedule.step(arg_mbs=[()] * self._count, target_mbs=cut, return_outputs=False)
 

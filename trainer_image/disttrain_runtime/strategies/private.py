@@ -34,6 +34,7 @@ from disttrain_runtime.privacy import noise_key
 from disttrain_runtime.privacy_lineage import KEY
 from disttrain_runtime.privacy_noise import noisy
 from disttrain_runtime.strategies.accounted import Accounted, privacy_of
+from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.microbatch import Microbatch, microbatches
 from disttrain_runtime.strategies.sample_norms import is_rough
 from disttrain_runtime.strategies.still import require_still
@@ -120,12 +121,16 @@ class Private(Accounted):
         """What `clipped` has added up, by parameter; zeros if no sample fell to this rank."""
         return [torch.zeros_like(p) if p.summed_grad is None else p.summed_grad for p in self._private.params]
 
+    def covered(self, step: int) -> list[Tensor]:
+        """This rank's part of a step's sum: rank 0's has all the noise."""
+        if not self.group.leads:
+            return self.sums()
+        return noisy(self.sums(), self.noise, noise_key(self.account.secret, self.account.span, step))
+
     def _exchange(self, step: int) -> None:
         """`grad` of each parameter becomes that of the whole step, noise and all. One message: clipping needs the norm over
         all layers, so there is nothing that could travel earlier."""
-        parameters, parts = self._private.params, self.sums()
-        if self.group.leads:
-            parts = noisy(parts, self.noise, noise_key(self.account.secret, self.account.span, step))
+        parameters, parts = self._private.params, self.covered(step)
         self.enter(Phase.SYNCHRONISING)
         flat = torch.cat([part.reshape(-1) for part in parts])
         dist.all_reduce(flat)
@@ -169,9 +174,18 @@ def require_single_samples(model: nn.Module) -> None:
         )
 
 
+class _PerSample(GradSampleModule):  # type: ignore[misc]
+    """opacus would take a layer that is computed again for one that is used twice."""
+
+    @override
+    def capture_activations_hook(self, *args: Any) -> None:
+        if not is_recomputing():
+            super().capture_activations_hook(*args)
+
+
 def _per_sample(model: nn.Module) -> GradSampleModule:
     try:
-        return GradSampleModule(model, loss_reduction="mean")
+        return _PerSample(model, loss_reduction="mean")
     except NotImplementedError as error:
         raise TaskError(f"Task: opacus has no per-sample gradients for this model: {error}") from None
 

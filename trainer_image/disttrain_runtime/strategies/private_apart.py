@@ -19,8 +19,7 @@ from disttrain_runtime.groups import Group
 from disttrain_runtime.privacy import noise_key
 from disttrain_runtime.strategies.apart import Apart, PipelineApart, ShardApart, TensorApart
 from disttrain_runtime.strategies.cut_tensors import own_part
-from disttrain_runtime.strategies.di_lo_co import Outer
-from disttrain_runtime.strategies.private_averaging import AVERAGING_STEP, shrinking
+from disttrain_runtime.strategies.private_averaging import shrinking
 from disttrain_runtime.strategies.releases import Releases, require_parts
 from disttrain_runtime.strategies.spending import SpendingParts, hidden
 from disttrain_runtime.strategies.still import require_still
@@ -31,13 +30,10 @@ from disttrain_runtime.task import Task
 class PrivateApart(Releases, SpendingParts, Apart):
     """Comes before one of the ways to cut a model."""
 
-    _outer: Outer
-
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         assert config.privacy is not None, "who asks has it"
         self.privacy = config.privacy
         super().__init__(task, config, device)
-        self._outer = self._outer or AVERAGING_STEP
         self._still = {name: value.to(device, copy=True) for name, value in task.model.named_buffers()}
 
     @property

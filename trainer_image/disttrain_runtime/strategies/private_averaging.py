@@ -33,17 +33,13 @@ from disttrain_runtime.groups import Group
 from disttrain_runtime.privacy import noise_key
 from disttrain_runtime.privacy_lineage import KEY
 from disttrain_runtime.privacy_noise import cover_
-from disttrain_runtime.strategies.di_lo_co import DiLoCo, Outer
+from disttrain_runtime.strategies.di_lo_co import DiLoCo
 from disttrain_runtime.strategies.local import GROUPS
-from disttrain_runtime.strategies.model_averaging import ModelAveraging
 from disttrain_runtime.strategies.releases import Releases, require_parts
 from disttrain_runtime.strategies.still import require_still
 from disttrain_runtime.strategies.weighted_sum import pack, unpack
 from disttrain_runtime.task import Task
 
-AVERAGING = "modelAveraging"
-AVERAGING_STEP = Outer(rate=1.0, momentum=0.0)
-"""Which makes of diLoCo the averaging of models."""
 _MARGIN = 1e-6
 """Of the bound: each value is rounded to 6e-8 of itself, and the bound must hold."""
 
@@ -57,15 +53,7 @@ class PrivateAveraging(Releases, DiLoCo):
         assert config.privacy is not None
         super().__init__(task, config, device)
         self.privacy = config.privacy
-        self.synchronous_steps = config.synchronization.synchronous_steps or 0
-        if config.synchronization.method == AVERAGING:
-            self.every = config.synchronization.every_steps or ModelAveraging.default_every
-            self.outer = AVERAGING_STEP
         self._still = {name: value.clone() for name, value in self.model.named_buffers()}
-
-    @override
-    def meets(self, finished: int) -> bool:
-        return finished <= self.synchronous_steps or super().meets(finished)
 
     @override
     def rehearse(self, batch: Batch) -> None:
@@ -85,13 +73,13 @@ class PrivateAveraging(Releases, DiLoCo):
         number = self.released(self.finished) - 1
         size = self.group.world_size
         std = self.privacy.noise_multiplier * self.privacy.max_grad_norm / math.sqrt(size)
-        with self.alike():
-            buckets = pack(self.common, self.room, minus=self.live)
-            told = unpack(buckets, self.live)
-            factor = shrinking(length(told), self.privacy.max_grad_norm)
-            self.account.reserve(number, self.enter)
-            key = noise_key(self.account.secret, self.account.span, number, self.group.rank)
-            cover_(told, std / size, key, factor / size)
+        buckets = pack(self.common, self.room, minus=self.live)
+        told = unpack(buckets, self.live)
+        factor = shrinking(length(told), self.privacy.max_grad_norm)
+        key = noise_key(self.account.secret, self.account.span, number, self.group.rank)
+        cover_(told, std / size, key, factor / size)
+        self.require_alike()  # behind the noise: who is early draws it while it would wait
+        self.account.reserve(number, self.enter)
         for bucket in buckets:
             dist.all_reduce(bucket.flat)
         self.outer_step(range(len(told)), told)

@@ -45,6 +45,7 @@ from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.pipeline import Pipeline
 from disttrain_runtime.strategies.private import require_single_samples
 from disttrain_runtime.strategies.sample_norms import SampleNorms, Squares, require_measurable
+from disttrain_runtime.strategies.sequence import complete
 from disttrain_runtime.strategies.spending import SpendingParts, hidden
 from disttrain_runtime.strategies.still import require_still
 from disttrain_runtime.strategies.strategy import Limit
@@ -95,6 +96,8 @@ class PrivateParts(Accounted, SpendingParts):
         finally:  # the group may break meanwhile, and who lives on goes on with these weights
             self.model.train()
             copy(before, parts)
+        if self.config.parallelism.sequence:
+            complete((p for p in self.model.parameters() if not p.is_meta), self.cut_axes()[TENSOR])
         gradients = [None if p.grad is None else own_part(p.grad) for p in self.model.parameters()]
         true = float(self.squares(gradients)) ** 0.5
         self.optimizer.zero_grad(set_to_none=True)
@@ -160,7 +163,7 @@ class _InOneGo(PrivateParts):
     @override
     def cut_anew(self) -> None:
         super().cut_anew()
-        self._norms = SampleNorms()
+        self._norms = SampleNorms(sequence=self.config.parallelism.sequence)
         self._norms.follow(self.model)
 
     @override
@@ -225,22 +228,22 @@ class PrivatePipeline(PrivateParts, Pipeline):
     @override
     def cut_anew(self) -> None:
         super().cut_anew()
-        self._norms = SampleNorms()
+        self._norms = SampleNorms(sequence=self.config.parallelism.sequence)
         for chunk in self._chunks.values():
             self._norms.follow(chunk, partial(_microbatch, chunk))
 
     @override
-    def through(self, cut: Sequence[Piece]) -> None:
+    def through(self, cut: Sequence[Piece], *, halves: bool = True) -> None:
         rewind = rewinding()
         counts = self.factors(self._listened(cut))
         self.optimizer.zero_grad(set_to_none=True)
         rewind()  # both times the same dropout
-        super().through([replace(piece, counts=each) for piece, each in zip(cut, counts, strict=True)])
+        super().through([replace(piece, counts=each) for piece, each in zip(cut, counts, strict=True)], halves=halves)
 
     def _listened(self, cut: Sequence[Piece]) -> Squares:
         """What the layers that are here tell: (microbatches, samples). Leaves the sum of all samples' gradients behind."""
         with self._norms.listening(cut[0].size):
-            super().through([replace(piece, weight=1.0) for piece in cut])
+            super().through([replace(piece, weight=1.0) for piece in cut], halves=False)  # each half would be heard
         like = torch.zeros(cut[0].size, dtype=torch.float64, device=self.device)
         parts, wholes = zip(*(self._norms.squares(number, like) for number in range(len(cut))), strict=True)
         self._norms.forget()

@@ -20,13 +20,16 @@ from opacus.grad_sample import GradSampleModule, GradSampleModuleFastGradientCli
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 from torch.nn.functional import layer_norm
 from torch.nn.modules.conv import _ConvNd
 from torch.utils.hooks import RemovableHandle
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.cut_tensors import is_cut, own_part
 from disttrain_runtime.strategies.mesh import TENSOR
+from disttrain_runtime.strategies.sequence import NORMS
 
 Squares = tuple[Tensor, Tensor]
 """By sample: of parameters that are cut over the ranks of a layer, and of all others that are here."""
@@ -35,8 +38,9 @@ Squares = tuple[Tensor, Tensor]
 class SampleNorms:
     """Of the layers of a rank."""
 
-    def __init__(self) -> None:
-        self._samples = 0
+    def __init__(self, *, sequence: bool) -> None:
+        """`sequence`: between the layers that are cut a rank has only its places of each sample."""
+        self._sequence, self._samples = sequence, 0
         self._squares: dict[int, Squares] = {}
         self._heard: set[tuple[nn.Module, int]] = set()
         self.edges: list[GradientEdge] = []
@@ -47,7 +51,8 @@ class SampleNorms:
         """Listen to its layers, too, which have their parts already. `microbatch`: which one goes through them now."""
         for name, layer in module.named_modules():
             if any(p.requires_grad and not p.is_meta for p in layer.parameters(recurse=False)):
-                layer.register_forward_hook(partial(self._passed, name, microbatch))
+                # Before torch's own hook, which gives each rank its places of what comes out.
+                layer.register_forward_hook(partial(self._passed, name, microbatch), prepend=self._sequence)
 
     @contextmanager
     def listening(self, samples: int) -> Iterator[None]:
@@ -71,7 +76,7 @@ class SampleNorms:
     def _passed(
         self, name: str, microbatch: Callable[[], int], layer: nn.Module, inputs: tuple[Any, ...], output: Any
     ) -> None:
-        if not self._samples or not isinstance(output, Tensor) or not output.requires_grad:
+        if not self._samples or is_recomputing() or not isinstance(output, Tensor) or not output.requires_grad:
             return
         number = microbatch()
         if (layer, number) in self._heard:
@@ -81,7 +86,7 @@ class SampleNorms:
             )
         self._heard.add((layer, number))
         self.edges.append(get_gradient_edge(output))  # not the output, which may be changed in place behind the layer
-        given = [own_part(t).detach().contiguous() for t in inputs]
+        given = [t.detach() for t in inputs]
         ear = output.register_hook(partial(self._hear, name, layer, given, number, self._samples))  # type: ignore[no-untyped-call]
         self._ears.append(ear)
 
@@ -89,7 +94,8 @@ class SampleNorms:
     def _hear(
         self, name: str, layer: nn.Module, inputs: list[Tensor], number: int, samples: int, gradient: Tensor
     ) -> None:
-        for parameter, norms in _norms(layer, inputs, own_part(gradient).contiguous()).items():
+        *given, back = (_seen(layer, tensor).contiguous() for tensor in (*inputs, gradient))
+        for parameter, norms in _norms(layer, given, back).items():
             if len(norms) != samples:
                 raise TaskError(
                     f"Task: with strategy.privacy each layer must see a row for each sample along dimension 0, but {name!r} saw {len(norms)} rows of "
@@ -99,6 +105,13 @@ class SampleNorms:
             squares = norms.double().square()
             added = (cut + squares, whole) if _is_own(layer, parameter) else (cut, whole + squares)
             self._squares[number] = added
+
+
+def _seen(layer: nn.Module, value: Tensor) -> Tensor:
+    """What makes this rank's part of a sample's gradient. A norm's is the sum over all places of a sequence, wherever they are: a collective."""
+    if isinstance(value, DTensor) and isinstance(layer, NORMS):
+        return value.full_tensor()
+    return own_part(value)
 
 
 def _is_own(layer: nn.Module, parameter: nn.Parameter) -> bool:

@@ -36,7 +36,7 @@ from disttrain_runtime.strategies.parted import add_up
 COLUMN, ROW = "column", "row"
 PLACES = 1
 """The dimension of an activation that is divided."""
-_NORMS = (nn.LayerNorm, nn.RMSNorm)
+NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
 def cut_sequences(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh) -> None:
@@ -68,7 +68,7 @@ def styles_of(name: str, block: nn.Module, plan: Mapping[str, str], ranks: int) 
                 if plan[own] == COLUMN
                 else RowwiseParallel(output_layouts=Shard(PLACES))
             )
-        elif isinstance(module, _NORMS):
+        elif isinstance(module, NORMS):
             _require_features(own, module)
             if any(True for _ in module.parameters()):
                 found[inner] = SequenceParallel(sequence_dim=PLACES, use_local_output=True)

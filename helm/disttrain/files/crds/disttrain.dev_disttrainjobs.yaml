@@ -142,14 +142,19 @@ spec:
                 || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
                 && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) >= 2 * self.strategy.parallelism.tensor'
-            - message: 'strategy.parallelism.shard: hybrid keeps a whole model in each worker: tensor must divide processesPerWorker
-                (auto is one for each nvidia.com/gpu in resources.limits, else one)'
+            - message: 'strategy.parallelism.shard: hybrid keeps a whole model, or stage, in each worker: tensor must divide
+                processesPerWorker (auto is one for each nvidia.com/gpu in resources.limits, else one)'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
                 == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
                 || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
                 || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
                 && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) % self.strategy.parallelism.tensor == 0'
+            - message: 'with strategy.parallelism.shard: hybrid each worker is one stage of the pipeline: pipeline.stages
+                must divide workers'
+              rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
+                == ''hybrid'') || !has(self.strategy.parallelism.pipeline) || self.workers % self.strategy.parallelism.pipeline.stages
+                == 0'
             - message: set exactly one of entrypoint (package.module:build) and command (a torchrun-style program)
               rule: has(self.entrypoint) != (has(self.command) && size(self.command) > 0)
             - message: 'torchrun --standalone knows one node only, and each worker would train a model of its own: leave out
@@ -1297,11 +1302,6 @@ spec:
                 description: How the model and the work are spread, and how replicas stay in step.
                 type: object
                 x-kubernetes-validations:
-                - message: 'parallelism.shard hybrid cuts the model over the ranks of a worker, and in a pipeline these are
-                    stages with different layers: choose shard: full, which cuts each stage over its replicas'
-                  rule: '!(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard in ["hybrid"]))
-                    || !(has(self.parallelism) && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.stages)
-                    && !(self.parallelism.pipeline.stages in [1]))'
                 - message: 'parallelism.pipeline with one stage is no pipeline, and has no use for schedule and microbatches:
                     set stages to 2 or more, or leave pipeline out (accumulate cuts batches into parts)'
                   rule: '!(!has(self.parallelism) || !has(self.parallelism.pipeline) || !has(self.parallelism.pipeline.stages)
@@ -1353,8 +1353,8 @@ spec:
                   rule: '!(has(self.compression) && has(self.compression.ratio)) || !(!has(self.compression) || !has(self.compression.method)
                     || !(self.compression.method in ["topK"]))'
                 - message: 'a parameter server owns a part of the model, averages its gradients, updates it and sends it back;
-                    where a model is split parallelism.shard: full does that, though always synchronously, without maxStaleness:
-                    leave synchronization.method out'
+                    where a model is split parallelism.shard: full does that, though always synchronously; with maxStaleness
+                    it is not built: leave synchronization.method out'
                   rule: '!(has(self.parallelism) && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism)
                     && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages
                     in [1]) || has(self.parallelism) && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"]))
@@ -1381,11 +1381,12 @@ spec:
                     would only make more messages of them, leave it out'
                   rule: '!(has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.compression)
                     && has(self.compression.method) && (self.compression.method in ["powerSGD", "topK", "sign"]))'
-                - message: 'with privacy of single samples (privacy.unit sample) synchronous parameter servers would train
-                    what allReduce trains, and with maxStaleness the clock would decide what a step that is run again tells:
-                    leave synchronization.method out'
+                - message: 'steps that are run again after a failure have the same noise, so with privacy of single samples
+                    (privacy.unit sample) they must be the same steps, and with maxStaleness the clock decides what they compute:
+                    leave maxStaleness out'
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
-                    && has(self.synchronization.method) && (self.synchronization.method in ["parameterServer"]))'
+                    && has(self.synchronization.method) && (self.synchronization.method in ["parameterServer"])) || !(has(self.synchronization)
+                    && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0]))'
                 - message: 'steps that are run again after a failure have the same noise, so with privacy of single samples
                     (privacy.unit sample) they must be the same steps, or both together show what the noise hides; with this
                     synchronization.method a rank takes something of its own along when it dies, and they are not: choose
@@ -1420,10 +1421,6 @@ spec:
                     out'
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.compression) && has(self.compression.method)
                     && !(self.compression.method in ["none"]))'
-                - message: 'with parallelism.sequence each rank sees a part of every sample, whose gradient would have to
-                    be put together before its norm is known: with privacy leave sequence out'
-                  rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
-                    && has(self.parallelism.sequence) && !(self.parallelism.sequence in [false]))'
                 - message: 'where a model is split, privacy knows a sample''s norm before its gradient is made, and with precision
                     bf16 that is rounded and may be longer: use fp32'
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
@@ -1431,25 +1428,8 @@ spec:
                     && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages in [1]) || has(self.parallelism)
                     && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"])) || !(has(self.precision) && (self.precision
                     in ["bf16"]))'
-                - message: 'the zeroBubble schedule runs each backward pass in two halves, and norms of samples would be counted
-                    in both: with privacy choose another schedule'
-                  rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
-                    && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.schedule) && (self.parallelism.pipeline.schedule
-                    in ["zeroBubble"]))'
                 - message: 'the scale of fp16 follows from the data and has no noise: with privacy use fp32 or bf16'
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.precision) && (self.precision in ["fp16"]))'
-                - message: 'privacy of single samples keeps a gradient for each of them, or listens to layers as gradients
-                    come back, and either leaves activationCheckpointing little to save: use accumulate, which makes both
-                    less, or more microbatches in a pipeline'
-                  rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.activationCheckpointing)
-                    && !(self.activationCheckpointing in [false]))'
-                - message: 'privacy.maxGradNorm clips the gradient of each sample: leave strategy.maxGradNorm out'
-                  rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.maxGradNorm))'
-                - message: 'modelAveraging and gossip exchange whole models, and each exchange would make them coarser: take
-                    diLoCo, which exchanges only what has changed, or leave compression out'
-                  rule: '!(has(self.compression) && has(self.compression.method) && !(self.compression.method in ["none"]))
-                    || !(has(self.synchronization) && has(self.synchronization.method) && (self.synchronization.method in
-                    ["modelAveraging", "gossip"]))'
                 - message: 'compression powerSGD, topK and sign need error feedback, and what they leave for later would be
                     a whole model on every rank, which parallelism.shard: full is there to spare: take shard: hybrid, or fp16
                     or bf16 with errorFeedback false'
@@ -1554,7 +1534,8 @@ spec:
                       shard:
                         default: none
                         description: 'Shard parameters, gradients and optimizer state over replicas (FSDP): full over all
-                          ranks (with pipeline: those that have the stage), hybrid over those of a worker.'
+                          ranks (with pipeline: those that have the stage), hybrid over those of a worker (with pipeline:
+                          a worker is a stage).'
                         enum:
                         - none
                         - full
