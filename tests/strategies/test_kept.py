@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.kept import Kept, place_of
 from disttrain_runtime.strategies.weighted_sum import Room, pack, unpack
 from support.gloo_group import together
@@ -29,6 +31,16 @@ def test_what_was_kept_comes_back_whatever_became_of_the_original() -> None:
     assert given["weight"].tolist() == [2.0] * 4 and given["step"] == 3
     given["weight"].zero_()
     assert kept.give()["model"]["weight"].tolist() == [2.0] * 4
+
+
+def test_what_could_not_be_given_to_a_successor_is_refused_when_it_is_kept() -> None:
+    kept = Kept()
+    with pytest.raises(TaskError, match="a key of type float"):
+        kept.keep({"schedule": {"milestones": Counter([0.5])}})
+    kept.keep({"schedule": {"milestones": Counter([5])}})
+    assert type(kept.give()["schedule"]["milestones"]) is Counter
+    with pytest.raises(TaskError, match="schedule.later cannot be saved"):
+        kept.keep({"schedule": {"later": {1, 2}}})
 
 
 def test_a_copy_that_is_there_already_is_taken_if_it_is_of_the_same_values() -> None:

@@ -197,9 +197,9 @@ class Aside(nn.Module):
         return self.first(inputs) + sum(s for s, used in zip(said, self.used, strict=True) if used)
 
 
-def private(model: nn.Module, precision: str = "fp32") -> Private:
+def private(model: nn.Module, precision: str = "fp32", **chosen: Any) -> Private:
     """Alone in its group."""
-    config = StrategyConfig(privacy=PRIVACY, precision=precision)
+    config = StrategyConfig(privacy=PRIVACY, precision=precision, **chosen)
     strategy = make_strategy(config, replace(plain(), model=model), torch.device("cpu"))
     assert isinstance(strategy, Private)
     with alone():
@@ -543,3 +543,24 @@ def attack(weights: dict[str, torch.Tensor]) -> float:
     inside, outside = losses(True), losses(False)
     threshold = torch.cat([inside, outside]).mean()
     return float((inside < threshold).double().mean() - (outside < threshold).double().mean())
+
+
+class Scaled(nn.Module):
+    """Has a parameter of its own, so opacus has no formula for it and runs it again for each sample."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer, self.scale = nn.Linear(12, 12), nn.Parameter(torch.ones(12))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.scale * self.layer(inputs).tanh()
+
+
+def test_a_recomputed_block_without_a_formula_has_the_same_clipped_gradients() -> None:
+    found = []
+    for recomputed in (False, True):
+        torch.manual_seed(0)
+        strategy = private(nn.Sequential(Scaled(), nn.Linear(12, 2)), activation_checkpointing=recomputed)
+        strategy.clipped(batch_of(strategy.task, 0))
+        found.append(strategy.sums())
+    torch.testing.assert_close(*found)

@@ -61,6 +61,10 @@ def is_recomputing() -> bool:
 
 
 def _recomputed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    if (
+        torch._C._are_functorch_transforms_active()
+    ):  # opacus, for layers that it has no formula of; checkpoint is refused there
+        return forward(*args, **kwargs)
     # Inputs by name go along as one by place: only among those torch looks for the devices whose random state it keeps.
     return checkpoint(_call, forward, kwargs, *args, use_reentrant=False)
 

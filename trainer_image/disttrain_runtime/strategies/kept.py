@@ -32,11 +32,13 @@ class Kept:
 
         Raises TaskError for what no checkpoint could hold.
         """
+        if self._state is None:
+            take_apart(state)  # at the start, and not when it has to be given to somebody
         into, out_of = [], []
 
         def kept(value: Any, old: Any) -> Any:
             if not isinstance(value, Tensor):
-                take_apart(state)  # which says what is wrong with it, if anything is
+                take_apart(state)  # new since then: this says what is wrong with it
                 return value
             place = copies.get(place_of(value)) if copies else None
             if place is None or not _alike(place, value):

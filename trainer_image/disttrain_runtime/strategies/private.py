@@ -51,7 +51,7 @@ class Private(Accounted):
         self.privacy = privacy_of(task, config)
         require_single_samples(task.model)
         super().__init__(task, config, device)
-        self._samples = _per_sample(self.model)
+        self._samples = _per_sample(self.model, recomputed=config.activation_checkpointing)
         self._private = DPOptimizer(
             self.optimizer,
             noise_multiplier=self.privacy.noise_multiplier,
@@ -174,7 +174,7 @@ def require_single_samples(model: nn.Module) -> None:
         )
 
 
-class _PerSample(GradSampleModule):  # type: ignore[misc]
+class _Recomputed(GradSampleModule):  # type: ignore[misc]
     """opacus would take a layer that is computed again for one that is used twice."""
 
     @override
@@ -183,9 +183,9 @@ class _PerSample(GradSampleModule):  # type: ignore[misc]
             super().capture_activations_hook(*args)
 
 
-def _per_sample(model: nn.Module) -> GradSampleModule:
+def _per_sample(model: nn.Module, *, recomputed: bool) -> GradSampleModule:
     try:
-        return _PerSample(model, loss_reduction="mean")
+        return (_Recomputed if recomputed else GradSampleModule)(model, loss_reduction="mean")
     except NotImplementedError as error:
         raise TaskError(f"Task: opacus has no per-sample gradients for this model: {error}") from None
 
