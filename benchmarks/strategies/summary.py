@@ -37,7 +37,7 @@ def _times(rows: Mapping[str, Found], race: str) -> str:
     worst = max(longer, key=lambda name: longer[name])
     return (
         f"{near} of {len(raced)} rows (steps of {min(steps):.0f} to {max(steps):.0f} ms) take at most {NEAR:.0%} longer than bare code, "
-        f"{far - near} more at most {FAR:.0%}, the others up to {longer[worst]:.0%} ({worst})"
+        f"{far - near} more at most {FAR:.0%}, the slowest {longer[worst]:+.1%} ({worst})"
     )
 
 

@@ -545,7 +545,7 @@ def attack(weights: dict[str, torch.Tensor]) -> float:
     return float((inside < threshold).double().mean() - (outside < threshold).double().mean())
 
 
-class Scaled(nn.Module):
+class LayerScale(nn.Module):
     """Has a parameter of its own, so opacus has no formula for it and runs it again for each sample."""
 
     def __init__(self) -> None:
@@ -560,7 +560,7 @@ def test_a_recomputed_block_without_a_formula_has_the_same_clipped_gradients() -
     found = []
     for recomputed in (False, True):
         torch.manual_seed(0)
-        strategy = private(nn.Sequential(Scaled(), nn.Linear(12, 2)), activation_checkpointing=recomputed)
+        strategy = private(nn.Sequential(LayerScale(), nn.Linear(12, 2)), activation_checkpointing=recomputed)
         strategy.clipped(batch_of(strategy.task, 0))
         found.append(strategy.sums())
     torch.testing.assert_close(*found)
