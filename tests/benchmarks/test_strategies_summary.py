@@ -22,4 +22,4 @@ def test_a_slower_row_changes_the_sentence() -> None:
     """Or the comparison above would compare nothing."""
     slower = json.loads(json.dumps(FOUND))
     slower["rows"]["sign"]["race"]["ratio"]["median"] = 0.5
-    assert "the others up to 100 % (sign)" in sentence(slower)
+    assert "the slowest +100.0 % (sign)" in sentence(slower)
