@@ -84,7 +84,7 @@ def test_where_a_split_model_goes_on_from_is_said(cli: Cli, file: File, recovery
     ("spec", "says"),
     [
         ({"recovery": {"buddyEverySteps": 5}}, "without it every rank has the whole model in memory already"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}}, "shard: full, which cuts each stage over its replicas"),
+        ({"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2}, "pipeline.stages must divide workers"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}}, "pipeline.split names the layer at each cut"),
         ({"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1}, "set processesPerWorker to 2 or more"),
         ({"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2}, "tensor must divide processesPerWorker"),
