@@ -48,16 +48,18 @@ def race(row: Row, blocks: int, patience: float, batch: int = workload.BATCH) ->
         for arm, times in one.items():
             found.setdefault(arm, []).extend(times)
 
+    def in_doubt() -> bool:
+        ratio = sure_ratio(found["bare"], found["ours"])
+        return ratio["low"] < RATIO <= ratio["high"]
+
     for _ in range(RACES):
         group(-(-blocks // RACES))
-    while (ratio := sure_ratio(found["bare"], found["ours"]))["low"] < RATIO <= ratio[
-        "high"
-    ] and time.monotonic() < end:
+    while in_doubt() and time.monotonic() < end:
         group(MORE_BLOCKS)
     return {
         "ranks": row.race_ranks, "batch": batch, "blocks": len(found["ours"]), "load": os.getloadavg()[0],
         **{f"{arm}_seconds": statistics.median(times) for arm, times in found.items()},
-        "ratio": ratio, "cpu_ratio": sure_ratio(found["bare_cpu"], found["ours_cpu"]),
+        "ratio": sure_ratio(found["bare"], found["ours"]), "cpu_ratio": sure_ratio(found["bare_cpu"], found["ours_cpu"]),
         "samples": found,
     }  # fmt: skip
 

@@ -62,8 +62,7 @@ class Kept:
 
 
 def _mapped(value: Any, old: Any, leaf: Callable[[Any, Any], Any]) -> Any:
-    """In new containers, with `leaf(it, what old has in its place)` for all that is not plain. It runs at every meeting, and torch's trees, or
-    the JSON of a checkpoint, take twice as long."""
+    """In new containers, with `leaf(it, what old has in its place)` for all that is not plain. It runs at every meeting, so it makes no JSON."""
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, (list, tuple)):

@@ -77,8 +77,7 @@ class Private(Accounted):
     @override
     def step(self, batch: Batch) -> Tensor:
         self.starts(batch)
-        self._private.zero_grad(set_to_none=True)
-        loss = self.clipped(batch) if batch.share.own else torch.zeros((), device=self.device)
+        loss = self.clipped_anew(batch)
         self._exchange(batch.share.step)
         self.update()
         return loss
@@ -96,6 +95,11 @@ class Private(Accounted):
     def load(self, state: Mapping[str, Any]) -> None:
         super().load(state)
         self.lineage = state.get(KEY, ())
+
+    def clipped_anew(self, batch: Batch) -> Tensor:
+        """`clipped`, without what the step before has left. A rank to which no sample fell computes nothing."""
+        self._private.zero_grad(set_to_none=True)
+        return self.clipped(batch) if batch.share.own else torch.zeros((), device=self.device)
 
     def clipped(self, batch: Batch) -> Tensor:
         """The sum of the clipped gradients of this rank's samples, in `summed_grad` of each parameter."""

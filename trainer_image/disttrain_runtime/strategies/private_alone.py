@@ -13,7 +13,6 @@ At a meeting all ranks have everything alike, moments too. So steps that are run
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 from typing_extensions import override
 
@@ -36,8 +35,7 @@ class PrivateAlone(AccountedAlone, Private, ModelAveraging):
     @override
     def backward(self, batch: Batch, share_of: float) -> Tensor:
         """Noise and all. How many samples there are is as secret as who they are: what is expected counts."""
-        self._private.zero_grad(set_to_none=True)
-        loss = self.clipped(batch) if batch.share.own else torch.zeros((), device=self.device)
+        loss = self.clipped_anew(batch)
         key = noise_key(self.account.secret, self.account.span, batch.share.step, self.group.rank)
         factor = self.group.world_size / self.task.batch_size
         for parameter, part in zip(self._private.params, noisy(self.sums(), self.noise, key), strict=True):

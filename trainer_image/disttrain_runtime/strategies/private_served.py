@@ -6,7 +6,6 @@ Servers add in the order of ranks, so the steps since the last meeting, which ar
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 from typing_extensions import override
 
@@ -27,8 +26,7 @@ class PrivateServed(AccountedToMeetings, Private, ParameterServer):
     @override
     def backward(self, batch: Batch, share_of: float) -> Tensor:
         """Servers take the mean over the ranks."""
-        self._private.zero_grad(set_to_none=True)
-        loss = self.clipped(batch) if batch.share.own else torch.zeros((), device=self.device)
+        loss = self.clipped_anew(batch)
         for parameter, part in zip(self._private.params, self.covered(batch.share.step), strict=True):
             parameter.grad = part * (self.group.world_size / self.task.batch_size)
         return loss
