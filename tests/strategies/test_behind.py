@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import astuple
 
 import pytest
@@ -55,10 +56,10 @@ def batches(steps: int) -> list[Batch]:
     return list(training_batches(task, order, (order.share(s, 0, 1) for s in range(steps)), CPU))
 
 
-def made(kind: str) -> CommonModel:
+def made(kind: str, steps: int = 22) -> CommonModel:
     technique, chosen = KINDS[kind]
     torch.manual_seed(0)
-    found = technique(build(), StrategyConfig(synchronization=Synchronization(**chosen)), CPU)
+    found = technique(build(steps), StrategyConfig(synchronization=Synchronization(**chosen)), CPU)
     found.join(Group(0, 1, CPU))
     found.equalise()
     return found
@@ -113,18 +114,39 @@ def test_an_exchange_of_which_nothing_came_may_break_off_again(kind: str, monkey
     """Between GPUs that shows when the new common model is made already."""
     strategy = made(kind)
     *before, last = batches(4)
-    for batch in before[:2]:
+    since = max(step for step in range(4) if not step or strategy.meets(step))
+    for batch in before[:since]:
         strategy.step(batch)
     met = [v.detach().clone() for v in values(strategy)]
     whole = strategy.come_together
-    monkeypatch.setattr(strategy, "come_together", lambda: broken(whole()))
+    monkeypatch.setattr(strategy, "come_together", lambda: broken(whole()) if strategy.finished == 4 else whole())
     for _ in range(2):
-        strategy.step(before[2])
+        for batch in before[since:]:
+            strategy.step(batch)
         with pytest.raises(ConnectionError):
             strategy.step(last)
         strategy.join(Group(0, 1, CPU))
         strategy.undo()
         assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
+
+
+def test_fragments_go_back_to_their_last_meeting_from_wherever_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step is broken off behind its exchange, once. Also the last one, in which fragments have a second turn."""
+    quiet, strategy = made("a fragment", 12), made("a fragment", 12)
+    steps, met = batches(12), 0
+    for number, batch in enumerate(steps):
+        with monkeypatch.context() as patch, suppress(ConnectionError):
+            patch.setattr(Group, "arrived", broken)
+            strategy.step(batch)
+        strategy.join(Group(0, 1, CPU))
+        strategy.undo()
+        assert strategy.finished == met
+        for again in steps[met : number + 1]:
+            strategy.step(again)
+        quiet.step(batch)
+        assert all(torch.equal(a, b) for a, b in zip(values(quiet), values(strategy), strict=True)), number
+        met = number + 1 if strategy.meets(number + 1) else met
+    assert [step for step in range(1, 13) if strategy.meets(step)] == [4, 8, 10, 12]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -8,7 +8,8 @@ the averaging of models with inner optimizers that are never averaged.
 
 With P fragments the model's parts are exchanged one after the other, each every H steps, at offsets of H / P: the same
 bytes in small pieces (Douillard et al. 2025, "Streaming DiLoCo with overlapping communication"; here without the
-overlap). All ranks meet at every one of these exchanges; the parts whose turn it is not are each replica's own.
+overlap). The parts whose turn it is not are each replica's own. A group that breaks goes back H steps at most, as without fragments:
+to keep a copy at each of their turns would take longer than their exchange.
 """
 
 from __future__ import annotations
@@ -97,6 +98,13 @@ class DiLoCo(CommonModel):
 
     @override
     def meets(self, finished: int) -> bool:
+        """Once in H steps, so that no fragment is exchanged twice before the next copy is kept: what it was lies in the spare memory
+        until then. The last step exchanges all once more, so each of the turns just before it is a meeting."""
+        late = self.task.total_steps - finished < self.every
+        return self.gathers(finished) and (finished % self.every == 0 or finished <= self.synchronous_steps or late)
+
+    @override
+    def gathers(self, finished: int) -> bool:
         return bool(self.due(finished))
 
     def due(self, finished: int) -> list[int]:

@@ -48,7 +48,7 @@ class Local(Replica):
         self.live: list[nn.Parameter] = [p for p in self.model.parameters() if p.requires_grad]
         """What is exchanged. A frozen parameter is alike on all ranks anyway."""
         self.samples = Samples()
-        """Samples since the last meeting."""
+        """Samples since all last came together."""
         self.finished = 0
         """Steps, as of the newest update."""
         self.room = Room()
@@ -65,6 +65,10 @@ class Local(Replica):
     @override
     def meets(self, finished: int) -> bool:
         return finished % self.meet_every == 0 or finished == self.task.total_steps
+
+    def gathers(self, finished: int) -> bool:
+        """Whether all `come_together` after so many steps: at each meeting, and perhaps in between, of which no copy is kept."""
+        return self.meets(finished)
 
     @override
     def rehearse(self, batch: Batch) -> None:
@@ -90,16 +94,19 @@ class Local(Replica):
         self.move(batch.share)
         self.finished = batch.share.step + 1
         self.count(batch.own, batch.share.total if batch.weights is None else 0)
-        self.enter(Phase.EXCHANGING if self.meets(self.finished) else Phase.SYNCHRONISING)
+        gathers = self.gathers(self.finished)
+        self.enter(Phase.EXCHANGING if gathers else Phase.SYNCHRONISING)
         self.exchange()
-        if self.meets(self.finished):
+        if gathers:
             if batch.weights is not None:
                 self._count_all()
             self._average_buffers()
             self.come_together()
             self.group.arrived()
-            self.forget()
-            self._keep(self.copies())
+            self.samples = Samples()
+            if self.meets(self.finished):
+                self.forget()
+                self._keep(self.copies())
         return loss
 
     def move(self, share: Share) -> None:
