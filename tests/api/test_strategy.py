@@ -60,8 +60,8 @@ def test_a_parameter_server_says_how_many_and_how_old(synchronization: dict[str,
             "take shard: hybrid, which makes one of each worker",
         ),
         (
-            {"parallelism": {"tensor": 2}, "synchronization": {"method": "parameterServer", "maxStaleness": 4}},
-            "shard: full does that, though always synchronously",
+            {"parallelism": {"shard": "full"}, "synchronization": {"method": "parameterServer", "maxStaleness": 4}},
+            "take shard: hybrid, which makes one of each worker",
         ),
         ({"compression": {"method": "sign", "rank": 2}}, "compression.rank is for powerSGD"),
         ({"compression": {"method": "sign", "ratio": 0.1}}, "compression.ratio is for topK"),
@@ -158,7 +158,7 @@ def refusals(spec: dict[str, Any]) -> list[str]:
 
 
 DOCS = Path(__file__).parents[2] / "docs" / "strategies" / "README.md"
-YES, NOT_BUILT, NO = "✓", "○", "—"
+YES, NO = "✓", "—"
 
 
 def by(method: str) -> dict[str, Any]:
@@ -217,7 +217,7 @@ def verdict(row: str, column: str) -> str:
         said = refusals(spec)
         by_ranks = combinations.complaints(strategy_config(spec.get("strategy", {})))
         assert set(by_ranks) == REASONS.intersection(said), "ranks differ"
-        found.add(YES if not said else NOT_BUILT if any("not built" in words for words in said) else NO)
+        found.add(NO if said else YES)
     (same,) = found
     return same
 

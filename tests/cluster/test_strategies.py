@@ -157,6 +157,23 @@ CASES = {
         together(method("parameterServer", 15), 15, privacy=SAMPLES_HIDE, activationCheckpointing=True),
         learning=PRIVATE_DIGITS, measures=("epsilon",),
     ),
+    "servers-pipeline": replace(
+        together(
+            cut(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")), 15, synchronization={"method": "parameterServer", "maxStaleness": 1}
+        ),
+        measures=("stalenessMax",),
+    ),
+    "servers-tensor-top-k": together(
+        cut(workers=2, learning=LANGUAGE, sources=SURVIVOR, tensor=2), 15,
+        synchronization={"method": "parameterServer"}, compression={"method": "topK", "ratio": 0.1},
+    ),
+    "private-servers-fsdp": replace(
+        together(
+            cut(workers=2, sources=SURVIVOR, shard="hybrid"), 15,
+            synchronization={"method": "parameterServer"}, privacy=SAMPLES_HIDE | {"noiseMultiplier": 0.1},
+        ),
+        measures=("epsilon",),
+    ),
     "diloco-top-k": together(method("diLoCo", 10, everySteps=10), 10, compression={"method": "topK", "ratio": 0.1}),
     "diloco-tensor": together(
         cut(workers=2, learning=LANGUAGE, sources=SURVIVOR, tensor=2), 10, synchronization={"method": "diLoCo", "everySteps": 10}

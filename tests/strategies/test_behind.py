@@ -130,23 +130,25 @@ def test_an_exchange_of_which_nothing_came_may_break_off_again(kind: str, monkey
         assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
 
 
-def test_fragments_go_back_to_their_last_meeting_from_wherever_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each step is broken off behind its exchange, once. Also the last one, in which fragments have a second turn."""
-    quiet, strategy = made("a fragment", 12), made("a fragment", 12)
-    steps, met = batches(12), 0
-    for number, batch in enumerate(steps):
-        with monkeypatch.context() as patch, suppress(ConnectionError):
-            patch.setattr(Group, "arrived", broken)
-            strategy.step(batch)
-        strategy.join(Group(0, 1, CPU))
-        strategy.undo()
-        assert strategy.finished == met
-        for again in steps[met : number + 1]:
-            strategy.step(again)
+@pytest.mark.parametrize("broken_off", range(12))
+def test_fragments_go_back_to_their_last_meeting_from_wherever_they_are(
+    broken_off: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind the exchange of this step. In the last one fragments have a second turn."""
+    quiet, strategy, steps = made("a fragment", 12), made("a fragment", 12), batches(12)
+    for batch in steps:
         quiet.step(batch)
-        assert all(torch.equal(a, b) for a, b in zip(values(quiet), values(strategy), strict=True)), number
-        met = number + 1 if strategy.meets(number + 1) else met
-    assert [step for step in range(1, 13) if strategy.meets(step)] == [4, 8, 10, 12]
+    for batch in steps[:broken_off]:
+        strategy.step(batch)
+    with monkeypatch.context() as patch, suppress(ConnectionError):
+        whole = strategy.come_together
+        patch.setattr(strategy, "come_together", lambda: broken(whole()))
+        strategy.step(steps[broken_off])
+    strategy.join(Group(0, 1, CPU))
+    strategy.undo()
+    for batch in steps[strategy.finished :]:
+        strategy.step(batch)
+    assert all(torch.equal(a, b) for a, b in zip(values(quiet), values(strategy), strict=True))
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -47,6 +47,7 @@ class Way:
     """The model is a transformer, else a chain of residual blocks."""
     rounded: bool = False
     """It is compared with one whose gradients are rounded: so it has their optimizer."""
+    steps: int = STEPS
 
     def __str__(self) -> str:
         cut, config = self.config.parallelism, self.config
@@ -65,7 +66,7 @@ class Way:
     def task(self) -> Task:
         """The same on every rank, and without chance."""
         torch.manual_seed(3)
-        sizes: dict[str, Any] = {"steps": STEPS, "batch_size": self.batch_size, "samples": self.samples}
+        sizes: dict[str, Any] = {"steps": self.steps, "batch_size": self.batch_size, "samples": self.samples}
         task = build_sequences(**sizes) if self.sequences else build(blocks=BLOCKS, width=12, planned=True, **sizes)
         if self.config.precision == "fp32" and self.config.compression.method == NONE and not self.rounded:
             return task
@@ -123,7 +124,7 @@ def trained(meet: Meet, way: Way) -> dict[str, Any] | None:
     run = Run(meet, way.config, way.task(), per_worker=way.per_worker)
     if way.config.precision == "fp16":
         _scale(run, 2.0**10)  # or the first step overflows in a large piece of a batch and not in a small one
-    whole = run.train(range(STEPS)).strategy.whole()
+    whole = run.train(range(way.steps)).strategy.whole()
     run.done()
     return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.leads else None
 
@@ -155,12 +156,16 @@ class SingleProcess:
         assert self.task.schedule is not None
         self._schedule = self.task.schedule(self._optimizer)
 
-    def step(self, number: int) -> tuple[int, int]:
-        """A replica without samples makes its step with a gradient of zero. Gives how many it has seen, and all."""
+    def step(self, number: int, at: Tensor | None = None) -> tuple[int, int]:
+        """A replica without samples makes its step with a gradient of zero. Gives how many it has seen, and all. `at`: other parameters to
+        take the gradient at."""
+        now = self.values()
+        self.put(now if at is None else at)
         share = self._order.share(number, *self._seat)
         (batch,) = training_batches(self.task, self._order, [share], CPU)
         self._optimizer.zero_grad()
         (self.task.loss(self.task.model(batch.inputs), batch.targets) * (1.0 if share.own else 0.0)).backward()  # type: ignore[no-untyped-call]
+        self.put(now)
         if self.way.config.max_grad_norm is not None:
             nn.utils.clip_grad_norm_(self.task.model.parameters(), self.way.config.max_grad_norm)
         self._optimizer.step()
@@ -183,8 +188,18 @@ class SingleProcess:
 def one_process(way: Way) -> dict[str, Tensor]:
     """What it trains alone."""
     alone = SingleProcess(way)
-    for step in range(STEPS):
+    for step in range(way.steps):
         alone.step(step)
+    return alone.named()
+
+
+def late_process(way: Way, staleness: int, meeting: int) -> dict[str, Tensor]:
+    """The same if the gradient of step t is that of the parameters after t - staleness updates, or of those at the last meeting."""
+    alone = SingleProcess(way)
+    versions = [alone.values()]
+    for step in range(way.steps):
+        alone.step(step, at=versions[max(step - staleness, step - step % meeting)])
+        versions.append(alone.values())
     return alone.named()
 
 

@@ -26,6 +26,8 @@ CUTS = {
 """Where ranks have no whole model, the way it is cut → module:class."""
 APART = "disttrain_runtime.strategies.apart:{}Apart"
 """The same for replicas of several ranks that train alone."""
+SERVED = "disttrain_runtime.strategies.served_parts:{}Served"
+"""And for those that give their gradients to parameter servers."""
 PRIVATE = "disttrain_runtime.strategies.private{}"
 """With noise: behind it _module:Class."""
 NONE = "none"
@@ -126,17 +128,20 @@ class StrategyConfig:
         if self.synchronization.method not in METHODS:
             return None
         cut = "Pipeline" if split.stages > 1 else "Shard" if split.shard != NONE else "Tensor"
+        served = self.synchronization.method == "parameterServer"
         if self.privacy is not None:
             if self.privacy.unit == WORKER:
                 return PRIVATE.format("_averaging:PrivateAveraging" if self.replicas_only else f"_apart:Private{cut}")
-            if self.synchronization.method == "parameterServer":
-                return PRIVATE.format("_served:PrivateServed")
+            if served:
+                return PRIVATE.format(
+                    "_served:PrivateServed" if self.replicas_only else f"_parts_served:Private{cut}Served"
+                )
             whole, alone = self.replicas_only, not in_step
             module = ("" if whole else "_parts") + ("_alone" if alone else "")
             return PRIVATE.format(f"{module}:Private{'' if whole else cut}{'Alone' if alone else ''}")
         if self.replicas_only:
             return METHODS["diLoCo" if self.steps_outside else self.synchronization.method]
-        return CUTS[cut] if in_step else APART.format(cut)
+        return CUTS[cut] if in_step else (SERVED if served else APART).format(cut)
 
 
 def strategy_from_json(raw: Mapping[str, Any]) -> StrategyConfig:

@@ -164,7 +164,10 @@ def add_up(message: Tensor, over: dist.ProcessGroup | None = None) -> None:
 
 
 def make_channel() -> dist.ProcessGroup:
-    """A collective. For threads, so that they and the loop's collectives never take each other's messages. CPU memory only."""
+    """A collective. For threads, so that they and the loop's collectives never take each other's messages. CPU memory only.
+
+    To be made before the first step: connections that are opened later are not taken for the group's, and stay when it breaks.
+    """
     with patient_threads():
         made = dist.new_group(backend="gloo")
     assert isinstance(made, dist.ProcessGroup), "every rank is in it"

@@ -76,7 +76,7 @@ class Synchronization(ApiModel):
         "gossip: random pairs average.",
     )
     servers: int | None = Field(
-        None, ge=1, le=64, description="parameterServer: over how many ranks the state is spread; all, if unset.",
+        None, ge=1, le=64, description="parameterServer: over how many ranks the state is spread (of a model that is cut: rounded up to whole replicas); all, if unset.",
     )  # fmt: skip
     every_steps: int | None = Field(
         None, ge=1, le=100_000,

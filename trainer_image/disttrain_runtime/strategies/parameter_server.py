@@ -41,9 +41,9 @@ from disttrain_runtime.strategies.compression.half import remembers
 from disttrain_runtime.strategies.compression.letters import Letters
 from disttrain_runtime.strategies.kept import Kept, place_of
 from disttrain_runtime.strategies.message_pool import Pool
-from disttrain_runtime.strategies.push_pull import Leg, Parts
+from disttrain_runtime.strategies.push_pull import Leg, Parts, Peers, Route
 from disttrain_runtime.strategies.replica import Replica, bare, lasting, rate_of
-from disttrain_runtime.strategies.shard_server import ShardServer
+from disttrain_runtime.strategies.shard_server import ShardServer, joined
 from disttrain_runtime.survivors import spread
 from disttrain_runtime.task import Task
 
@@ -85,9 +85,10 @@ class ParameterServer(Replica):
         self._leg = None
         count = min(self.config.synchronization.servers or group.world_size, group.world_size)
         self.parts = Parts.of([p.numel() for p in self.trained], count)
-        self._channel, self._pool = make_channel(), Pool()
+        self._peers = Peers(group.rank, range(group.world_size), range(self.parts.count), make_channel())
+        self._pool = Pool()
         if self.config.compression.method != NONE:
-            rows = [[self.trained[i] for i in indices] for indices in self.parts.indices]
+            rows = self.parts.divided(self.trained)
             left, self._letters = self._letters, Letters(self.config.compression, names_of(self.model), rows, rest=True)
             self._letters.load_own([left.own()] if left is not None else [], 0, 1)
 
@@ -107,23 +108,20 @@ class ParameterServer(Replica):
         gradients = [p.grad if p.grad is not None else torch.zeros_like(p) for p in self.trained]
         finite = self.precision.true_gradients(gradients)
         self.precision.settle(not finite)
-        leg.push(gradients)
-        if self._letters is not None:
-            self._letters.taken() if finite else self._letters.undo()
+        leg.push(gradients, sound=finite)
         if self.meets(batch.share.step + 1):
             self._meet(leg)
         return loss
 
     @override
     def meets(self, finished: int) -> bool:
-        return finished % MEETING == 0 or finished == self.task.total_steps
+        return meets(finished, self.task.total_steps)
 
     def _begin_leg(self, step: int) -> Leg:
-        length = next(n for n in range(1, MEETING + 1) if self.meets(step + n))
-        return Leg(
-            self.group, self._channel, self.parts, self.trained, self._server, length, self.staleness, self._pool,
-            self._letters,
-        )  # fmt: skip
+        route = Route(
+            self._peers, self.parts, self.trained, self._server, self._letters, self.staleness, pool=self._pool
+        )
+        return Leg(route, leg_length(step, self.task.total_steps))
 
     def _meet(self, leg: Leg) -> None:
         """All updates, on all ranks; then the servers' share of the state."""
@@ -139,11 +137,8 @@ class ParameterServer(Replica):
         copies = {
             place_of(t): t for giver, part in enumerate(parts) if giver != self.group.rank for t in tensors_in(part)
         }
-        first, *others = parts
-        slots = {index: slot for part in (first, *others) for index, slot in part["optimizer"]["state"].items()}
-        optimizer = {**first["optimizer"], "state": dict(sorted(slots.items()))}
         model = {"model": dict(bare(self.model).state_dict()), **self.precision.state()}
-        self._met.keep({**model, **first, "optimizer": optimizer}, copies)
+        self._met.keep({**model, **joined(parts)}, copies)
         self._rest.keep(self._left())
         self._meeting = False
 
@@ -216,8 +211,22 @@ class ParameterServer(Replica):
 
     @override
     def metrics(self) -> Mapping[str, float]:
-        """How many updates were missing in the parameters that a step began with, since the last report."""
         ages, self._ages = self._ages, []
-        total, steps = self.group.total([sum(ages), len(ages)])
-        (most,) = self.group.agree([max(ages, default=0)])
-        return {"stalenessMean": total / steps, "stalenessMax": float(most)} if steps else {}
+        return ages_of(ages, self.group)
+
+
+def meets(finished: int, last: int) -> bool:
+    """Whether there is a meeting after so many steps. Pure."""
+    return finished % MEETING == 0 or finished == last
+
+
+def leg_length(finished: int, last: int) -> int:
+    """Steps from there to the next meeting. Pure."""
+    return next(n for n in range(1, MEETING + 1) if meets(finished + n, last))
+
+
+def ages_of(ages: Sequence[int], group: Group) -> Mapping[str, float]:
+    """How many updates were missing in the parameters that steps began with, over all ranks. A collective."""
+    total, steps = group.total([sum(ages), len(ages)])
+    (most,) = group.agree([max(ages, default=0)])
+    return {"stalenessMean": total / steps, "stalenessMax": float(most)} if steps else {}

@@ -217,15 +217,18 @@ class Parted(Replica):
             for key, tensors in self._held().items():
                 for name, tensor in tensors.items():
                     own_part(tensor).copy_(part[key][name])
-        parameters = self._parameters()
-        entries = part["optimizer"]["state"]
-        mine = {i: {name: joined_to(v, parameters[i]) for name, v in entry.items()} for i, entry in entries.items()}
-        self.optimizer.load_state_dict({**part["optimizer"], "state": mine})
+        self.load_moments(part["optimizer"])
         if self.schedule is not None:
             self.schedule.load_state_dict(part["schedule"])
         self.precision.load(part)
         if self._compressor is not None:
             self._compressor.load(part)
+
+    def load_moments(self, state: Mapping[str, Any]) -> None:
+        """The optimizer's state, of plain tensors."""
+        held = self._parameters()
+        mine = {i: {name: joined_to(v, held[i]) for name, v in entry.items()} for i, entry in state["state"].items()}
+        self.optimizer.load_state_dict({**state, "state": mine})
 
     @override
     def undo(self) -> None:

@@ -130,6 +130,11 @@ class PrivateParts(Accounted, SpendingParts):
     def update(self) -> bool:
         """With the gradients of all replicas."""
         require_still(self.model, self._before)
+        self.cover()
+        return super().update()
+
+    def cover(self) -> None:
+        """Add this step's noise to the gradients that are here."""
         std, key = self.noise / self.expected, self.noise_key(self.finished - 1)
         for number, parameter in enumerate(self.model.parameters()):
             if parameter.is_meta or not parameter.requires_grad:
@@ -138,7 +143,6 @@ class PrivateParts(Accounted, SpendingParts):
                 parameter.grad = torch.zeros_like(parameter)
             gradient = own_part(parameter.grad)
             gradient.copy_(hidden(gradient, parameter, number, std, key))
-        return super().update()
 
     def factors(self, squares: Squares) -> Tensor:
         """How many times each sample counts. A collective of those who share its gradient."""

@@ -10,16 +10,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from queue import SimpleQueue
 from threading import Condition, Thread
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.groups import Group
+from disttrain_runtime.groups import begun
 from disttrain_runtime.strategies.compression.letters import Letters
 from disttrain_runtime.strategies.message_pool import Pool, Row
 from disttrain_runtime.strategies.shard_server import ShardServer, common_dtype, cut, flat
@@ -40,7 +41,7 @@ class Parts:
 
     @property
     def count(self) -> int:
-        """Of servers: ranks 0 and up."""
+        """Of servers."""
         return len(self.indices)
 
     @classmethod
@@ -51,80 +52,109 @@ class Parts:
             min(bins, key=lambda held: (sum(sizes[i] for i in held), len(held))).append(index)
         return cls(tuple(tuple(sorted(held)) for held in bins))
 
+    def divided(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+        """One for each parameter → those of each server."""
+        return [[tensors[i] for i in indices] for indices in self.indices]
+
+
+@dataclass(frozen=True, slots=True)
+class Peers:
+    """Who talks to whom, by their ranks in the group."""
+
+    own: int
+    ranks: Sequence[int]
+    """Those that train the same parameters; the first of them are their servers."""
+    servers: Sequence[int]
+    """Of the whole model."""
+    channel: dist.ProcessGroup
+    """Of all ranks, for these messages only."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """What stays the same from leg to leg."""
+
+    peers: Peers
+    parts: Parts
+    trained: Sequence[Tensor]
+    """The memory of the parameters, as far as they are here."""
+    server: ShardServer | None
+    letters: Letters | None
+    """How gradients travel, a row for each server, if not as they are."""
+    staleness: int
+    punctual: bool = False
+    """No update is taken sooner than it has to be."""
+    pool: Pool = field(default_factory=Pool)
+
 
 class Leg:
     """From one meeting to the next."""
 
-    def __init__(
-        self,
-        group: Group,
-        channel: dist.ProcessGroup,
-        parts: Parts,
-        trained: Sequence[nn.Parameter],
-        server: ShardServer | None,
-        length: int,
-        staleness: int,
-        pool: Pool,
-        letters: Letters | None = None,
-    ) -> None:
-        """`letters`: how gradients travel, a row for each server, if not as they are."""
-        self._group, self._channel, self._length, self._staleness = group, channel, length, staleness
-        self._trained, self._pool = trained, pool
-        self._parts = [[trained[i] for i in indices] for indices in parts.indices]
+    def __init__(self, route: Route, length: int) -> None:
+        """`length`: steps."""
+        self._route, self._length, self._staleness = route, length, route.staleness
+        self._peers, self._pool, self._letters = route.peers, route.pool, route.letters
+        self._place = route.peers.ranks.index(route.peers.own)
+        self._parts = route.parts.divided(route.trained)
         self._kinds = [(sum(t.numel() for t in part), common_dtype(part)) for part in self._parts]
         """By part: size and dtype of its messages."""
-        self._letters = letters
         self._gradients = [
-            (letters.length(part, dtype), torch.uint8) if letters else (size, dtype)
+            (route.letters.length(part, dtype), torch.uint8) if route.letters else (size, dtype)
             for part, (size, dtype) in enumerate(self._kinds)
         ]
         self._pushed = 0
-        self._updates = [0] * parts.count
+        self._updates = [0] * route.parts.count
         """By part: how many updates are in the newest parameters that are here."""
-        self._newest: list[Row | None] = [None] * parts.count
+        self._come = [deque[Row]() for _ in self._parts]
+        """By part: those that are not in the model yet, the newest last."""
         self._error: Exception | None = None
         self._changed = Condition()
         self._own: SimpleQueue[Row | None] = SimpleQueue()
         """From the rank to the server that it is, too. None: there will be no more."""
         self._pushes: list[_Coming] = []
         self._threads: list[Thread] = []
-        for number in range(parts.count):
-            if number != group.rank:
-                self._start(lambda number=number: self._take_parameters(number))  # type: ignore[misc]
-        if server is not None:
-            self._start(lambda: self._serve(server))
+        for number in range(route.parts.count):
+            if number != self._place:
+                self._start(partial(self._take_parameters, number))
+        if route.server is not None:
+            self._start(partial(self._serve, route.server))
 
     def pull(self) -> int:
         """Put the newest parameters into the model, as soon as no more updates are missing than may. Gives how many are."""
         return self._pull(self._staleness)
 
     def _pull(self, staleness: int) -> int:
+        due = max(0, self._pushed - staleness)
         with self._changed:
-            self._changed.wait_for(lambda: self._error or min(self._updates) >= self._pushed - staleness)
+            self._changed.wait_for(lambda: self._error or all(updates >= due for updates in self._updates))
             if self._error is not None:
                 raise self._error
-            newest, self._newest = self._newest, [None] * len(self._newest)
-            missing = self._pushed - min(self._updates)
+            early = [updates - due if self._route.punctual else 0 for updates in self._updates]
+            taken = [[come.popleft() for _ in range(len(come) - n)] for come, n in zip(self._come, early, strict=True)]
+            missing = self._pushed - (due if self._route.punctual else min(self._updates))
         with torch.no_grad():
-            for row, parameters in zip(newest, self._parts, strict=True):
-                if row is not None:
-                    for parameter, value in zip(parameters, cut(row.values, parameters), strict=True):
+            for rows, parameters in zip(taken, self._parts, strict=True):
+                if rows:
+                    for parameter, value in zip(parameters, cut(rows[-1].values, parameters), strict=True):
                         parameter.copy_(value)
+                for row in rows:
                     row.done()
         return missing
 
-    def push(self, gradients: Sequence[Tensor]) -> None:
-        """Send each server its part; what is under way when this returns is waited for by the next one."""
-        by_parameter = {id(p): g for p, g in zip(self._trained, gradients, strict=True)}
+    def push(self, gradients: Sequence[Tensor], *, sound: bool = True) -> None:
+        """Send each server its part; what is under way when this returns is waited for by the next one. Not `sound`: they overflowed, and
+        use up nothing of what was left to send."""
         self._wait(self._pushes)
-        for to, parameters in enumerate(self._parts):
+        for to, part in enumerate(self._route.parts.divided(gradients)):
             row = self._pool.take(*self._gradients[to])
-            self._write([by_parameter[id(p)] for p in parameters], to, row.values)
-            if to == self._group.rank:
+            self._write(part, to, row.values)
+            if to == self._place:
                 self._own.put(row)
             else:
-                self._pushes.append((row, self._send(row.values, to, _GRADIENT)))
+                self._pushes.append((row, self._send(row.values, self._peers.ranks[to], _GRADIENT)))
         self._pushed += 1
+        if self._letters is not None:
+            self._letters.taken() if sound else self._letters.undo()
 
     def _write(self, gradients: Sequence[Tensor], to: int, row: Tensor) -> None:
         """A message."""
@@ -140,9 +170,8 @@ class Leg:
         """The gradient that a rank has sent this server."""
         if self._letters is None:
             return row
-        own = self._group.rank
-        full = self._pool.take(*self._kinds[own])
-        self._letters.add(own, full.values.zero_(), row.values)
+        full = self._pool.take(*self._kinds[self._place])
+        self._letters.add(self._place, full.values.zero_(), row.values)
         row.done()
         return full
 
@@ -163,7 +192,7 @@ class Leg:
 
     def _serve(self, server: ShardServer) -> None:
         """Each step's gradients in the order of ranks, so that equal runs give equal bits."""
-        own, ranks = self._group.rank, range(self._group.world_size)
+        own, ranks = self._peers.own, self._peers.ranks
         # Room for what may come before its turn; from any rank at once, gloo would not notice when one of them dies.
         coming = {rank: self._expect(rank, self._staleness + 1) for rank in ranks if rank != own}
         sends: list[_Coming] = []
@@ -177,17 +206,17 @@ class Leg:
                 if rank != own and step + self._staleness + 1 < self._length:
                     coming[rank] += self._expect(rank, 1)
             self._wait(sends)
-            new = self._pool.take(*self._kinds[own], users=len(ranks))
+            new = self._pool.take(*self._kinds[self._place], users=len(ranks))
             server.update(len(ranks), self._total, new.values)
             rows[0].done()
             sends += [(new, self._send(new.values, to, _PARAMETERS)) for to in ranks if to != own]
-            self._arrived(own, new)
+            self._arrived(self._place, new)
         self._wait(sends)
 
     def _expect(self, rank: int, count: int) -> deque[_Coming]:
         """This rank's next gradients."""
-        rows = [self._pool.take(*self._gradients[self._group.rank]) for _ in range(min(count, self._length))]
-        return deque((row, _begun(dist.irecv(row.values, rank, self._channel, _GRADIENT))) for row in rows)
+        rows = [self._pool.take(*self._gradients[self._place]) for _ in range(min(count, self._length))]
+        return deque((row, begun(dist.irecv(row.values, rank, self._peers.channel, _GRADIENT))) for row in rows)
 
     def _own_gradient(self) -> Row:
         row = self._own.get()
@@ -198,31 +227,32 @@ class Leg:
     def _arrived(self, number: int, row: Row) -> None:
         with self._changed:
             self._updates[number] += 1
-            older, self._newest[number] = self._newest[number], row
+            come = self._come[number]
+            if come and not self._route.punctual:
+                come.pop().done()
+            come.append(row)
             self._changed.notify_all()
-        if older is not None:
-            older.done()
 
     def _take_parameters(self, number: int) -> None:
         for _ in range(self._length):
             row = self._pool.take(*self._kinds[number])
-            dist.recv(row.values, src=number, group=self._channel, tag=_PARAMETERS)
+            dist.recv(row.values, src=self._peers.ranks[number], group=self._peers.channel, tag=_PARAMETERS)
             self._arrived(number, row)
 
     def _total(self, number: float) -> float:
         """Over the servers, which all come here in the same step; added up in their order."""
-        own, count = self._group.rank, len(self._parts)
-        values = [torch.tensor([number if n == own else 0.0], dtype=torch.float64) for n in range(count)]
-        works = [self._send(values[own], to, _NUMBER) for to in range(count) if to != own]
-        for giver in range(count):
+        own = self._peers.own
+        values = {rank: torch.tensor([number], dtype=torch.float64) for rank in self._peers.servers}
+        works = [self._send(values[own], to, _NUMBER) for to in values if to != own]
+        for giver, value in values.items():
             if giver != own:
-                dist.recv(values[giver], src=giver, group=self._channel, tag=_NUMBER)
+                dist.recv(value, src=giver, group=self._peers.channel, tag=_NUMBER)
         for work in works:
             work.wait()
-        return float(sum(value.item() for value in values))
+        return float(sum(value.item() for value in values.values()))
 
     def _send(self, row: Tensor, to: int, tag: int) -> dist.Work:
-        return _begun(dist.isend(row, to, self._channel, tag))
+        return begun(dist.isend(row, to, self._peers.channel, tag))
 
     def _wait(self, sends: list[_Coming]) -> None:
         while sends:
@@ -241,11 +271,6 @@ class Leg:
 
         self._threads.append(Thread(target=guarded, daemon=True))
         self._threads[-1].start()
-
-
-def _begun(work: dist.Work | None) -> dist.Work:
-    assert work is not None, "this rank is in the channel"
-    return work
 
 
 def _arrival(coming: _Coming) -> Row:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from disttrain_runtime.strategies.cut_tensors import own_part
 from disttrain_runtime.strategies.optimizers import optimizer_of
 from disttrain_runtime.task import Task
 
@@ -26,10 +27,18 @@ class ShardServer:
     """Owns some parameters, and the optimizer's state that belongs to them."""
 
     def __init__(
-        self, task: Task, model: nn.Module, own: Sequence[nn.Parameter], max_norm: float | None, *, scaled: bool = False
+        self,
+        task: Task,
+        model: nn.Module,
+        own: Sequence[nn.Parameter],
+        max_norm: float | None,
+        *,
+        scaled: bool = False,
+        copies: Sequence[int] | None = None,
     ) -> None:
-        """`scaled`: ranks scale their losses, and a step whose gradients overflow on any of them is left out."""
-        self._max_norm, self._scaled = max_norm, scaled
+        """Of a parameter that is cut it owns this rank's piece. `scaled`: ranks scale their losses, and a step whose gradients overflow on any of
+        them is left out. `copies`: of each parameter, how many servers own the same; one, if not given."""
+        self._max_norm, self._scaled, self._copies = max_norm, scaled, copies or [1] * len(own)
         mine = {id(parameter) for parameter in own}
         # The optimizer may treat parameters by their shape or place, so it sees all; those of others have no memory.
         held = {id(p): _like(p, "cpu" if id(p) in mine else "meta") for p in model.parameters()}
@@ -51,7 +60,8 @@ class ShardServer:
         gradient, self._sum = self._sum.div_(ranks), None
         norm = 0.0
         if self._max_norm is not None or self._scaled:  # all servers leave out the same steps
-            norm = total(float(gradient.abs().double().square().sum())) ** 0.5
+            pieces = zip(cut(gradient, self._own), self._copies, strict=True)
+            norm = total(sum(float(g.abs().double().square().sum()) / copies for g, copies in pieces)) ** 0.5
         if self._max_norm is not None:
             gradient *= min(1.0, self._max_norm / (norm + _EPSILON))
         for parameter, part in zip(self._own, cut(gradient, self._own), strict=True):
@@ -80,6 +90,12 @@ class ShardServer:
             self._schedule.load_state_dict(state["schedule"])
 
 
+def joined(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """One state of those of all servers."""
+    slots = {index: slot for state in states for index, slot in state["optimizer"]["state"].items()}
+    return {**states[0], "optimizer": {**states[0]["optimizer"], "state": dict(sorted(slots.items()))}}
+
+
 def flat(tensors: Sequence[Tensor], into: Tensor) -> None:
     """In one row, on the CPU."""
     torch.cat([tensor.detach().reshape(-1).cpu() for tensor in tensors], out=into)
@@ -97,4 +113,4 @@ def cut(row: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _like(parameter: nn.Parameter, device: str) -> nn.Parameter:
-    return nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=parameter.requires_grad)
+    return nn.Parameter(torch.empty_like(own_part(parameter), device=device), requires_grad=parameter.requires_grad)

@@ -1352,19 +1352,10 @@ spec:
                 - message: compression.ratio is for topK
                   rule: '!(has(self.compression) && has(self.compression.ratio)) || !(!has(self.compression) || !has(self.compression.method)
                     || !(self.compression.method in ["topK"]))'
-                - message: 'a parameter server owns a part of the model, averages its gradients, updates it and sends it back;
-                    where a model is split parallelism.shard: full does that, though always synchronously; with maxStaleness
-                    it is not built: leave synchronization.method out'
-                  rule: '!(has(self.parallelism) && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism)
-                    && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages
-                    in [1]) || has(self.parallelism) && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"]))
-                    || !(has(self.synchronization) && has(self.synchronization.method) && (self.synchronization.method in
-                    ["parameterServer"]))'
                 - message: 'parallelism.shard: full makes one replica of all ranks, and there is nobody left to average with:
                     take shard: hybrid, which makes one of each worker'
                   rule: '!(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard in ["full"])) ||
-                    !(has(self.synchronization) && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce",
-                    "parameterServer"]))'
+                    !(has(self.synchronization) && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce"]))'
                 - message: 'synchronization.staticGraph and bucketMegabytes are for gradients of a whole model on every rank:
                     with parallelism.tensor, pipeline or shard leave them out'
                   rule: '!(has(self.synchronization) && has(self.synchronization.staticGraph) && !(self.synchronization.staticGraph
@@ -1573,7 +1564,8 @@ spec:
                         maximum: 64
                         minimum: 1
                         type: integer
-                        description: 'parameterServer: over how many ranks the state is spread; all, if unset.'
+                        description: 'parameterServer: over how many ranks the state is spread (of a model that is cut: rounded
+                          up to whole replicas); all, if unset.'
                       everySteps:
                         maximum: 100000
                         minimum: 1

@@ -60,6 +60,8 @@ class Compressor(ABC):
 
     one_bucket = False
     """All gradients wait for each other, and go as one: DDP is told to make one bucket."""
+    singly = False
+    """What is said of one parameter does not depend on any other, though the method would let it."""
 
     def __init__(self, config: contract.Compression, names: Mapping[Tensor, str]) -> None:
         """`names`: of the parameters whose values will be sent."""
@@ -239,8 +241,8 @@ class Gathered(Compressor):
             self.add(values[cut], part, factor)
 
     def cuts(self, pieces: Sequence[Piece]) -> list[slice]:
-        """What is encoded by itself: the whole bucket."""
-        return [slice(0, pieces[-1].end)]
+        """What is encoded by itself: each parameter, or the whole bucket."""
+        return [slice(piece.first, piece.end) for piece in pieces] if self.singly else [slice(0, pieces[-1].end)]
 
     @abstractmethod
     def bytes_of(self, count: int, width: int) -> int:

@@ -31,10 +31,13 @@ class Letters(Several):
         rows: Sequence[Sequence[Tensor]],
         *,
         rest: bool = False,
+        singly: bool = False,
     ) -> None:
-        """`rest`: remember what a letter loses, if the job wants error feedback."""
+        """`rest`: remember what a letter loses, if the job wants error feedback. `singly`: see `Compressor`."""
         super().__init__(replace(config, error_feedback=rest and config.error_feedback), names, rows)
         self._rows = rows
+        for compressor in self._compressors:
+            compressor.singly |= singly
 
     @classmethod
     def of(cls, config: contract.Compression, names: Mapping[Tensor, str]) -> Letters | None:

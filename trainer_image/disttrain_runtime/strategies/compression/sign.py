@@ -10,7 +10,6 @@ less up to W = 64 ranks, and more beyond.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import cache
 
 import numpy as np
@@ -19,7 +18,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 from typing_extensions import override
 
-from disttrain_runtime.strategies.compression.compressor import Gathered, Piece
+from disttrain_runtime.strategies.compression.compressor import Gathered
 
 _BITS = 8
 _GATHER = 0x0102040810204080
@@ -34,9 +33,7 @@ _CHUNK = 8192
 class Sign(Gathered):
     """Zero counts as positive."""
 
-    @override
-    def cuts(self, pieces: Sequence[Piece]) -> list[slice]:
-        return [slice(piece.first, piece.end) for piece in pieces]
+    singly = True
 
     @override
     def bytes_of(self, count: int, width: int) -> int:
