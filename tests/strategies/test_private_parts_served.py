@@ -25,8 +25,8 @@ from support.cases import chosen
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-def served(cut: str, privacy: Privacy) -> RunConfig:
-    servers = Synchronization(method="parameterServer")
+def served(cut: str, privacy: Privacy, staleness: int = 0) -> RunConfig:
+    servers = Synchronization(method="parameterServer", max_staleness=staleness)
     return replace(PARTS, strategy=StrategyConfig(privacy=privacy, parallelism=CUTS[cut], synchronization=servers))
 
 
@@ -53,5 +53,5 @@ def test_the_noise_has_the_promised_size(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_a_server_dies_and_nothing_is_spent_twice(tmp_path: Path) -> None:
-    """Before the first meeting: all steps are the same releases again."""
-    a_death_costs_nothing(tmp_path, served("tensor", PRIVACY), at=7, back_to=0)
+    """Before the first meeting: all steps are the same releases again, though their parameters are late."""
+    a_death_costs_nothing(tmp_path, served("tensor", PRIVACY, staleness=2), at=7, back_to=0)

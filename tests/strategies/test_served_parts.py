@@ -11,20 +11,31 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.strategies.test_apart import TWO, UNEVEN, loses_a_rank_and_goes_on, row_of
+from tests.strategies.test_apart import METHODS, TWO, UNEVEN, loses_a_rank_and_goes_on, row_of
 from tests.strategies.test_parameter_server import served
 from tests.strategies.test_pipeline import run
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
+from disttrain_runtime.checkpoint.restore import assemble
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies.compression.compressor import RESIDUAL
 from disttrain_runtime.strategies.parameter_server import MEETING
+from disttrain_runtime.strategies.strategy import OWN
 from support import local_methods
 from support.cases import chosen, more
 from support.gloo_group import together
-from support.gloo_ranks import Door, Ranks, digests, until_saved
-from support.mesh_stories import CPU, Way, late_process, one_process, shared_by_neighbours, trained
+from support.gloo_ranks import Door, Ranks, digests, files_of, until_saved
+from support.mesh_stories import (
+    CPU,
+    Way,
+    late_process,
+    one_process,
+    shared_by_neighbours,
+    trained,
+    trained_and_evaluated,
+)
 from support.strategy_stories import bytes_per_step, each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
@@ -89,6 +100,14 @@ def test_compressed_or_scaled_gradients_train_nearly_the_same(cut: str) -> None:
     assert all(0 < away[name] < 4e-3 for name in ("bf16", "fp16"))
 
 
+@pytest.mark.parametrize("method", ["parameterServer", "fragments"])
+def test_what_a_sharded_stage_has_gathered_for_an_evaluation_is_not_taken_for_its_part(method: str) -> None:
+    one = replace(way(replace(STAGES, shard="hybrid"), 1), steps=5)
+    if method in METHODS:
+        one = replace(one, config=replace(one.config, synchronization=METHODS[method]))
+    assert together(4, trained_and_evaluated, one)[0] == together(4, trained, one)[0]
+
+
 def test_what_neighbours_hold_alike_stays_alike() -> None:
     """Between two meetings, whenever updates arrive, and whatever compression leaves out of what they do not hold alike."""
     how = (Compression(), Compression(method="topK", ratio=0.1), Compression(method="sign"))
@@ -136,6 +155,15 @@ def test_it_goes_on_from_the_volume_with_what_was_left_to_send(tmp_path: Path, w
         ranks.ended()
     assert run(tmp_path, "job", config, world, env=env, incarnation=2).told.restores[0].step == MEETING
     assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
+
+
+def test_neighbours_drop_what_was_left_to_send_when_one_of_them_has_lost_it(tmp_path: Path) -> None:
+    """Or they would say different things of the last layer, which both hold, from then on."""
+    loses_a_rank_and_goes_on(tmp_path, job(CUTS["tensor"], compression=Compression(method="sign")), 18, step=MEETING)
+    at = tmp_path / "job" / "checkpoints" / "step-00000022"
+    whole = assemble((file, (at / file).read_bytes()) for file in files_of(tmp_path / "job", 22))
+    lived, new = (whole[f"{OWN}{rank}"][RESIDUAL]["4.weight"] for rank in (0, 1))
+    assert lived.any() and torch.equal(lived, new)
 
 
 def test_an_optimizer_of_whole_matrices_is_refused_their_pieces() -> None:

@@ -129,6 +129,20 @@ def trained(meet: Meet, way: Way) -> dict[str, Any] | None:
     return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.leads else None
 
 
+def trained_and_evaluated(meet: Meet, way: Way) -> dict[str, Any] | None:
+    """The same, but some samples go through the model before the first step and behind each meeting."""
+    run = Run(meet, way.config, way.task(), per_worker=way.per_worker)
+    (batch,) = training_batches(run.task, run.order, [run.order.share(0, 0, 1)], CPU)
+    for step in range(way.steps):
+        if not step or run.strategy.meets(step):
+            with torch.no_grad():
+                run.strategy.evaluation_model()(batch.inputs)
+        run.train(range(step, step + 1))
+    whole = run.strategy.whole()
+    run.done()
+    return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.leads else None
+
+
 def trained_with_slow_ring(meet: Meet, way: Way) -> dict[str, Any] | None:
     """Rounds of the asynchronous ring never come back before they are waited for: what is random otherwise, is not."""
     Sum.arrived = lambda self: False  # type: ignore[method-assign]

@@ -85,6 +85,8 @@ def refuse(*groups: tuple[Choice | Reached, ...], because: str) -> Refusal:
 METHOD, COMPRESSION = "synchronization.method", "compression.method"
 SPLIT = given("parallelism.tensor", "parallelism.pipeline.stages", "parallelism.shard")
 """No rank has the whole model."""
+WHOLE = (one_of("parallelism.tensor", 1), one_of("parallelism.pipeline.stages", 1), one_of("parallelism.shard", NONE))
+"""Each has it: three groups."""
 HALF = one_of(COMPRESSION, "fp16", "bf16")
 """Numbers of half the width."""
 BUCKETS = given("synchronization.staticGraph", "synchronization.bucketMegabytes")
@@ -110,7 +112,7 @@ REFUSALS = (
     refuse(BUCKETS, SPLIT, because="synchronization.staticGraph and bucketMegabytes are for gradients of a whole model on every rank: with parallelism.tensor, pipeline or shard leave them out"),
     refuse(BUCKETS, given("privacy.unit"), because="synchronization.staticGraph and bucketMegabytes are for gradients that go round while the backward pass still computes, and with privacy they wait for their noise: leave them out"),
     refuse(given("synchronization.bucketMegabytes"), one_of(COMPRESSION, "powerSGD", "topK", "sign"), because="compression powerSGD, topK and sign wait for all gradients and send them as one: synchronization.bucketMegabytes would only make more messages of them, leave it out"),
-    refuse(BY_SAMPLE, one_of(METHOD, "parameterServer"), none_of("synchronization.maxStaleness", 0), because="steps that are run again after a failure have the same noise, so with privacy of single samples (privacy.unit sample) they must be the same steps, and with maxStaleness the clock decides what they compute: leave maxStaleness out"),
+    refuse(BY_SAMPLE, one_of(METHOD, "parameterServer"), none_of("synchronization.maxStaleness", 0), *WHOLE, because="steps that are run again after a failure have the same noise, so with privacy of single samples (privacy.unit sample) they must be the same steps, and with maxStaleness the clock decides what they compute: leave maxStaleness out"),
     refuse(BY_SAMPLE, one_of(METHOD, "diLoCo", "roundRobin", "asyncRing", "gossip"), because="steps that are run again after a failure have the same noise, so with privacy of single samples (privacy.unit sample) they must be the same steps, or both together show what the noise hides; with this synchronization.method a rank takes something of its own along when it dies, and they are not: choose modelAveraging"),
     refuse(BY_WORKER, none_of(METHOD, "modelAveraging", "diLoCo", "gossip", "asyncRing", "roundRobin"), because="privacy.unit worker adds noise to what workers exchange after steps of their own: choose synchronization.method modelAveraging or diLoCo, or privacy.unit sample"),
     refuse(BY_WORKER, one_of(METHOD, "gossip"), because="privacy.unit worker and gossip exclude each other: pairs mix their models before any noise is added, so what one worker learnt changes what all others learn, and clipping bounds none of it"),

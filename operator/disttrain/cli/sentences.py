@@ -101,6 +101,7 @@ def _synchronised(strategy: StrategyConfig) -> str:
     how = strategy.synchronization
     if how.method == "parameterServer":
         spread = f"on {words.plural(how.servers, 'rank')}" if how.servers else "on all ranks"
+        spread += ", rounded up to whole replicas" if how.servers and not strategy.replicas_only else ""
         age = f"up to {words.plural(how.max_staleness, 'step')} old" if how.max_staleness else "at every step"
         return f"parameterServer {spread}, {age}{_compressed(strategy.compression)}"
     if how.method != ALL_REDUCE:

@@ -31,7 +31,7 @@ from disttrain_runtime.strategies.common_model import UNTOLD, copy
 from disttrain_runtime.strategies.compression.half import Narrow, narrowing
 from disttrain_runtime.strategies.cut_tensors import is_cut, own_part
 from disttrain_runtime.strategies.di_lo_co import OUTER, DiLoCo, Outer, due, names_by_fragment
-from disttrain_runtime.strategies.fsdp import FullyShard
+from disttrain_runtime.strategies.fsdp import FullyShard, let_go
 from disttrain_runtime.strategies.gossip import Pairs
 from disttrain_runtime.strategies.kept import Kept
 from disttrain_runtime.strategies.mesh import CUT, TENSOR
@@ -202,7 +202,9 @@ class Apart(Parted):
     @override
     def total(self, batch: Batch) -> float:
         """Of this replica's share. Each step asks once, before its first pass, and so it is counted here."""
-        self._untold.go_on(self._live())
+        if self._untold:
+            let_go(self.model)
+            self._untold.go_on(self._live())
         found = [float(batch.own), batch.share.own]
         if (partners := self.partners()) is not None:
             self.enter(Phase.SYNCHRONISING)

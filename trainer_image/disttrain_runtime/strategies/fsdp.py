@@ -168,6 +168,13 @@ def spread(
             cut.set_custom_reduce_scatter(scatter)
 
 
+def let_go(model: nn.Module) -> None:
+    """Its parameters are this rank's parts again. What was gathered with `keep` for an evaluation is still there, as no gradients followed."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+
+
 def _apart(blocks: Sequence[nn.Module], model: nn.Module) -> Iterator[nn.Module]:
     """Those that share no parameter with others. What is shared is cut with the rest of the model."""
     owners: dict[int, set[nn.Module]] = {}

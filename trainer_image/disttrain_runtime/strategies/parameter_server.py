@@ -201,7 +201,7 @@ class ParameterServer(Replica):
             self._server = ShardServer(
                 self.task, bare(self.model), own, self.config.max_grad_norm, scaled=self.config.precision == "fp16"
             )
-            self._server.load(self._met.give())
+            self._server.load(self._met.held())
 
     @property
     @override

@@ -5,8 +5,7 @@ The ranks of a replica exchange in each step what their cut asks for. Between re
 the whole gradient's norm is asked for.
 
 Parameters are *exactly* `maxStaleness` updates late, or those of the last meeting. Ranks that share layers hold some parameters
-alike, and these would part for good if one rank took an update sooner than its neighbour. So no clock decides anything, and a run
-that has lost a rank has the bits of a quiet one.
+alike, and these would part for good if one rank took an update sooner than its neighbour. So no clock decides anything.
 
 A meeting happens on all ranks or on none, and a group that breaks goes back to the last one, as in `apart`.
 """
@@ -30,7 +29,7 @@ from disttrain_runtime.groups import Group, make_channel
 from disttrain_runtime.strategies.compression.half import Narrow, remembers
 from disttrain_runtime.strategies.compression.letters import Letters
 from disttrain_runtime.strategies.cut_tensors import is_cut, own_part
-from disttrain_runtime.strategies.fsdp import FullyShard
+from disttrain_runtime.strategies.fsdp import FullyShard, let_go
 from disttrain_runtime.strategies.kept import Kept
 from disttrain_runtime.strategies.mesh import TENSOR
 from disttrain_runtime.strategies.parameter_server import ages_of, leg_length, meets
@@ -44,7 +43,7 @@ from disttrain_runtime.strategies.tensor import TensorParallel
 from disttrain_runtime.survivors import give, take
 from disttrain_runtime.task import Task
 
-_WHOSE = "whose"
+_WHOSE, _STEP = "whose", "step"
 _OF_WHOLE_TENSORS = (torch.optim.Adafactor, torch.optim.Muon)
 """torch's optimizers that make of a piece of a matrix something else than of the matrix."""
 
@@ -153,7 +152,8 @@ class Served(Parted):
         self._ready = False
         self._met.keep(super().part_state())
         if self._route is not None and self._route.letters is not None:
-            self._rest.keep({_WHOSE: self._whose, **self._route.letters.own()})
+            whose = self._whose(self._route.peers.own)
+            self._rest.keep({_WHOSE: whose, _STEP: self._finished, **self._route.letters.own()})
 
     def _trained(self) -> dict[str, torch.nn.Parameter]:
         """Those of which something is here."""
@@ -162,6 +162,7 @@ class Served(Parted):
 
     def _laid_out(self) -> Route:
         """Who serves what. A collective."""
+        let_go(self.model)
         chosen, named = self.config.synchronization, self._trained()
         trained, twins = list(named.values()), dist.get_process_group_ranks(self.twins())
         values = [own_part(p.detach()) for p in trained]
@@ -180,27 +181,27 @@ class Served(Parted):
             self.task, bare(self.model), own, self.config.max_grad_norm,
             scaled=self.config.precision == "fp16", copies=[1 if is_cut(p, TENSOR) else shards for p in own],
         )  # fmt: skip
-        server.load(self._met.give())
+        server.load(self._met.held())
         return server
 
     def _letters(self, names: Mapping[Tensor, str], parts: Parts) -> Letters | None:
         """A collective. What neighbours hold alike must lose the same on its way: so each parameter is compressed by itself, and what was left to
-        send counts only if all of them still have it."""
+        send counts only if all of them have that of the same meeting."""
         if self.config.compression.method == NONE:
             return None
         neighbours, left = self.cut_axes().get(TENSOR), self._rest.give()
         rows = parts.divided(list(names))
         letters = Letters(self.config.compression, names, rows, rest=True, singly=neighbours is not None)
-        fits = torch.tensor([int(left.get(_WHOSE) == self._whose)], device=self.device)
+        step = left[_STEP] if left.get(_WHOSE) == self._whose(self.group.rank) else 0
+        bounds = torch.tensor([step, -step], device=self.device)
         if neighbours is not None:
-            dist.all_reduce(fits, op=dist.ReduceOp.MIN, group=neighbours)
-        letters.load_own([left] if fits else [], 0, 1)
+            dist.all_reduce(bounds, op=dist.ReduceOp.MAX, group=neighbours)
+        letters.load_own([left] if step and not bounds.sum() else [], 0, 1)
         return letters
 
-    @property
-    def _whose(self) -> str:
+    def _whose(self, rank: int) -> str:
         """What is left to send is of one part, of one replica."""
-        return json.dumps([self._layout, self.group.rank])
+        return json.dumps([self._layout, rank])
 
     @override
     def part_state(self) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.strategies.cut_tensors import own_part
 from disttrain_runtime.strategies.optimizers import optimizer_of
@@ -80,12 +81,12 @@ class ShardServer:
         return state | ({"schedule": self._schedule.state_dict()} if self._schedule is not None else {})
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """This part of a whole state."""
+        """This part of a whole state, whose tensors stay the caller's."""
         for name, parameter in self._names.items():
             parameter.data.copy_(state["model"][name])
         optimizer = state["optimizer"]
         slots = {index: slot for index, slot in optimizer["state"].items() if index in self._slots}
-        self._optimizer.load_state_dict({**optimizer, "state": slots})
+        self._optimizer.load_state_dict({**optimizer, "state": tree_map_only(Tensor, _taken, slots)})
         if self._schedule is not None:
             self._schedule.load_state_dict(state["schedule"])
 
@@ -110,6 +111,10 @@ def cut(row: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """The inverse."""
     parts = torch.split(row, [tensor.numel() for tensor in like])
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+
+def _taken(value: Tensor) -> Tensor:
+    return value.to("cpu", copy=True)
 
 
 def _like(parameter: nn.Parameter, device: str) -> nn.Parameter:

@@ -1377,7 +1377,10 @@ spec:
                     leave maxStaleness out'
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["parameterServer"])) || !(has(self.synchronization)
-                    && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0]))'
+                    && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0])) || !(!has(self.parallelism)
+                    || !has(self.parallelism.tensor) || (self.parallelism.tensor in [1])) || !(!has(self.parallelism) || !has(self.parallelism.pipeline)
+                    || !has(self.parallelism.pipeline.stages) || (self.parallelism.pipeline.stages in [1])) || !(!has(self.parallelism)
+                    || !has(self.parallelism.shard) || (self.parallelism.shard in ["none"]))'
                 - message: 'steps that are run again after a failure have the same noise, so with privacy of single samples
                     (privacy.unit sample) they must be the same steps, or both together show what the noise hides; with this
                     synchronization.method a rank takes something of its own along when it dies, and they are not: choose
