@@ -53,6 +53,7 @@ def _ours_sent(row: Row, width: int) -> int:
 
     def look(step: int) -> None:
         if step in (BLOCK, BLOCK + COUNTED):
+            dist.barrier()  # a send is over when the kernel has it, and megabytes may still wait there
             sent.append(loop.connections.sent())
         if len(sent) == 2:
             raise Enough
@@ -70,6 +71,7 @@ def _bare_sent(row: Row, width: int) -> int:
     sent = connections.sent()
     for _ in range(COUNTED // BLOCK):
         _repeat(bare.step)
+    dist.barrier()
     return connections.sent() - sent
 
 
