@@ -1,104 +1,111 @@
-# The project's two images: `operator` (the controller) and `trainer` (agent, runtime, PyTorch, examples).
+# Builds two images: `operator` (the controller) and `trainer` (agent, runtime, PyTorch and the examples).
 #
 #   docker build --target operator -t disttrain/operator:dev .
 #   docker build --target trainer  -t disttrain/trainer:dev .
+#   docker build --target trainer  -t disttrain/trainer:dev-cpu --build-arg TORCH_VARIANT=cpu .
 #
-# Without Docker, `python -m dev.cluster image-build` builds the same file with buildah.
-# Two optional build secrets carry the package settings of the machine that builds, so that none of them lands in an
-# image or in this repository: `packages` (a shell file that exports settings of pip and uv), `certificates` (a PEM bundle).
+# Without Docker, `python -m dev.cluster image-build` builds this file with buildah.
+# Two optional build secrets pass the build machine's package settings without storing them in an image:
+# `packages` (a shell file that exports pip, uv and conda settings) and `certificates` (a PEM bundle).
 
 ARG BASE_IMAGE=docker.io/library/debian:bookworm-slim
+# `cuda` installs the standard torch wheel. `cpu` installs conda-forge's much smaller CPU-only build (x86-64 only).
+ARG TORCH_VARIANT=cuda
 
-# ---------------------------------------------------------------- base: Python and a user, nothing else
-FROM ${BASE_IMAGE} AS base
-RUN export DEBIAN_FRONTEND=noninteractive \
- && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends python3 ca-certificates > /dev/null \
- && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
- && groupadd --gid 1000 disttrain \
- && useradd --uid 1000 --gid 1000 --create-home --shell /bin/sh disttrain
+# ---------------------------------------------------------------- installer: Python, uv, a user and an empty environment
+# A .pth file puts /opt/disttrain on the import path, so a code change only rebuilds the layers that copy code.
+# uv (45 MB) stays in the image for users who add packages (docs/install.md).
+FROM ${BASE_IMAGE} AS installer
 ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \
-    PYTHONDONTWRITEBYTECODE=1
-
-# ---------------------------------------------------------------- installer: uv and an empty environment
-# /opt/disttrain is on the path of the environment through a .pth file: code is copied there without an install step.
-# uv (45 MB) stays in: your own image is a few lines (docs/install.md), and a change of code rebuilds nothing but the layers of the code.
-FROM base AS installer
-ENV VIRTUAL_ENV=/opt/venv \
+    PYTHONDONTWRITEBYTECODE=1 \
     UV_PYTHON=/opt/venv/bin/python \
     UV_NO_CACHE=1
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && export DEBIAN_FRONTEND=noninteractive \
  && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends python3-venv > /dev/null \
- && python3 -m venv /tmp/pip \
- && /tmp/pip/bin/pip install --quiet --no-cache-dir --target /tmp/uv uv \
+ && apt-get install -y -qq --no-install-recommends python3 python3-distutils python3-pip-whl ca-certificates > /dev/null \
+ && PYTHONPATH="$(echo /usr/share/python-wheels/pip-*.whl)" \
+    python3 -m pip install --quiet --no-cache-dir --root-user-action=ignore --target /tmp/uv uv==0.13.15 \
  && cp /tmp/uv/bin/uv /usr/local/bin/uv \
- && apt-get purge -y -qq --auto-remove python3-venv > /dev/null \
- && rm -rf /tmp/pip /tmp/uv /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
+ && rm -rf /tmp/uv /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
+ && groupadd --gid 1000 disttrain \
+ && useradd --uid 1000 --gid 1000 --create-home --shell /bin/sh disttrain \
  && uv venv --quiet --python /usr/bin/python3 /opt/venv \
  && mkdir /opt/disttrain \
- && echo /opt/disttrain > "$(/opt/venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth"
+ && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth"
 
-# ---------------------------------------------------------------- torch: gigabytes that change once a year
-FROM installer AS torch
-# Another index (for example one that has CPU-only wheels) and another version within the tested range.
+# ---------------------------------------------------------------- requirements: versions and checksums from uv.lock
+# The lists get a fixed timestamp, so an unrelated change to pyproject.toml does not invalidate the layers that use them.
+FROM installer AS requirements
+COPY pyproject.toml uv.lock /tmp/project/
+RUN list() { name=$1; shift; uv export --quiet --project /tmp/project --frozen --no-emit-project --no-header "$@" -o "/tmp/$name.txt"; } \
+ && list operator --extra operator \
+ && list trainer --extra worker --extra s3 --extra examples --prune torch \
+ && list conda --only-group conda \
+ && touch --date=@0 /tmp/operator.txt /tmp/trainer.txt /tmp/conda.txt
+
+# ---------------------------------------------------------------- torch: one stage per variant
+# torch.compile needs g++ and the Python headers. Without ibverbs-providers, NCCL silently falls back from InfiniBand to TCP.
+FROM installer AS torch-cuda
+# Another package index, and another version within the tested range (2.14 to 2.16).
 ARG TORCH_INDEX=
 ARG TORCH_VERSION=2.15
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*" "numpy>=2,<3"
+ && export DEBIAN_FRONTEND=noninteractive \
+ && apt-get update -qq \
+ && apt-get install -y -qq --no-install-recommends g++ python3-dev ibverbs-providers > /dev/null \
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
+ && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*"
 
-# ---------------------------------------------------------------- requirements: what pyproject.toml says of dependencies
-# Two lists of a fixed age: any other change of pyproject.toml leaves the layers below as they are.
-FROM base AS requirements
-COPY pyproject.toml /tmp/pyproject.toml
-RUN python3 -c 'import tomllib; \
-project = tomllib.load(open("/tmp/pyproject.toml", "rb"))["project"]; \
-extras = project["optional-dependencies"]; \
-write = lambda name, *of: open(f"/tmp/{name}.txt", "w").write("\n".join(sum((extras[e] for e in of), project["dependencies"])) + "\n"); \
-write("operator", "operator"); write("trainer", "worker", "s3", "examples")' \
- && touch --date=@0 /tmp/operator.txt /tmp/trainer.txt
+# conda-forge's torch needs conda-forge's Python, so a conda environment replaces the empty virtual environment.
+FROM installer AS torch-cpu
+COPY dev/conda.py dev/locks/torch-cpu.json /tmp/conda/
+COPY --from=requirements /tmp/conda.txt /tmp/conda/
+RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
+    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
+ && export DEBIAN_FRONTEND=noninteractive \
+ && apt-get update -qq \
+ && apt-get install -y -qq --no-install-recommends g++ > /dev/null \
+ && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
+ && rm -rf /opt/venv \
+ && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv \
+ && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth" \
+ && python -m compileall -q -j 0 -x '/(tests?|lib2to3|idlelib)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+ && rm -rf /tmp/conda /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
+
+FROM torch-${TORCH_VARIANT} AS torch
 
 # ---------------------------------------------------------------- operator
 FROM installer AS operator-packages
 COPY --from=requirements /tmp/operator.txt /tmp/requirements.txt
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode --requirements /tmp/requirements.txt
+ && uv pip install --quiet --compile-bytecode --no-deps --require-hashes --requirements /tmp/requirements.txt
 
 FROM operator-packages AS operator
 COPY trainer_image/disttrain_contract /opt/disttrain/disttrain_contract
-COPY operator/disttrain /opt/disttrain/disttrain
-COPY operator/disttrain_operator /opt/disttrain/disttrain_operator
-# Compiled ahead, because a pod may not write; by content, because a copied file's time says nothing, and checked: your image may replace a file.
+COPY operator /opt/disttrain
+# Pods cannot write bytecode. It is validated by hash because a derived image may replace a file and keep its timestamp.
 RUN python -m compileall -q --invalidation-mode checked-hash /opt/disttrain
 ENV HOME=/home/disttrain
 USER 1000:1000
 WORKDIR /home/disttrain
-# The exec form: the program itself is process 1 and gets every signal.
+# The exec form makes the program PID 1, so that it receives every signal.
 ENTRYPOINT ["/opt/venv/bin/python", "-m", "disttrain_operator"]
 
 # ---------------------------------------------------------------- trainer
 FROM torch AS trainer
-# For torch.compile, which builds what it runs, and for NCCL, which finds InfiniBand by this library or goes through the pods' network without a word.
-RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
-    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && export DEBIAN_FRONTEND=noninteractive \
- && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends g++ python3-dev ibverbs-providers > /dev/null \
- && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
 COPY --from=requirements /tmp/trainer.txt /tmp/requirements.txt
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode --requirements /tmp/requirements.txt
-COPY trainer_image/disttrain_contract /opt/disttrain/disttrain_contract
-COPY trainer_image/disttrain_runtime /opt/disttrain/disttrain_runtime
+ && uv pip install --quiet --compile-bytecode --no-deps --require-hashes --requirements /tmp/requirements.txt
+COPY trainer_image /opt/disttrain
 COPY examples /workspace/examples
 RUN python -m compileall -q --invalidation-mode checked-hash /opt/disttrain /workspace
-# UV_COMPILE_BYTECODE: for what your own image installs on top. A pod would compile it anew at every start.
+# UV_COMPILE_BYTECODE applies to packages that a derived image installs. A pod would otherwise compile them at every start.
 ENV HOME=/home/disttrain \
     UV_COMPILE_BYTECODE=1 \
     PYTHONPATH=/workspace:/workspace/examples \

@@ -1,14 +1,17 @@
-# disttrain: `make demo` shows it, `make test` proves it. `make help` lists the rest.
+# `make demo` shows disttrain, `make test` tests it, and `make help` lists the other targets.
 PYTHON ?= python3
 NODES ?= 1
 TRIALS ?= 20
-# Stories at a time: one more than the two cores of a small machine, for there is always one that waits.
-STORIES ?= 3
-# What other stories and cases tell already.
-BUT ?= and not more
-# Real processes on a machine that may be busy: a story that fails is told once more, and the failure is shown all the same.
-AGAIN ?= --reruns 1
+# Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
+JOBS ?= 3
+# The cases to run in each layer. `make test-all` selects all of them.
+CASES ?= not more
+# Further pytest options, such as --durations=20.
+PYTEST_OPTIONS ?=
+# The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
+CLUSTER_TESTS := tests/cluster tests/server tests/cli tests/dev tests/helm
 PY := .venv/bin/python
+PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
 # Else every process that a test or an agent starts compiles our modules again.
@@ -18,32 +21,49 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-.venv/.ready: pyproject.toml
-	$(STEP) "virtual environment (.venv) with torch: minutes the first time"
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is needed: make PYTHON=/path/to/python3.11 ..."; exit 2; }
+.venv/bin/uv:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required: make PYTHON=/path/to/python3.11 ..."; exit 2; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { echo "Python's venv module is missing: apt-get install python3-venv"; exit 2; }
-	@test ! -e .venv/.making || rm -rf .venv
-	@test -x $(PY) || $(PYTHON) -m dev.room
-	@test -e $@ || { mkdir -p .venv && touch .venv/.making; }
-	@test -x $(PY) || $(PYTHON) -m venv .venv
-	@test -x .venv/bin/uv || .venv/bin/python -m pip install --quiet 'uv>=0.9,<1'
-	@.venv/bin/uv pip install --python $(PY) --quiet --compile-bytecode -e '.[dev,worker,examples]'
-	@rm -f .venv/.making && touch $@
+	@$(PYTHON) -m venv --clear .venv
+	@$(PY) -m pip install --quiet --disable-pip-version-check uv==0.13.15
+
+# Installs the given extras at the versions and checksums in uv.lock. Unlike `uv sync`, this uses the machine's package index.
+define install_locked
+@.venv/bin/uv export --quiet --frozen --no-emit-project $(1) --output-file .venv/requirements.txt
+@cd .venv && bin/uv pip install --quiet --python bin/python --no-deps --require-hashes $(2) --requirements requirements.txt
+@.venv/bin/uv pip install --quiet --python $(PY) --no-deps --editable .
+@touch $@
+endef
+
+.venv/.demo-ready: pyproject.toml uv.lock | .venv/bin/uv
+	$(STEP) "virtual environment (.venv) for the CLI and the local cluster"
+	$(call install_locked,--extra demo)
+
+.venv/.ready: pyproject.toml uv.lock | .venv/bin/uv
+	$(STEP) "virtual environment (.venv) with torch and the test tools (6 GB)"
+	@test -e $@ || $(PY) -m dev.room
+	$(call install_locked,--all-extras,--compile-bytecode)
+	@touch .venv/.demo-ready
 
 .PHONY: setup
-setup: .venv/.ready ## virtual environment with everything
+setup: .venv/.ready ## create the virtual environment with everything, including torch
+
+.PHONY: lock
+lock: .venv/.demo-ready ## update uv.lock and dev/locks/ (OPTIONS='--upgrade-package torch')
+	@$(PY) -m dev.lock $(OPTIONS)
 
 .PHONY: demo
-demo: setup ## cluster, images, operator, a real training job, the death of a worker, a report
+demo: .venv/.demo-ready ## start a cluster, install the operator, train a model and kill a worker
 	@$(PY) -m dev.demo
 
 .PHONY: test
-test: check test-fast test-torch test-cluster ## from pure functions to the real cluster; test-all leaves nothing out
+test: check test-local test-cluster ## every layer from pure functions to real containers, about 15 minutes
 	$(STEP) "all layers passed"
 
 .PHONY: test-all
-test-all: ## the same with every case of every story: some two hours on two cores
-	@$(MAKE) --no-print-directory test accuracy BUT=
+test-all: ## every case, plus Kubernetes 1.37, the CUDA image and the newest torch: about two hours
+	@$(MAKE) --no-print-directory test CASES='more or not more'
+	@$(MAKE) --no-print-directory accuracy test-torch-latest test-release
 
 .PHONY: check
 check: setup ## format, lint, types, import contracts
@@ -53,10 +73,14 @@ check: setup ## format, lint, types, import contracts
 	@.venv/bin/mypy dev --explicit-package-bases
 	@.venv/bin/lint-imports
 
+.PHONY: test-local
+test-local: setup ## test-fast and test-torch in one run
+	$(STEP) "unit tests and tests with real gloo processes"
+	@$(PYTEST) --dist worksteal -m 'not server and not cluster and not accuracy and ($(CASES))'
+
 .PHONY: test-fast
 test-fast: setup ## pure, in-memory and loopback tests
-	$(STEP) "fast tests"
-	@$(PY) -m pytest -q -n $(STORIES) $(AGAIN) -m 'not torch and not server and not cluster'
+	@$(PYTEST) -m 'not torch and not server and not cluster and ($(CASES))'
 
 .PHONY: explore
 explore: setup ## property tests with new random examples, 30 times as many: not part of `make test`
@@ -70,8 +94,16 @@ explore-meshes: setup ## other grids of ranks, 10 times as many: a quarter of an
 
 .PHONY: test-torch
 test-torch: setup ## real gloo processes
-	$(STEP) "tests with real gloo processes"
-	@$(PY) -m pytest -q -n $(STORIES) $(AGAIN) -m 'torch and not accuracy $(BUT)'
+	@$(PYTEST) -m 'torch and not accuracy and ($(CASES))'
+
+.PHONY: test-torch-latest
+test-torch-latest: .venv/bin/uv ## recovery and the main strategies on the newest supported torch, in a second environment
+	$(STEP) "tests with torch 2.16"
+	@.venv/bin/uv venv --quiet --allow-existing --python $(PY) .venv/torch-latest
+	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/torch-latest/requirements.txt
+	@.venv/bin/uv pip install --quiet --python .venv/torch-latest --requirements .venv/torch-latest/requirements.txt 'torch==2.16.*'
+	@.venv/torch-latest/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/distributed/test_regroup.py \
+		$(patsubst %,tests/strategies/test_%.py,all_reduce fsdp tensor pipeline gossip)
 
 .PHONY: accuracy
 accuracy: setup ## asynchronous strategies beside the spread of five synchronous seeds; part of `make test-all`
@@ -79,26 +111,32 @@ accuracy: setup ## asynchronous strategies beside the spread of five synchronous
 
 .PHONY: test-cluster
 test-cluster: NODES = 2
-test-cluster: install ## real API server, kubelets, containers, volumes, on two nodes: cables are pulled
-	$(STEP) "tests with API servers of their own"
-	@$(PY) -m pytest -q -n $(STORIES) $(AGAIN) --dist loadfile -m 'server and not cluster $(BUT)'
-	$(STEP) "tests on the real cluster"
-	@$(PY) -m pytest -q $(AGAIN) -m 'cluster $(BUT)'
+test-cluster: setup install ## real API servers, kubelets, containers and volumes on two nodes
+	$(STEP) "tests with their own API servers, and tests that disrupt the cluster"
+	@$(PYTEST) --dist loadgroup -m '(server and not cluster or disruptive) and ($(CASES))' $(CLUSTER_TESTS)
+	$(STEP) "tests on the cluster"
+	@$(PYTEST) --maxschedchunk 1 -m 'cluster and not disruptive and ($(CASES))' $(CLUSTER_TESTS)
+
+.PHONY: test-release
+test-release: ## the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
+	@$(MAKE) --no-print-directory cluster-down
+	@DISTTRAIN_KUBERNETES=1.37 TORCH_VARIANT=cuda $(MAKE) --no-print-directory test-cluster
+	@$(MAKE) --no-print-directory cluster-down
 
 .PHONY: cluster-up
-cluster-up: setup ## a real Kubernetes on this machine (NODES=2 for two nodes)
+cluster-up: .venv/.demo-ready ## start Kubernetes on this machine (NODES=2; DISTTRAIN_KUBERNETES=1.37 compiles that version)
 	@$(PY) -m dev.cluster up --nodes $(NODES)
 
 .PHONY: cluster-down
 cluster-down: ## end it; nothing else is touched
-	@test ! -e .venv/.ready || $(PY) -m dev.cluster down
+	@test ! -e .venv/.demo-ready || $(PY) -m dev.cluster down
 
 .PHONY: cluster-status
-cluster-status: setup ## what runs
+cluster-status: .venv/.demo-ready ## what runs
 	@$(PY) -m dev.cluster status
 
 .PHONY: image-load
-image-load: setup ## build both images and load them into the cluster
+image-load: .venv/.demo-ready ## build both images and load them into the cluster
 	@$(PY) -m dev.cluster image-build
 	@$(PY) -m dev.cluster image-load
 
@@ -106,8 +144,12 @@ image-load: setup ## build both images and load them into the cluster
 install: cluster-up image-load ## the operator, by Helm
 	@$(PY) -m dev.install
 
+.PHONY: bench-setup
+bench-setup: .venv/.demo-ready ## time and disk of the first `make demo` against an older commit, then `make test`: over an hour
+	@$(PY) -m benchmarks.first_run $(OPTIONS)
+
 .PHONY: bench-scale
-bench-scale: cluster-up ## 1,000 jobs of 4 pods on KWOK: time, memory, writes
+bench-scale: setup cluster-up ## 1,000 jobs of 4 pods on KWOK: time, memory, writes
 	@$(PY) -m benchmarks.scale
 
 .PHONY: bench-recovery
@@ -139,11 +181,11 @@ bench-strategies: setup ## bytes, time, memory, accuracy of every strategy besid
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
 .PHONY: bench-storm
-bench-storm: install ## ten minutes of random faults on the cluster: does the result change by one bit? (SECONDS=600 SEED=…)
+bench-storm: setup install ## ten minutes of random faults on the cluster: does the result change by one bit? (SECONDS=600 SEED=…)
 	@$(PY) -m benchmarks.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
 
 .PHONY: bench-partition
-bench-partition: ## a node's cable is pulled and put back, on two nodes of the local cluster (ROUNDS=5)
+bench-partition: setup ## a node's cable is pulled and put back, on two nodes of the local cluster (ROUNDS=5)
 	@$(MAKE) --no-print-directory install NODES=2
 	@$(PY) -m benchmarks.partition --rounds $(or $(ROUNDS),5)
 
@@ -161,5 +203,5 @@ format: setup ## format and mend what can be mended
 
 .PHONY: clean
 clean: cluster-down ## the cluster, its state and the virtual environment; built tools stay cached
-	@test ! -e .venv/.ready || $(PY) -m dev.cluster clean
+	@test ! -e .venv/.demo-ready || $(PY) -m dev.cluster clean
 	@rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .import_linter_cache

@@ -35,8 +35,14 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """A failure that did not come again is still one to look into."""
-    for report in terminalreporter.stats.get("rerun", ()):
-        terminalreporter.section(f"failed at first: {report.nodeid}")
-        terminalreporter.line(report.longreprtext[-8000:])
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Assign tests to workers for `--dist loadgroup`.
+
+    Disruptive cluster tests run one after another. The API server tests of one file share their fixtures.
+    """
+    for item in items:
+        if item.get_closest_marker("disruptive"):
+            item.add_marker(pytest.mark.xdist_group("disruptive"))
+        elif item.get_closest_marker("server") and not item.get_closest_marker("cluster"):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))

@@ -1,26 +1,25 @@
-"""Is there room on the disk for what is still to be made? Pure."""
+"""Estimate the disk space that the remaining setup steps need."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dev.cluster.versions import Tool
+from dev.cluster.versions import Bundle, Tool
 
-# Measured once with everything built (see docs/local-cluster.md), rounded up.
-IMAGES_MEGABYTES = 8_000  # base, PyTorch with its CUDA libraries, both images; the nodes' copies are hard links
-TOOLS_MEGABYTES = 500  # the binaries; modules and build cache are removed behind the last one
-BUILD_PEAK_MEGABYTES = 6_000  # while a layer is committed, its container and its copy lie side by side
-VENV_MEGABYTES = (
-    6_500  # of the checkout, with PyTorch and its CUDA libraries; uv's cache holds the same files by hard links
-)
+# Measured sizes (see docs/local-cluster.md), rounded up.
+# Both images by torch variant. While a layer is committed, its container and its copy exist side by side.
+IMAGES_MEGABYTES = {"cpu": 3_000, "cuda": 8_000}
+BUILD_PEAK_MEGABYTES = {"cpu": 2_000, "cuda": 6_000}
+TOOLS_MEGABYTES = 1_100  # Go modules and the build cache are removed after the last tool is compiled
+VENV_MEGABYTES = 6_500  # with PyTorch and its CUDA libraries; uv's cache hard-links the same files
 STATE_MEGABYTES = 1_000  # etcd, logs, small volumes
 KEPT_FREE_MEGABYTES = 1_000
 
 
-def needed_megabytes(missing_tools: Iterable[Tool], *, images_built: bool) -> int:
-    """What lies on the disk at most while the coming commands run: what the compiler needs is gone before images are built."""
+def needed_megabytes(missing_tools: Iterable[Tool | Bundle], *, images_built: bool, variant: str = "cpu") -> int:
+    """Return the peak additional disk usage of providing the tools and then building the images."""
     compiling = sum(tool.megabytes for tool in missing_tools)
-    images = 0 if images_built else IMAGES_MEGABYTES + BUILD_PEAK_MEGABYTES
+    images = 0 if images_built else IMAGES_MEGABYTES[variant] + BUILD_PEAK_MEGABYTES[variant]
     return max(compiling, min(compiling, TOOLS_MEGABYTES) + images) + STATE_MEGABYTES
 
 

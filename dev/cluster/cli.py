@@ -10,7 +10,7 @@ from typing import Annotated, assert_never
 
 import typer
 
-from dev.cluster import given, kind, kwok, local, mounts, network, prerequisites, toolchain
+from dev.cluster import given, kind, kwok, local, mounts, network, prebuilt, prerequisites, toolchain
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.choice import Choice, Facts, Provider, choose
 from dev.cluster.command import Trouble, succeeds
@@ -18,7 +18,7 @@ from dev.cluster.images import build
 from dev.cluster.images.load import load_built
 from dev.cluster.paths import Paths, current_paths
 from dev.cluster.progress import say, step
-from dev.cluster.versions import CLUSTER_TOOLS, USER_TOOLS
+from dev.cluster.versions import USER_TOOLS, VERSION_VARIABLE, choose_version
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help=__doc__)
 
@@ -65,13 +65,26 @@ def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
     prerequisites.check_machine(paths)
     with local.locked(paths):
         local.claim_machine(paths)
-        prerequisites.ensure_packages(prerequisites.NODE, os.environ)
-        prerequisites.check_disk(paths)
-        toolchain.ensure(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
-        local.up(paths, nodes, control_plane_only=control_plane_only)
+        version = _choose_version(paths)
+        _install_packages(paths, *prerequisites.NODE, *prerequisites.IMAGES)
+        prerequisites.check_disk(paths, toolchain.list_missing_cluster_tools(paths, version), os.environ)
+        toolchain.ensure_cluster_tools(paths, version)
+        local.up(paths, nodes, version, control_plane_only=control_plane_only)
         if not control_plane_only:
-            load_built(paths, local.node_names(paths), must_exist=False)
+            with local.locked(paths, "images"):
+                load_built(paths, local.node_names(paths), must_exist=False)
     say(f"use it:  eval $({sys.executable} -m dev.cluster env)")
+
+
+def _choose_version(paths: Paths) -> str:
+    requested = os.environ.get(VERSION_VARIABLE, "")
+    return choose_version(requested, local.read_version(paths), prebuilt_supported=prebuilt.is_supported())
+
+
+def _install_packages(paths: Paths, *needed: prerequisites.Needed) -> None:
+    # `up` and `image-build` run at the same time in the demo, and apt-get update does not wait for its own lock.
+    with local.locked(paths, "packages"):
+        prerequisites.ensure_packages(needed, os.environ)
 
 
 @app.command()
@@ -122,9 +135,9 @@ def image_build() -> None:
         build.build(paths, os.environ, docker=True)
         return
     prerequisites.check_machine(paths)
-    with local.locked(paths):
-        prerequisites.ensure_packages(prerequisites.IMAGES, os.environ)
-        prerequisites.check_disk(paths)
+    _install_packages(paths, *prerequisites.IMAGES)
+    with local.locked(paths, "images"):
+        prerequisites.check_disk(paths, (), os.environ)
         build.build(paths, os.environ, docker=False)
 
 
@@ -145,7 +158,7 @@ def image_load() -> None:
             nodes = local.node_names(paths)
             if not nodes:
                 raise Trouble("no node is running: start the cluster with `python -m dev.cluster up`")
-            with local.locked(paths):
+            with local.locked(paths), local.locked(paths, "images"):
                 load_built(paths, nodes, must_exist=True)
         case _ as never:
             assert_never(never)
@@ -180,11 +193,11 @@ def _image(provider: Provider, target: str) -> str:
 
 @app.command()
 def tools() -> None:
-    """Build or find kubectl and helm; with our own cluster also its servers."""
+    """Install or find kubectl and helm, and for the local cluster also its servers."""
     paths = current_paths()
     with local.locked(paths):
         if _announced(paths) is Provider.LOCAL:
-            toolchain.ensure(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
+            toolchain.ensure_cluster_tools(paths, _choose_version(paths))
         else:
             toolchain.find_or_ensure(paths, USER_TOOLS)
     for link in sorted(paths.bin.iterdir()):
@@ -235,12 +248,12 @@ def _existing(node: str) -> NodeNet:
 
 @app.command()
 def clean(
-    tools: Annotated[bool, typer.Option("--tools", help="also the built tools: minutes to make again")] = False,
+    tools: Annotated[bool, typer.Option("--tools", help="also remove the downloaded and compiled tools")] = False,
 ) -> None:
     """Take the cluster down and remove its images; a given cluster is left alone."""
     paths = current_paths()
     _local_down(paths)
-    with local.locked(paths), step("removing images") as current:
+    with local.locked(paths), local.locked(paths, "images"), step("removing images") as current:
         folders = [paths.images, paths.stores, *([paths.root] if tools else [])]
         for folder in folders:
             if folder.exists():

@@ -28,21 +28,22 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @contextmanager
-def locked(paths: Paths) -> Iterator[None]:
-    """One command at a time may change the cluster."""
+def locked(paths: Paths, resource: str = "cluster") -> Iterator[None]:
+    """Hold the lock of one resource: "cluster", "images" or "packages". Take "cluster" first if you need two."""
     paths.root.mkdir(parents=True, exist_ok=True)
-    with (paths.root / "lock").open("w") as file:
+    with (paths.root / f"{resource}.lock").open("w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say("  … another dev.cluster command is at work: waiting for it")
+            say(f"  … waiting for another command that is changing the {resource}")
             fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
-def up(paths: Paths, nodes: int, *, control_plane_only: bool = False) -> None:
+def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = False) -> None:
     """Start what does not run yet; returns when the nodes are Ready and pods can be created."""
     _forget_earlier_boot(paths)
+    (paths.cluster / "version").write_text(version)
     nets = [] if control_plane_only else [NodeNet(number) for number in range(1, nodes + 1)]
     what = "control plane" if control_plane_only else f"control plane and {nodes} node{'s' if nodes > 1 else ''}"
     with step(what) as current:
@@ -116,12 +117,20 @@ def was_started(paths: Paths) -> bool:
     return (paths.cluster / "boot-id").exists()
 
 
+def read_version(paths: Paths) -> str | None:
+    """Return the Kubernetes minor version of the cluster that was started since the last boot, if any."""
+    if not was_started(paths) or (paths.cluster / "boot-id").read_text() != BOOT_ID.read_text():
+        return None
+    recorded = paths.cluster / "version"
+    return recorded.read_text() if recorded.exists() else None
+
+
 def status(paths: Paths) -> list[str]:
     """What runs, in lines for a person."""
     processes = Processes(paths.processes)
     if not processes.names():
         return ["no cluster is running"]
-    lines = [f"kubeconfig   {paths.kubeconfig}"]
+    lines = [f"kubeconfig   {paths.kubeconfig}", f"kubernetes   {read_version(paths)}"]
     for name in processes.names():
         pid = processes.pid(name)
         lines.append(f"process      {name:24} {f'pid {pid}' if pid else 'DEAD: run `up` to repair'}")

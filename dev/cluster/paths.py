@@ -11,6 +11,8 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 # The go sources of our own mains, shipped beside this file.
 GO_SOURCES = Path(__file__).resolve().parent / "go"
+# The conda-forge lock files.
+LOCKS = REPOSITORY / "dev" / "locks"
 # A unix socket's path may have 107 characters; the longest we need below the root is nodes/node-99/containerd.sock.
 LONGEST_ROOT = 107 - len("/cluster/nodes/node-99/containerd/containerd.sock.ttrpc")
 

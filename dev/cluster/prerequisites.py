@@ -11,10 +11,10 @@ from pathlib import Path
 
 from dev.cluster import budget, render
 from dev.cluster.command import Trouble, run, stream
+from dev.cluster.images import build
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
-from dev.cluster.toolchain import missing as missing_tools
-from dev.cluster.versions import CLUSTER_TOOLS, USER_TOOLS
+from dev.cluster.versions import Bundle, Tool
 
 NO_APT = "DISTTRAIN_NO_APT"
 
@@ -43,7 +43,7 @@ NODE = (
 )
 IMAGES = (
     Needed("buildah", "buildah"),
-    Needed("debootstrap", "debootstrap"),
+    Needed("mmdebstrap", "mmdebstrap"),
     Needed("/usr/share/keyrings/debian-archive-keyring.gpg", "debian-archive-keyring"),
     Needed("/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
 )
@@ -101,11 +101,11 @@ def lacking(needed: Iterable[Needed]) -> list[str]:
     return sorted({item.package for item in needed if not _is_there(item.program)})
 
 
-def check_disk(paths: Paths) -> None:
-    """Refuse before the start, not in the middle."""
-    tools = missing_tools(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
+def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mapping[str, str]) -> None:
+    """Raise Trouble if the disk is too small for the missing tools and images."""
     images_built = (paths.images / "trainer.json").exists()
-    needed = budget.needed_megabytes(tools, images_built=images_built)
+    variant = build.arguments(env)["TORCH_VARIANT"]
+    needed = budget.needed_megabytes(missing_tools, images_built=images_built, variant=variant)
     free = shutil.disk_usage(paths.root).free // 1_000_000
     if text := budget.shortage(free, needed, str(paths.root)):
         raise Trouble(text)

@@ -14,6 +14,9 @@ TICK_SECONDS = 0.5
 LOG_EVERY_SECONDS = 15.0
 WIDTH = 110
 
+# Steps may run in several threads. A terminal has one status line, which shows the step that started first.
+_active: list[Step] = []
+
 
 def elapsed_text(seconds: float) -> str:
     """`8.2 s`, `3 min 07 s`."""
@@ -47,6 +50,7 @@ class Step:
 
     def start(self) -> None:
         """Begin to show it."""
+        _active.append(self)
         if self._terminal:
             self._draw()
         self._thread.start()
@@ -55,6 +59,7 @@ class Step:
         """Show how it ended, on a line that stays."""
         self._done.set()
         self._thread.join()
+        _active.remove(self)
         clear = "\r\x1b[K" if self._terminal else ""
         tail = f"  {note}" if note else ""
         self.out.write(f"{clear}  {mark} {self.name}  {elapsed_text(self.seconds)}{tail}\n")
@@ -65,6 +70,8 @@ class Step:
             self._draw()
 
     def _draw(self) -> None:
+        if self._terminal and _active[0] is not self:
+            return
         text = line(self.name, self.note, self.seconds)
         self.out.write(f"\r\x1b[K{text}" if self._terminal else f"{text}\n")
         self.out.flush()

@@ -1,4 +1,4 @@
-"""Build the tools from Go modules, once per version: named at the end, checksummed, verified before use."""
+"""Provide the cluster's programs in one `bin` folder: prebuilt, or compiled from Go modules once per version."""
 
 from __future__ import annotations
 
@@ -10,12 +10,38 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from dev.cluster import golang
+from dev.cluster import golang, prebuilt
 from dev.cluster.command import Trouble, run, stream
 from dev.cluster.gomod import go_mod, staging_modules
 from dev.cluster.paths import GO_SOURCES, Paths
 from dev.cluster.progress import Step, step
-from dev.cluster.versions import KUBE, Tool
+from dev.cluster.versions import (
+    CLIENT_BUNDLE,
+    CLUSTER_BUNDLE,
+    CLUSTER_TOOLS,
+    KUBE,
+    PREBUILT_VERSION,
+    USER_TOOLS,
+    Bundle,
+    Tool,
+)
+
+
+def ensure_cluster_tools(paths: Paths, version: str) -> None:
+    """Install or compile the servers and clients of a Kubernetes minor version, and link them into `bin`."""
+    if version == PREBUILT_VERSION:
+        for bundle in (CLUSTER_BUNDLE, CLIENT_BUNDLE):
+            for name, program in prebuilt.install(paths, bundle).items():
+                _link(paths.bin / name, program)
+    else:
+        ensure(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
+
+
+def list_missing_cluster_tools(paths: Paths, version: str) -> tuple[Tool | Bundle, ...]:
+    """Return what `ensure_cluster_tools` would have to download or compile."""
+    if version == PREBUILT_VERSION:
+        return tuple(bundle for bundle in (CLUSTER_BUNDLE, CLIENT_BUNDLE) if not prebuilt.is_installed(paths, bundle))
+    return missing(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
 
 
 def ensure(paths: Paths, tools: Sequence[Tool]) -> dict[str, Path]:
@@ -36,11 +62,18 @@ def ensure(paths: Paths, tools: Sequence[Tool]) -> dict[str, Path]:
 
 
 def find_or_ensure(paths: Paths, tools: Sequence[Tool]) -> None:
-    """Use what was built before, else link what the machine has on PATH, else build: for clusters that are not ours."""
+    """Provide client tools for a cluster that is not ours.
+
+    The order of preference is a tool that was compiled before, one on PATH, a prebuilt one, and compiling it.
+    """
     for tool in tools:
-        elsewhere = shutil.which(tool.name)
-        if elsewhere and Path(elsewhere).parent != paths.bin and missing(paths, (tool,)):
-            _link(paths.bin / tool.name, Path(elsewhere))
+        on_path = shutil.which(tool.name)
+        if not missing(paths, (tool,)):
+            ensure(paths, (tool,))
+        elif on_path and Path(on_path).parent != paths.bin:
+            _link(paths.bin / tool.name, Path(on_path))
+        elif prebuilt.is_supported():
+            _link(paths.bin / tool.name, prebuilt.install(paths, CLIENT_BUNDLE)[tool.name])
         else:
             ensure(paths, (tool,))
 

@@ -1,8 +1,19 @@
-"""Which version of each tool is built, and how: the only place to change when one of them moves."""
+"""The Kubernetes versions that the local cluster can run, and where their programs come from.
+
+The default version is downloaded as prebuilt binaries. The newer one is compiled from Go modules, for tests that need
+its APIs.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
+
+from dev.cluster.paths import LOCKS
+
+VERSION_VARIABLE = "DISTTRAIN_KUBERNETES"
+PREBUILT_VERSION = "1.34"
+SOURCE_VERSION = "1.37"
 
 KUBERNETES = "1.37.2"
 # The staging modules (k8s.io/api, k8s.io/kubectl, …) carry the same release under v0.
@@ -48,3 +59,45 @@ KWOK = Tool("kwok", "0.8.0", "sigs.k8s.io/kwok", command="sigs.k8s.io/kwok/cmd/k
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)
 USER_TOOLS = (KUBECTL, HELM)
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """Prebuilt programs that are installed together from the lock file `dev/locks/<name>.json`."""
+
+    name: str
+    description: str
+    programs: tuple[str, ...]
+    megabytes: int
+
+    @property
+    def lock(self) -> Path:
+        return LOCKS / f"{self.name}.json"
+
+
+CLUSTER_BUNDLE = Bundle(
+    "cluster", f"Kubernetes {PREBUILT_VERSION}, etcd and CoreDNS", (*KUBE.links, "etcd", "coredns"), 900
+)
+CLIENT_BUNDLE = Bundle("clients", "kubectl and helm", ("kubectl", "helm"), 200)
+
+
+def choose_version(requested: str, running: str | None, *, prebuilt_supported: bool) -> str:
+    """Choose the Kubernetes minor version of the local cluster.
+
+    Args:
+        requested: Value of DISTTRAIN_KUBERNETES, or "" if it is not set.
+        running: Version of the existing cluster, or None if there is none.
+        prebuilt_supported: Whether prebuilt binaries exist for this machine.
+
+    Raises:
+        ValueError: If the requested version is unavailable or differs from that of the existing cluster.
+    """
+    available = (PREBUILT_VERSION, SOURCE_VERSION) if prebuilt_supported else (SOURCE_VERSION,)
+    if requested and requested not in available:
+        raise ValueError(f"{VERSION_VARIABLE} is {requested}, but this machine can run {' or '.join(available)}.")
+    if requested and running and requested != running:
+        raise ValueError(
+            f"{VERSION_VARIABLE} is {requested}, but the existing cluster runs Kubernetes {running}. "
+            "Run `make cluster-down` first; this deletes the cluster's jobs and volumes."
+        )
+    return requested or running or available[0]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 import time
 
 import yaml
 
 from dev.access import REPOSITORY, environment, image, run
-from dev.cluster.progress import elapsed_text, say
+from dev.cluster.progress import elapsed_text, say, step
 from dev.demo.report import report
 from dev.demo.story import Outcome, Story
 from dev.install import install
@@ -39,10 +40,22 @@ def main() -> int:
 def prepare() -> None:
     """Cluster, images, operator: each step finds out by itself what is still to do."""
     say("disttrain demo: 1. a real Kubernetes, 2. two images, 3. the operator, 4. a training job, 5. a worker dies\n")
-    for command in (["up"], ["image-build"], ["image-load"]):
-        done = subprocess.run([sys.executable, "-m", "dev.cluster", *command], cwd=REPOSITORY, check=False)
-        if done.returncode != 0:
-            raise SystemExit(done.returncode)
+    command = [sys.executable, "-m", "dev.cluster"]
+    # The cluster starts while the images are built. Its output is shown afterwards so that the two do not mix.
+    with (
+        tempfile.TemporaryFile("w+") as output,
+        subprocess.Popen([*command, "up"], cwd=REPOSITORY, stdout=output, stderr=subprocess.STDOUT) as cluster,
+    ):
+        say("  … starting the cluster in the background")
+        built = subprocess.run([*command, "image-build"], cwd=REPOSITORY, check=False)
+        with step("waiting for the cluster"):
+            cluster.wait()
+        output.seek(0)
+        say("\n".join(line for line in output.read().splitlines() if not line.startswith("  …")))
+    if failure := cluster.returncode or built.returncode:
+        raise SystemExit(failure)
+    if failure := subprocess.run([*command, "image-load"], cwd=REPOSITORY, check=False).returncode:
+        raise SystemExit(failure)
     install()
 
 

@@ -40,6 +40,7 @@ def readiness(cluster: Cluster, node: str) -> str:
 
 
 @pytest.mark.more
+@pytest.mark.disruptive
 def test_a_kubelet_that_stops_costs_no_pod_and_a_rank_that_dies_meanwhile_is_replaced(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 20}
     cluster.apply(job("unwatched", workers=2, args=["--epochs", "100000"], checkpoint=checkpoint))

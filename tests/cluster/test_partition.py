@@ -21,7 +21,7 @@ from dev.cluster.render import CGROUP_ROOT
 from benchmarks import commits as on_volume
 from support.cluster import Cluster, Job, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
 
 AFTERWARDS_SECONDS = 10.0
 """Of common training behind the healing, in which a zombie could do harm."""

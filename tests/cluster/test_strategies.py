@@ -1,25 +1,17 @@
-"""Every way to train, as a real job that loses a rank in its middle: it recovers once, ends, and has learnt what it should.
-
-The jobs are small, and most of the time of each is its start: three run at a time, and each story waits for its own.
-"""
+"""Train a real job with each strategy, kill one rank, and check that the job recovers once and learns."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.cases import chosen
-from support.cluster import Cluster, Wire, fresh_namespaces, job
+from support.cluster import Cluster, Wire, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
-AT_A_TIME = 3
-"""Two cores are busy with it; more would only make each of them slower."""
 STEPS = 60
 SAVED_EVERY = 20
 BUDDY = ("buddy", "volume")
@@ -234,35 +226,6 @@ ALWAYS = (
 """One of each kind; `make test-all` trains in the other ways, too."""
 
 
-class Jobs:
-    """All of them begin before the first is asked for; who asks again, since it went wrong, gets another one."""
-
-    def __init__(self, cluster: Cluster, names: list[str]) -> None:
-        self._cluster, self._pool = cluster, ThreadPoolExecutor(AT_A_TIME)
-        self._begun = {name: self._pool.submit(train, cluster, name, CASES[name]) for name in names}
-
-    def last_status(self, case: str) -> Wire:
-        """Of the job of this case, as soon as it has ended."""
-        begun = self._begun.pop(case, None)
-        return begun.result() if begun is not None else train(self._cluster, f"{case}-again", CASES[case])
-
-    def close(self) -> None:
-        """What has not begun does not."""
-        self._pool.shutdown(cancel_futures=True)
-
-
-@pytest.fixture(scope="module")
-def jobs(request: pytest.FixtureRequest, kubeconfig: Path, kubectl_path: str) -> Iterator[Jobs]:
-    """Of all cases whose story is to be told."""
-    told = [
-        str(i.callspec.id) for i in request.session.items if getattr(i, "callspec", None) and i.path == request.path
-    ]
-    for cluster in fresh_namespaces(kubeconfig, kubectl_path, "s"):
-        found = Jobs(cluster, told)
-        yield found
-        found.close()
-
-
 def train(cluster: Cluster, name: str, case: Case) -> Wire:
     """From `apply` to the end, with the death of a rank behind the first checkpoint."""
     cluster.apply(
@@ -282,8 +245,8 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
 
 
 @pytest.mark.parametrize("name", chosen(CASES, *ALWAYS))
-def test_a_job_that_loses_a_rank_ends_and_has_learnt(jobs: Jobs, name: str) -> None:
-    case, status = CASES[name], jobs.last_status(name)
+def test_a_job_that_loses_a_rank_ends_and_has_learnt(cluster: Cluster, name: str) -> None:
+    case, status = CASES[name], train(cluster, name, CASES[name])
     recovery, progress = status["recovery"], status["progress"]
     last = recovery["last"]
     assert recovery["count"] == 1 and status["incarnation"] == 2, last

@@ -5,7 +5,7 @@ EVERYTHING = (*CLUSTER_TOOLS, *USER_TOOLS)
 
 
 def test_everything_together_stays_within_25_gigabytes():
-    assert budget.VENV_MEGABYTES + budget.needed_megabytes(EVERYTHING, images_built=False) <= 25_000
+    assert budget.VENV_MEGABYTES + budget.needed_megabytes(EVERYTHING, images_built=False, variant="cuda") <= 25_000
 
 
 def test_what_is_there_already_is_not_asked_for_again():
@@ -17,8 +17,8 @@ def test_what_is_there_already_is_not_asked_for_again():
 def test_the_compilers_gigabytes_are_gone_before_images_are_built():
     compiling = sum(tool.megabytes for tool in EVERYTHING)
     assert budget.needed_megabytes(EVERYTHING, images_built=True) == compiling + budget.STATE_MEGABYTES
-    images = budget.needed_megabytes((), images_built=False)
-    assert budget.needed_megabytes(EVERYTHING, images_built=False) == images + budget.TOOLS_MEGABYTES
+    images = budget.needed_megabytes((), images_built=False, variant="cuda")
+    assert budget.needed_megabytes(EVERYTHING, images_built=False, variant="cuda") == images + budget.TOOLS_MEGABYTES
 
 
 def test_enough_is_silent():

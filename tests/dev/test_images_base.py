@@ -15,7 +15,7 @@ def test_the_suite_is_in_the_images_name():
 
 
 @pytest.mark.parametrize("image", ["docker.io/library/python:3.12", "debian", "alpine:3"])
-def test_an_image_that_debootstrap_cannot_make_is_refused(image):
+def test_non_debian_base_image_is_refused(image):
     with pytest.raises(Trouble, match="BASE_IMAGE"):
         suite_of(image)
 
@@ -24,5 +24,5 @@ def test_the_machines_own_mirror_is_used():
     assert mirror_of(TARGETS, "bookworm") == "http://mirror.example/debian/"
 
 
-def test_a_suite_the_machine_does_not_know_is_left_to_debootstrap():
+def test_unknown_suite_has_no_mirror():
     assert mirror_of(TARGETS, "trixie") is None

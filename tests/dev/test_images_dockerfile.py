@@ -1,8 +1,10 @@
 import pytest
+from dev.cluster.command import Trouble
 from dev.cluster.images import build
 from dev.cluster.images.dockerfile import inputs, instructions, stages
 from dev.cluster.paths import REPOSITORY
 
+CPU = {"TORCH_VARIANT": "cpu"}
 DOCKERFILE = r"""
 # a comment \
 ARG BASE=debian
@@ -24,16 +26,16 @@ def test_a_line_may_go_on_and_comments_are_not_instructions():
 
 
 def test_a_target_depends_on_what_its_stages_copy_also_by_way_of_others():
-    assert inputs(DOCKERFILE, "app") == ("config", "pyproject.toml", "src")
+    assert inputs(DOCKERFILE, "app", {}) == ("config", "pyproject.toml", "src")
 
 
 def test_a_target_does_not_depend_on_another_target():
-    assert inputs(DOCKERFILE, "other") == ("elsewhere",)
+    assert inputs(DOCKERFILE, "other", {}) == ("elsewhere",)
 
 
 def test_an_unknown_target_is_refused_with_the_list_of_those_there_are():
     with pytest.raises(KeyError, match="base, packages, app, other"):
-        inputs(DOCKERFILE, "nothing")
+        inputs(DOCKERFILE, "nothing", {})
 
 
 def _project():
@@ -43,16 +45,35 @@ def _project():
 def test_the_projects_own_dockerfile_has_both_targets_and_every_kept_stage():
     names = stages(_project())
     for target in build.TARGETS:
-        assert {target, *build.STAGES[target]} <= set(names)
+        assert {target, *build.SHARED_STAGES, *build.STAGES[target]} <= set(names)
 
 
 def test_the_runtimes_code_does_not_rebuild_the_operator_nor_the_other_way_round():
-    assert "trainer_image/disttrain_runtime" not in inputs(_project(), "operator")
-    assert "operator/disttrain_operator" not in inputs(_project(), "trainer")
+    assert not {"trainer_image", "trainer_image/disttrain_runtime"} & set(inputs(_project(), "operator", CPU))
+    assert not [source for source in inputs(_project(), "trainer", CPU) if source.startswith("operator")]
 
 
 def test_torch_lies_below_everything_of_the_project():
-    assert inputs(_project(), "torch") == ()
+    assert inputs(_project(), "torch", {"TORCH_VARIANT": "cuda"}) == ()
+    assert inputs(_project(), "torch", CPU) == ("dev/conda.py", "dev/locks/torch-cpu.json", "pyproject.toml", "uv.lock")
+
+
+def test_release_image_defaults_to_cuda():
+    assert "ARG TORCH_VARIANT=cuda" in instructions(_project())
+
+
+@pytest.mark.parametrize(
+    ("env", "variant"), [({}, "cpu"), ({"TORCH_VARIANT": "cuda"}, "cuda"), ({"TORCH_VERSION": "2.16"}, "cuda")]
+)
+def test_development_image_variant(env, variant, monkeypatch):
+    monkeypatch.setattr(build.prebuilt, "is_supported", lambda: True)
+    assert build.arguments(env)["TORCH_VARIANT"] == variant
+
+
+@pytest.mark.parametrize("env", [{"TORCH_VARIANT": "rocm"}, {"TORCH_VARIANT": "cpu", "TORCH_VERSION": "2.16"}])
+def test_invalid_variant_is_refused(env):
+    with pytest.raises(Trouble, match="TORCH_VARIANT"):
+        build.arguments(env)
 
 
 def test_both_images_run_as_the_plain_user_and_forward_signals():
@@ -73,5 +94,5 @@ def test_what_the_dockerfile_copies_passes_the_dockerignore():
         if line.startswith("!")
     }
     for target in build.TARGETS:
-        for source in inputs(_project(), target):
+        for source in inputs(_project(), target, CPU):
             assert source.split("/")[0] in allowed

@@ -1,4 +1,4 @@
-"""Which cases of a story `make test` tells. `make test-all` tells every one."""
+"""Mark the cases of a parametrized test that only `make test-all` runs."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 
 
 def more(*cases: Any) -> list[Any]:
-    """Further cases of a story that those before them tell already."""
+    """Mark these cases as `more`."""
     return [pytest.param(*(c if isinstance(c, tuple) else (c,)), marks=pytest.mark.more) for c in cases]
 
 
 def chosen(cases: Iterable[Any], *always: Any) -> list[Any]:
-    """All of them, of which some are always told."""
+    """Return all cases, marking as `more` those that are not in `always`."""
     return [case if case in always else more(case)[0] for case in cases]

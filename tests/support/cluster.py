@@ -1,11 +1,16 @@
-"""A real cluster as a user sees it: through kubectl. Every wait is bounded and says what it saw last."""
+"""Drive a real cluster as a user does, with kubectl. Every wait is bounded and reports the last state on a timeout.
+
+Reads that are polled use the API directly, because each kubectl process costs about 0.1 s of CPU time.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import subprocess
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -14,7 +19,22 @@ from typing import Any
 
 from dev.access import environment, image
 
+from disttrain.sdk.connection import connect
+from disttrain.sdk.errors import NotFound
+from disttrain.sdk.transport import Request, Transport
+
 Wire = dict[str, Any]
+API_PATHS = {
+    "dtj": "/apis/disttrain.dev/v1alpha1/namespaces/{namespace}/disttrainjobs",
+    "lease": "/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases",
+    "node": "/api/v1/nodes",
+    "pod": "/api/v1/namespaces/{namespace}/pods",
+    "pods": "/api/v1/namespaces/{namespace}/pods",
+    "pvc": "/api/v1/namespaces/{namespace}/persistentvolumeclaims",
+    "events": "/api/v1/namespaces/{namespace}/events",
+    "resourcequota": "/api/v1/namespaces/{namespace}/resourcequotas",
+    "service": "/api/v1/namespaces/{namespace}/services",
+}
 STANDING = """
 import os, time
 from pathlib import Path
@@ -70,19 +90,23 @@ class Cluster:
         return done.stderr
 
     def get(self, kind: str, name: str) -> Wire | None:
-        done = self.kubectl("get", kind, name, "-o", "json", "--ignore-not-found")
-        return json.loads(done.stdout) if done.stdout.strip() else None
+        try:
+            return self._read(kind, f"/{name}")
+        except NotFound:
+            return None
 
     def list(self, kind: str, selector: str = "") -> list[Wire]:
-        done = self.kubectl("get", kind, "-o", "json", *(["-l", selector] if selector else []))
-        return json.loads(done.stdout)["items"]
+        return self._read(kind, labelSelector=selector)["items"]
+
+    def _read(self, kind: str, suffix: str = "", **query: str) -> Wire:
+        path = API_PATHS[kind].format(namespace=self.namespace) + suffix
+        return _connect(self.kubeconfig).send(Request(method="GET", path=path, query=query)).body
 
     def pods(self, job: str) -> dict[str, Wire]:
         return {p["metadata"]["name"]: p for p in self.list("pods", f"disttrain.dev/job={job}")}
 
     def events(self, name: str) -> list[Wire]:
-        done = self.kubectl("get", "events", "--field-selector", f"involvedObject.name={name}", "-o", "json")
-        return json.loads(done.stdout)["items"]
+        return self._read("events", fieldSelector=f"involvedObject.name={name}")["items"]
 
     def wait_event(self, name: str, *reasons: str, timeout: float = 60) -> None:
         """One of these is said of it: events come behind the status."""
@@ -92,7 +116,7 @@ class Cluster:
 
         self.until(f"an event of {name}: {' or '.join(reasons)}", look, timeout)
 
-    def until(self, what: str, look: Callable[[], Any], timeout: float, every: float = 0.3) -> Any:
+    def until(self, what: str, look: Callable[[], Any], timeout: float, every: float = 0.2) -> Any:
         """The first true answer of `look`."""
         end, seen = time.monotonic() + timeout, None
         while time.monotonic() < end:
@@ -210,6 +234,11 @@ class Job:
 
 
 @cache
+def _connect(kubeconfig: Path) -> Transport:
+    return connect(kubeconfig)[0]
+
+
+@cache
 def trainer_image() -> str:
     """As the cluster under test calls it."""
     return image("trainer", environment())
@@ -229,8 +258,9 @@ def python(code: str) -> list[str]:
     return ["python", "-u", "-c", code]
 
 
-OF_A_STORY = "disttrain.dev/story=told"
-"""Label of its namespace."""
+RUN_LABEL = "disttrain.dev/test-run"
+RUN_ID = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
+"""Value of RUN_LABEL on the namespaces of this pytest run. All xdist workers share it."""
 
 
 def fresh_namespaces(kubeconfig: Path, kubectl_path: str, prefix: str) -> Iterator[Cluster]:
@@ -238,6 +268,8 @@ def fresh_namespaces(kubeconfig: Path, kubectl_path: str, prefix: str) -> Iterat
     name = f"{prefix}-{time.monotonic_ns() % 10**8}"
     cluster = Cluster(kubeconfig, name, kubectl_path)
     cluster.kubectl("create", "namespace", name)
-    cluster.kubectl("label", "namespace", name, "pod-security.kubernetes.io/enforce=restricted", OF_A_STORY)
+    cluster.kubectl(
+        "label", "namespace", name, "pod-security.kubernetes.io/enforce=restricted", f"{RUN_LABEL}={RUN_ID}"
+    )
     yield cluster
     cluster.kubectl("delete", "namespace", name, "--wait=false", check=False)

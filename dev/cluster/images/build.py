@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from dev.cluster.command import run, stream
+from dev.cluster import prebuilt
+from dev.cluster.command import Trouble, run, stream
 from dev.cluster.images import base, inputs, settings, storage
 from dev.cluster.images.settings import FIND_LINKS, Settings
 from dev.cluster.paths import REPOSITORY, Paths
 from dev.cluster.progress import say, step
 
 TARGETS = ("operator", "trainer")
-# Built first, each under a name of its own, so that pruning keeps them: what takes long and changes seldom.
-STAGES = {"operator": ("installer", "operator-packages"), "trainer": ("installer", "torch")}
-# The build arguments that a person may set, as environment variables of the same names.
+# Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
+SHARED_STAGES = ("installer", "requirements")
+STAGES = {"operator": ("operator-packages",), "trainer": ("torch",)}
+# Build arguments and their defaults. An environment variable of the same name overrides each.
 ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDEX": "", "TORCH_VERSION": "2.15"}
 
 
@@ -43,8 +46,21 @@ def name_of(stage: str) -> str:
 
 
 def arguments(env: Mapping[str, str]) -> dict[str, str]:
-    """The build arguments, with those of the environment over the defaults."""
-    return {name: env.get(name) or default for name, default in ARGUMENTS.items()}
+    """Return the build arguments for development images, which use the small CPU variant where possible.
+
+    Raises:
+        Trouble: If TORCH_VARIANT is unknown, or is `cpu` together with an option of the `cuda` variant.
+    """
+    wheel_options = [name for name in ("TORCH_INDEX", "TORCH_VERSION") if env.get(name)]
+    variant = env.get("TORCH_VARIANT") or ("cpu" if prebuilt.is_supported() and not wheel_options else "cuda")
+    if variant not in ("cpu", "cuda"):
+        raise Trouble(f"TORCH_VARIANT is {variant!r}. Use cpu or cuda.")
+    if variant == "cpu" and wheel_options:
+        raise Trouble(
+            f"{wheel_options[0]} is set, but TORCH_VARIANT=cpu installs the version in dev/locks/torch-cpu.json. "
+            "Unset one of them."
+        )
+    return {name: env.get(name) or default for name, default in ARGUMENTS.items()} | {"TORCH_VARIANT": variant}
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +75,10 @@ class Buildah:
         return self.paths.images / "storage"
 
     @property
+    def scratch(self) -> Path:
+        return self.paths.images / "tmp"
+
+    @property
     def argv(self) -> list[str]:
         """The prefix of every command."""
         return ["buildah", "--root", str(self.storage), "--runroot", str(self.paths.images / "run"),
@@ -69,23 +89,31 @@ def build(paths: Paths, env: Mapping[str, str], *, docker: bool) -> list[str]:
     """Build every target whose inputs changed; returns the names of those that were built."""
     chosen = arguments(env)
     paths.images.mkdir(parents=True, exist_ok=True)
-    built = []
+    digests = {target: inputs.digest(REPOSITORY, target, chosen) for target in TARGETS}
+    stale = [target for target in TARGETS if not _is_current(paths, target, digests[target], docker)]
     for target in TARGETS:
-        wanted = inputs.digest(REPOSITORY, target, chosen)
-        if _is_current(paths, target, wanted, docker):
+        if target not in stale:
             say(f"  ✓ image {target} is up to date")
-            continue
-        machine = settings.of_this_machine(env, can_mount=not docker)
+    if not stale:
+        return []
+    machine = settings.of_this_machine(env, can_mount=not docker)
+    if not docker:
+        _build_shared_stages(paths, chosen, machine)
+
+    def build_target(target: str) -> None:
         if docker:
             _with_docker(target, chosen, machine)
+            _record(paths, target, digests[target])
         else:
-            _with_buildah(paths, target, chosen, machine)
-        _record(paths, target, wanted)
-        built.append(target)
-    if built and not docker:
-        # What the new images replaced; the named stages and their ancestors stay.
+            _build_stages(paths, (*STAGES[target], target), chosen, machine)
+
+    # Most build steps use one core, so the two images are built at the same time.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(build_target, stale))
+    if not docker:
+        # Removes what the new images replaced. The tagged stages and their ancestors stay.
         run([*Buildah(paths).argv, "rmi", "--prune", "--force"], check=False)
-    return built
+    return stale
 
 
 def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
@@ -104,22 +132,25 @@ def _record(paths: Paths, stage: str, digest: str) -> None:
     (paths.images / f"{stage}.json").write_text(json.dumps({"inputs": digest}))
 
 
-def _with_buildah(paths: Paths, target: str, chosen: Mapping[str, str], machine: Settings) -> None:
+def _build_shared_stages(paths: Paths, chosen: Mapping[str, str], machine: Settings) -> None:
     buildah = Buildah(paths)
-    scratch = paths.images / "tmp"
-    scratch.mkdir(parents=True, exist_ok=True)
+    buildah.scratch.mkdir(parents=True, exist_ok=True)
     run([*buildah.argv, "rm", "--all"])  # containers of a build that was killed hold gigabytes that nothing else frees
     if storage.image_id(buildah.storage, chosen["BASE_IMAGE"]) is None:
-        base.make(buildah.argv, chosen["BASE_IMAGE"], scratch)
-    for stage in STAGES[target]:
+        base.make(buildah.argv, chosen["BASE_IMAGE"], buildah.scratch)
+    _build_stages(paths, SHARED_STAGES, chosen, machine)
+
+
+def _build_stages(paths: Paths, stages: Sequence[str], chosen: Mapping[str, str], machine: Settings) -> None:
+    for stage in stages:
         wanted = inputs.digest(REPOSITORY, stage, chosen)
         if not _is_current(paths, stage, wanted, docker=False):
-            _stage_with_buildah(paths, stage, chosen, machine, scratch)
+            _build_stage(paths, stage, chosen, machine)
             _record(paths, stage, wanted)
-    _stage_with_buildah(paths, target, chosen, machine, scratch)
 
 
-def _stage_with_buildah(paths: Paths, stage: str, chosen: Mapping[str, str], machine: Settings, scratch: Path) -> None:
+def _build_stage(paths: Paths, stage: str, chosen: Mapping[str, str], machine: Settings) -> None:
+    scratch = Buildah(paths).scratch
     with _secrets(machine, scratch) as (secrets, mounts), step(f"image: {stage}") as current:
         argv = [*Buildah(paths).argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets, *mounts,
                 *_arguments(chosen), "--target", stage, "--tag", name_of(stage),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
+from string import Template
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +49,8 @@ def stages(text: str) -> dict[str, Stage]:
     return found
 
 
-def inputs(text: str, target: str) -> tuple[str, ...]:
-    """The paths of the checkout that reach the target, through all stages it builds on."""
+def inputs(text: str, target: str, arguments: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the paths of the checkout that the target or its parent stages copy, given these build arguments."""
     known = stages(text)
     if target not in known:
         raise KeyError(f"the Dockerfile has no target {target}: it has {', '.join(known)}")
@@ -56,7 +58,7 @@ def inputs(text: str, target: str) -> tuple[str, ...]:
     queue = [target]
     paths: set[str] = set()
     while queue:
-        stage = known.get(queue.pop())
+        stage = known.get(Template(queue.pop()).safe_substitute(arguments))
         if stage is None or stage.name in seen:
             continue
         seen.add(stage.name)

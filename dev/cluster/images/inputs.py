@@ -20,7 +20,7 @@ def digest(repository: Path, target: str, arguments: Mapping[str, str]) -> str:
     whole = hashlib.sha256(dockerfile)
     for name, value in sorted(arguments.items()):
         whole.update(f"{name}={value}\0".encode())
-    for path in files(repository, inputs(dockerfile.decode(), target)):
+    for path in files(repository, inputs(dockerfile.decode(), target, arguments)):
         executable = bool(path.stat().st_mode & stat.S_IXUSR)
         whole.update(f"{path.relative_to(repository)}\0{executable}\0".encode())
         whole.update(hashlib.sha256(path.read_bytes()).digest())

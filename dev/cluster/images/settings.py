@@ -27,7 +27,7 @@ UV_NAMES = {
     "default-timeout": "UV_HTTP_TIMEOUT",
 }
 CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
-PASSED_ON = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+PASSED_ON = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "CONDA_CHANNEL_ALIAS")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,41 @@
+"""Update the lock files (`make lock`): `uv.lock` and the conda-forge locks in `dev/locks/`.
+
+The locks hold file names and checksums but no download addresses, so they work with any mirror.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from dev import conda
+from dev.cluster.paths import LOCKS, REPOSITORY
+
+
+def remove_addresses(uv_lock: str) -> str:
+    """Replace the index and download addresses in the text of a `uv.lock` with plain names."""
+    text = re.sub(r'registry = "[^"]+"', 'registry = "pypi"', uv_lock)
+    text = re.sub(r'\{ url = "[^"]*/([^"/]+)"', r'{ path = "\1"', text)
+    return re.sub(r', (size = \d+|upload-time = "[^"]+")', "", text)
+
+
+def update_uv_lock(options: list[str]) -> None:
+    """Run `uv lock` with the given options, such as `--upgrade-package torch`."""
+    subprocess.run([str(Path(sys.executable).with_name("uv")), "lock", *options], cwd=REPOSITORY, check=True)
+    lock = REPOSITORY / "uv.lock"
+    lock.write_text(remove_addresses(lock.read_text()))
+
+
+def update_conda_lock(lock: Path) -> None:
+    """Resolve the file's `specs` again and replace its `packages`."""
+    specs = json.loads(lock.read_text())["specs"]
+    lock.write_text(json.dumps({"specs": specs, "packages": conda.resolve_packages(specs)}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    update_uv_lock(sys.argv[1:])
+    for path in sorted(LOCKS.glob("*.json")):
+        update_conda_lock(path)
