@@ -9,6 +9,7 @@ from pathlib import Path
 from dev.cluster import addresses
 from dev.cluster.addresses import NodeNet
 from dev.cluster.paths import REPOSITORY, Paths
+from dev.cluster.versions import PREBUILT_VERSION
 
 ETCD = "http://127.0.0.1:2379"
 KUBELET_PORT = 10250
@@ -42,7 +43,13 @@ def etcd(paths: Paths) -> Component:
     return Component("etcd", argv, paths.logs / "etcd.log")
 
 
-def apiserver(paths: Paths) -> Component:
+def make_storage_flags(version: str) -> tuple[str, ...]:
+    """Return the API server flags that the etcd of this Kubernetes version requires."""
+    # WatchList needs etcd 3.4.31, and the prebuilt etcd is older. Every watch without a resourceVersion would fail.
+    return ("--feature-gates=WatchList=false",) if version == PREBUILT_VERSION else ()
+
+
+def apiserver(paths: Paths, version: str) -> Component:
     """The API server, reachable from the host and from every node."""
     pki = paths.pki
     argv = (
@@ -71,6 +78,7 @@ def apiserver(paths: Paths) -> Component:
         # One worker would delete a namespace of a thousand pods for a minute.
         "--delete-collection-workers=8",
         "--profiling=false",
+        *make_storage_flags(version),
     )
     return Component("apiserver", argv, paths.logs / "apiserver.log")
 

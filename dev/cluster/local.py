@@ -51,7 +51,7 @@ def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = Fal
         _prepare(paths, nets)
         startup = Startup(Processes(paths.processes), current)
         startup.start(components.etcd(paths))
-        startup.start(components.apiserver(paths))
+        startup.start(components.apiserver(paths, version))
         for net in nets:
             startup.start(components.containerd(paths, net))
         api = Api(paths.pki)

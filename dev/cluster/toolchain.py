@@ -21,6 +21,7 @@ from dev.cluster.versions import (
     CLUSTER_TOOLS,
     KUBE,
     PREBUILT_VERSION,
+    SOURCE_VERSION,
     USER_TOOLS,
     Bundle,
     Tool,
@@ -35,6 +36,12 @@ def ensure_cluster_tools(paths: Paths, version: str) -> None:
                 _link(paths.bin / name, program)
     else:
         ensure(paths, (*CLUSTER_TOOLS, *USER_TOOLS))
+
+
+def read_linked_version(paths: Paths) -> str:
+    """Return the Kubernetes minor version that the servers in `bin` belong to."""
+    compiled = (paths.bin / "kube-apiserver").resolve() == paths.tool(KUBE.name, KUBE.version).resolve()
+    return SOURCE_VERSION if compiled else PREBUILT_VERSION
 
 
 def list_missing_cluster_tools(paths: Paths, version: str) -> tuple[Tool | Bundle, ...]:

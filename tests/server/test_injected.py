@@ -15,11 +15,15 @@ from support.real_stage import Stage
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
-KIND = {"apiVersion": "admissionregistration.k8s.io/v1", "metadata": {"name": "mesh"}}
+KIND = {"metadata": {"name": "mesh"}}
 RULE = {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}
-ADDS = """[JSONPatch{op: "add", path: "/spec/initContainers", value: [Object.spec.initContainers{
+ADDS = """Object{spec: Object.spec{initContainers: [Object.spec.initContainers{
   name: "mesh-init", image: "mesh:1", securityContext: Object.spec.initContainers.securityContext{
-    allowPrivilegeEscalation: false, capabilities: Object.spec.initContainers.securityContext.capabilities{drop: ["ALL"]}}}]}]"""
+    allowPrivilegeEscalation: false}}]}}"""
+DROPS = (
+    """[JSONPatch{op: "add", path: "/spec/initContainers/0/securityContext/capabilities", value: {"drop": ["ALL"]}}]"""
+)
+"""A separate mutation, because an apply configuration cannot set an atomic list."""
 TRIAL = {
     "apiVersion": "v1",
     "kind": "Pod",
@@ -40,7 +44,10 @@ POLICY: dict[str, Any] = KIND | {
     "spec": {
         "reinvocationPolicy": "Never",
         "matchConstraints": {"resourceRules": [RULE]},
-        "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": ADDS}}],
+        "mutations": [
+            {"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": ADDS}},
+            {"patchType": "JSONPatch", "jsonPatch": {"expression": DROPS}},
+        ],
     },
 }
 BINDING = KIND | {"kind": "MutatingAdmissionPolicyBinding", "spec": {"policyName": "mesh"}}
@@ -48,7 +55,9 @@ BINDING = KIND | {"kind": "MutatingAdmissionPolicyBinding", "spec": {"policyName
 
 @pytest.fixture
 def mesh(server: ApiServer) -> Iterator[None]:
-    server.apply(POLICY, BINDING)
+    stable = "mutatingadmissionpolicies" in server.kubectl("get", "--raw", "/apis/admissionregistration.k8s.io/v1")
+    version = {"apiVersion": f"admissionregistration.k8s.io/{'v1' if stable else 'v1beta1'}"}
+    server.apply(POLICY | version, BINDING | version)
     while "mesh-init" not in server.kubectl("create", "--dry-run=server", "-o=yaml", "-f=-", text=json.dumps(TRIAL)):
         time.sleep(0.2)  # a new policy holds from some moment on
     yield

@@ -8,6 +8,9 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from dev.cluster.paths import current_paths
+from dev.cluster.toolchain import read_linked_version
+from dev.cluster.versions import PREBUILT_VERSION
 
 from support.operator_process import OperatorProcess
 from support.own_apiserver import REPOSITORY
@@ -15,18 +18,22 @@ from support.real_stage import Stage
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
-OLDER = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
-"""Of November: it knows no node marks, no goodput by part, no planned drills, and writes another status."""
+PREVIOUS = "647bbbdec24198337fab00257bf0f621f7b2d96c"
+OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
+"""This version has no node scores, no goodput breakdown and no planned drills, and it writes a different status."""
 
 
-@pytest.fixture(scope="module")
-def older(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The operator's code as it was then."""
+@pytest.fixture(scope="module", params=[PREVIOUS, OLDEST], ids=["previous", "oldest"])
+def older(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Extract the operator's code at an earlier commit."""
+    commit = request.param
+    if commit == OLDEST and read_linked_version(current_paths()) == PREBUILT_VERSION:
+        pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; make test-release runs it")
     packed = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", OLDER, "operator", "trainer_image"], capture_output=True, check=False
+        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image"], capture_output=True, check=False
     )
     if packed.returncode:
-        pytest.skip(f"the history does not reach back to {OLDER[:8]}: git fetch --unshallow")
+        pytest.skip(f"the history does not reach back to {commit[:8]}: git fetch --unshallow")
     folder = tmp_path_factory.mktemp("older")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
         archive.extractall(folder, filter="data")

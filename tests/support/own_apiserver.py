@@ -22,11 +22,18 @@ import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from dev.access import environment
+from dev.cluster.components import make_storage_flags
 from dev.cluster.paths import current_paths
+from dev.cluster.toolchain import read_linked_version
+from dev.cluster.versions import PREBUILT_VERSION
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 OPERATOR = "operator"
 START_SECONDS = 180
+BETA_MUTATING_POLICIES = (
+    "--feature-gates=MutatingAdmissionPolicy=true",
+    "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
+)
 NOBODY = "0"
 """No member of an etcd."""
 
@@ -36,7 +43,9 @@ def missing() -> str | None:
     lacking = [t for t in ("etcd", "kube-apiserver", "kubectl", "helm") if not (current_paths().bin / t).exists()]
     folder = current_paths().bin
     return (
-        f"no {', '.join(lacking)} in {folder}: `make cluster-up` builds them for a cluster of ours" if lacking else None
+        f"no {', '.join(lacking)} in {folder}: `make cluster-up` installs them for the local cluster"
+        if lacking
+        else None
     )
 
 
@@ -217,6 +226,7 @@ def bare(folder: Path, members: int = 1) -> Iterator[ApiServer]:
 
 def apiserver(folder: Path, etcd: Sequence[str], port: int) -> list[str]:
     """The command. In the folder are the keys and tokens that all servers of one etcd share."""
+    version = read_linked_version(current_paths())
     return [
         str(current_paths().bin / "kube-apiserver"), f"--etcd-servers={','.join(etcd)}", f"--secure-port={port}",
         "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1",  # nobody asks for it; without a route it finds none
@@ -225,6 +235,7 @@ def apiserver(folder: Path, etcd: Sequence[str], port: int) -> list[str]:
         f"--service-account-signing-key-file={folder / 'sa.key'}", f"--service-account-key-file={folder / 'sa.key'}",
         "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false",
         "--disable-admission-plugins=StorageObjectInUseProtection",  # no controller takes its finalizer off
+        *make_storage_flags(version), *(BETA_MUTATING_POLICIES if version == PREBUILT_VERSION else ()),
     ]  # fmt: skip
 
 

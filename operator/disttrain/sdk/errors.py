@@ -91,6 +91,8 @@ SKIPPED_RULES = "some validation rules were not checked"
 _DEBUGGED = frozenset({"pods", "events", "persistentvolumeclaims"})
 """Kinds of Kubernetes' own that `describe` and `logs` read."""
 _STRICT = re.compile(r"(unknown|duplicate) field \"([^\"]+)\"")
+# Kubernetes 1.34 and older put the schema type before the message of a failed CEL rule.
+_SCHEMA_TYPE = re.compile(r'^(?:null|"object"|"array"): ')
 _QUOTED_VALUE = re.compile(r"^(?:Invalid value|Required value|Unsupported value): ")
 
 
@@ -132,4 +134,4 @@ def _fields(status: Mapping[str, Any], message: str) -> tuple[FieldError, ...]:
 def _field(name: str, message: str) -> FieldError:
     name = "" if name == "<nil>" else name.lstrip(".")
     message = _QUOTED_VALUE.sub("", message).replace(f"{name} in body ", "") if name else _QUOTED_VALUE.sub("", message)
-    return FieldError(name, message.removeprefix("null: "))
+    return FieldError(name, _SCHEMA_TYPE.sub("", message))
