@@ -11,6 +11,10 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import RemoteCopy
+from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.remote import Remote
+from disttrain_runtime.checkpoint.remote_store import connect
+from disttrain_runtime.checkpoint.volume import Volume
 from support.gloo_ranks import Ranks, digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -35,6 +39,9 @@ def test_an_empty_volume_goes_on_from_the_second_tier_bit_for_bit(tmp_path: Path
     assert (copies[-1].step, copies[-1].reason) == (STEPS, ""), "the end of training waits for its last copy"
     assert copies[-1].digest == first.told.checkpoints[-1].digest
     quiet = digests(tmp_path / "job", STEPS)
+    # The mirror skips step 8 if it is still busy with step 4 when step 12 is committed.
+    remote = Remote(connect(f"file://{tmp_path}/tier"), Fence(tmp_path / "job", Holder("uid-1", 1)))
+    remote.copy(Volume(tmp_path / "job"), 8, keep=3)
     shutil.rmtree(tmp_path / "job")
     (last,) = (tmp_path / "tier" / "checkpoints").glob(f"step-{STEPS:08d}-*")
     shutil.rmtree(last)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import MISSING, asdict, dataclass, field, fields, is_dataclass
+from enum import StrEnum
 from typing import Any
 
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
@@ -20,6 +21,11 @@ SPARE = PREFIX + "SPARE"
 """Set for a rank that is started ahead of need: its first `Order` will tell it its place."""
 JOB_DIR = PREFIX + "JOB_DIR"
 """The job's directory on the checkpoint volume, also given to plain scripts. Absent when the job has no volume."""
+IMAGE = PREFIX + "IMAGE"
+IMAGE_DIGEST = PREFIX + "IMAGE_DIGEST"
+ENV_HASHES = PREFIX + "ENV_HASHES"
+"""A JSON object with the hash of each literal `spec.env` value. These three variables go into the run record. They are
+not part of RUN, because older images refuse keys that they do not know."""
 
 RESERVED = frozenset(
     {
@@ -33,6 +39,14 @@ RESERVED = frozenset(
 """Names the runtime sets; a job that sets one itself is refused. So is every name that starts with PREFIX."""
 
 
+class ResumePolicy(StrEnum):
+    """Whether a new job continues from the checkpoints of an earlier job of the same name."""
+
+    IF_UNCHANGED = "IfUnchanged"
+    ALWAYS = "Always"
+    NEVER = "Never"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
     """When and how often state goes to the volume. Exactly one cadence is set."""
@@ -43,6 +57,7 @@ class CheckpointConfig:
     asynchronous: bool = True
     remote: str | None = None
     """A second tier: the job's own place in a store, such as `s3://bucket/prefix/namespace/job`."""
+    resume: str = ResumePolicy.IF_UNCHANGED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,6 +16,8 @@ class FailureClass(StrEnum):
     """The user's program raised or exited non-zero."""
     ENTRYPOINT = "EntrypointError"
     """The user's program could not be started or imported: never retried."""
+    RUN_CHANGED = "RunChanged"
+    """The checkpoints are from a different run, and `spec.checkpoint.resume` forbids using them: never retried."""
     OOM = "OutOfMemory"
     SIGNAL = "Signal"
     STORAGE = "Storage"

@@ -156,6 +156,10 @@ class Restore:
     digest: str = ""
     skipped: tuple[str, ...] = ()
     """One sentence for each newer checkpoint that did not verify, and why."""
+    found_path: str = ""
+    """The checkpoint's path on the volume, if an earlier job wrote it."""
+    archive_path: str = ""
+    """Where `resume: Never` moved the previous run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,6 +222,8 @@ class Membership:
     processes_per_worker: int
     master_addr: str
     master_port: int
+    image_digest: str = ""
+    """Of the image in rank 0's pod, for the run record. Empty if it is unknown or not needed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,7 +344,7 @@ def bounded(report: Report) -> Report:
         copy = replace(copy, reason=copy.reason[:MAX_METRIC_NAME], **texts)
     if restore is not None:
         skipped = tuple(text[:MAX_TEXT] for text in restore.skipped[:MAX_SKIPPED])
-        texts = {"source": restore.source[:MAX_TEXT], "digest": restore.digest[:MAX_TEXT]}
+        texts = {name: getattr(restore, name)[:MAX_TEXT] for name in ("source", "digest", "found_path", "archive_path")}
         restore = replace(restore, skipped=skipped, **texts)
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}

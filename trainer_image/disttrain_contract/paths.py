@@ -22,6 +22,10 @@ TENSORBOARD = "tensorboard"
 """The same for TensorBoard."""
 PRIVACY = "privacy.json"
 """What a private run has spent, and the secret that its noise comes from."""
+RUN_RECORD = "run.json"
+"""The entry point, arguments, image and environment hashes of the run that owns the checkpoints."""
+PREVIOUS_RUNS = "previous"
+"""Where `resume: Never` keeps earlier runs."""
 
 
 def job_dir(mount: PurePosixPath, job: str) -> PurePosixPath:

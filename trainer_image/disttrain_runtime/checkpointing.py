@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
@@ -17,7 +18,8 @@ from disttrain_runtime.checkpoint.fence import Fence, Holder
 from disttrain_runtime.checkpoint.joint import Joint, name_of
 from disttrain_runtime.checkpoint.joint_save import JointSave
 from disttrain_runtime.checkpoint.manifest import Expectation, Sampling
-from disttrain_runtime.checkpoint.opening import Restored, inherit_volume, open_volume, restore
+from disttrain_runtime.checkpoint.opening import Restored, inherit_volume, open_run, record_run, restore
+from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.saver import Event, Saver
 from disttrain_runtime.checkpoint.tensor_file import save
 from disttrain_runtime.checkpoint.volume import Volume
@@ -351,21 +353,30 @@ class Checkpointing:
     def _holder(self) -> Holder:
         return Holder(self._identity.job_uid, self._identity.incarnation)
 
+    @property
+    def _run_record(self) -> RunRecord:
+        return self._identity.record or build_record(self._identity.job_uid, self._config.run, {})
+
     def _open(self) -> Restored:
         if self._config.job_dir is None:
             return Restored(Restore(step=0, source="none"))
         expected = Expectation(job=self._identity.job, sampling=self._sampling, fingerprint=self._fingerprint)
         if not self._group.leads:
             return restore(None, expected, self._group)
-        volume, fence = open_volume(self._config.job_dir, self._holder)
+        run = self._run_record
+        volume, fence, archive = open_run(self._config.job_dir, self._holder, run, self._config.run.checkpoint.resume)
         self._finish_others(volume, fence)
-        self._tier.open()
-        restored = restore(volume, expected, self._group, self._tier.fetching(fence, expected))
+        self._tier.open(run)
+        fetch = self._tier.fetching(fence, expected)
+        restored = restore(volume, expected, self._group, fetch, lambda: record_run(volume, fence, run))
         committed = restored.message.step if restored.state is not None else None
         self._make_saver(volume, fence, committed, restored.rejected)
         self._there = {*volume.steps()} - restored.rejected
         self._tier.offer(fence, committed)
-        return restored
+        message = replace(restored.message, archive_path=str(archive or ""))
+        if restored.job_uid not in (None, self._identity.job_uid):
+            message = replace(message, found_path=str(volume.path(message.step)))
+        return replace(restored, message=message)
 
     def _finish_others(self, volume: Volume, fence: Fence) -> None:
         began = time.monotonic()
@@ -376,7 +387,7 @@ class Checkpointing:
 
     def _make_saver(self, volume: Volume, fence: Fence, committed: int | None, rejected: frozenset[int]) -> None:
         self._drop_saver()
-        self._tier.open()
+        self._tier.open(self._run_record)
         self._prepared, self._there = False, None
         checkpoint = self._config.run.checkpoint
         self._saver = Saver(

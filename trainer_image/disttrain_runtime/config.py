@@ -5,15 +5,17 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from disttrain_contract import env as contract
 from disttrain_contract.combinations import too_few_ranks
-from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig, run_from_json
+from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
+from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.errors import EntrypointError
 
 ALONE = "local"
@@ -49,6 +51,8 @@ class Identity:
     job: str = ALONE
     job_uid: str = ALONE
     incarnation: int = 1
+    record: RunRecord | None = field(default=None, compare=False)
+    """What the job runs. It is here because a spare rank learns the image digest only when it joins a group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,14 +82,16 @@ class WorkerConfig:
 def from_env(env: Mapping[str, str]) -> WorkerConfig:
     """The configuration that the agent hands to a rank."""
     job_dir, report_fd = env.get(contract.JOB_DIR), env.get(contract.REPORT_FD)
+    job_uid, run = env.get(contract.PREFIX + "JOB_UID", ALONE), run_from_json(env[contract.RUN])
     return WorkerConfig(
         place=Place.from_env(env),
         identity=Identity(
             job=env.get(contract.PREFIX + "JOB", ALONE),
-            job_uid=env.get(contract.PREFIX + "JOB_UID", ALONE),
+            job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
+            record=build_record(job_uid, run, env),
         ),
-        run=run_from_json(env[contract.RUN]),
+        run=run,
         job_dir=Path(job_dir) if job_dir else None,
         report_fd=int(report_fd) if report_fd else None,
         spare=contract.SPARE in env,
@@ -102,9 +108,11 @@ def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConf
         wrong := too_few_ranks(strategy, place.world_size)
     ):  # later there may be fewer than were asked for
         raise EntrypointError(f"strategy: {'; '.join(wrong)}")
+    # torchrun may reuse its run ID, so the record gets a UID of its own and every start is checked.
+    record = RunRecord(job_uid=str(uuid.uuid4()), entrypoint=given.entrypoint, args=arguments)
     return WorkerConfig(
         place=place,
-        identity=Identity(job_uid=env.get("TORCHELASTIC_RUN_ID", ALONE), incarnation=restarts + 1),
+        identity=Identity(job_uid=env.get("TORCHELASTIC_RUN_ID", ALONE), incarnation=restarts + 1, record=record),
         run=RunConfig(
             entrypoint=given.entrypoint,
             args=arguments,
@@ -116,6 +124,7 @@ def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConf
                 keep=given.keep,
                 asynchronous=not given.sync,
                 remote=given.remote,
+                resume=given.resume,
             ),
             evaluation=EvaluationConfig(every_steps=given.evaluate_every),
         ),
@@ -140,6 +149,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--entrypoint", required=True, help="package.module:function that returns a Task")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--checkpoints", type=Path, help="a folder for checkpoints; training resumes from it")
+    parser.add_argument(
+        "--resume",
+        choices=[ResumePolicy.IF_UNCHANGED.value, ResumePolicy.ALWAYS.value],
+        default=ResumePolicy.IF_UNCHANGED,
+        help="Always: resume even if the entry point or its arguments have changed",
+    )
     parser.add_argument("--every-steps", type=int, help="steps between checkpoints")
     parser.add_argument("--every-seconds", type=float, help="seconds between checkpoints")
     parser.add_argument("--keep", type=int, default=3, help="checkpoints to keep")

@@ -37,6 +37,12 @@ class ForeignCheckpointError(EntrypointError):
     """The volume holds intact checkpoints, but of another task: going on would overwrite somebody's work."""
 
 
+class RunChangedError(EntrypointError):
+    """The checkpoints are from a different run, and the resume policy forbids continuing from them."""
+
+    failure_class = FailureClass.RUN_CHANGED
+
+
 class StorageError(WorkerError):
     """The checkpoint volume cannot be used, so the job would run unprotected."""
 

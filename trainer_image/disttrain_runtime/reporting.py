@@ -47,6 +47,8 @@ class Reporter:
     def restored(self, restore: Restore) -> None:
         """What this incarnation starts from."""
         self._send(RankEvent.RESTORE, restore)
+        if restore.archive_path:
+            self._say(f"starting from step 0 (resume: Never); the previous run was moved to {restore.archive_path}")
         for reason in restore.skipped:
             self._say(f"checkpoint skipped: {reason}")
         if restore.source == "survivor":

@@ -7,6 +7,7 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import Expectation
 from disttrain_runtime.checkpoint.mirror import Mirror
 from disttrain_runtime.checkpoint.opening import Fetch
+from disttrain_runtime.checkpoint.run_record import RunRecord
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.reporting import Reporter
 
@@ -18,11 +19,11 @@ class SecondTier:
         self._config, self._reporter = config, reporter
         self._mirror: Mirror | None = None
 
-    def open(self) -> None:
+    def open(self, run: RunRecord) -> None:
         """This rank leads."""
         checkpoint, job_dir = self._config.run.checkpoint, self._config.job_dir
         if self._mirror is None and checkpoint.remote is not None and job_dir is not None:
-            self._mirror = Mirror(checkpoint.remote, job_dir, checkpoint.keep)
+            self._mirror = Mirror(checkpoint.remote, job_dir, checkpoint.keep, run=run, resume=checkpoint.resume)
 
     def fetching(self, fence: Fence, expected: Expectation) -> Fetch | None:
         """How a restore gets what the volume lacks."""

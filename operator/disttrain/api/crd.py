@@ -115,7 +115,7 @@ def _unchanged(name: str, full: str, without: str | None) -> Schema:
     unless = f" without {full.removesuffix(name)}{without}" if without else ""
     return {
         "rule": f"has(self.{without}) || ({rule})" if without else rule,
-        "message": f"{full} cannot be changed after creation{unless}: delete the job and apply it again, it goes on from its checkpoint",
+        "message": f"{full} cannot be changed after creation{unless}: delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume)",
         "fieldPath": f".{name}",
     }
 

@@ -62,7 +62,7 @@ class CheckpointVolume(ApiModel):
     size: Quantity | None = Field(
         None,
         description="Make a claim of this size, named JOB-checkpoints. It is kept when the job is deleted: remove it with "
-        "`kubectl delete pvc`. A job of the same name goes on from what it holds.",
+        "`kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same name continues from it.",
     )
     storage_class_name: DnsName | None = Field(
         None, description="StorageClass of the claim that is made; the cluster's default if unset."
@@ -111,6 +111,14 @@ class CheckpointSpec(ApiModel):
         description="A second tier: every committed checkpoint is also copied below this place (s3, gs, az, abfs or file), in "
         "NAMESPACE/JOB, and fetched from there when the volume has none that verifies. Credentials and endpoint come from spec.env. "
         "Not with strategy.privacy.",
+    )
+    # No schema default: the API server would fill it in for command jobs too, where any value is refused.
+    resume: Literal["IfUnchanged", "Always", "Never"] | None = Field(
+        None,
+        description="What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs). IfUnchanged, the default: "
+        "continue from them if entrypoint, args, image, image digest and literal env values are the same, and otherwise fail with "
+        "reason RunChanged. Always: continue from them. Never: keep them under another name and start from step 0. "
+        "It has no effect on recoveries of a running job.",
     )
 
 
@@ -197,6 +205,7 @@ SPEC_RULES = (
     Rule("self.workers == 1 || !has(self.command) || !(self.command + (has(self.args) ? self.args : [])).exists(w, w == '--standalone') || !self.command.exists(w, w.endsWith('torchrun') || w == 'torch.distributed.run')", "torchrun --standalone knows one node only, and each worker would train a model of its own: leave out --standalone and --nnodes; torchrun is told its place"),
     Rule("!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != '/checkpoints')", "with spec.checkpoint its volume is mounted at /checkpoints: choose another mountPath in spec.volumes"),
     Rule("!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)", "spec.checkpoint.remote belongs to jobs with an entrypoint: a plain command saves its state by itself"),
+    Rule("!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)", "spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints: remove the field"),
     Rule("!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != 'partition')", "spec.drill cuts off a worker (partition), and with workers: 1 nobody would miss it: set 2 or more, or take stop-rank"),
     Rule(f"!has(self.drill) || !{_COUNTED} || [(has(self.elastic) ? self.elastic.maxWorkers : self.workers) * {_PROCESSES}].all(ranks, self.drill.all(d, d.rank < ranks))", f"spec.drill names a rank that the job never has: ranks count from 0 to workers × processesPerWorker - 1 ({_AUTO})"),
     Rule("!has(self.drill) || has(self.entrypoint)", "spec.drill strikes after steps, and only jobs with an entrypoint tell theirs: use `disttrain drill`"),

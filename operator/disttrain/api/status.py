@@ -109,6 +109,9 @@ class CheckpointStatus(ApiModel):
         None,
         description="The step of an earlier job's checkpoint from which training went on. Set until this job has committed one itself.",
     )
+    found_path: Text | None = Field(
+        None, description="Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps."
+    )
     lost_steps: int | None = Field(
         None,
         description="Of a job that is suspended or has failed: finished steps that are in no checkpoint. 0: the last one was saved in time. "

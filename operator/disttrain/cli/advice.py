@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from disttrain.cli import session
 from disttrain.sdk.client import claim_name
 from disttrain.sdk.job import Job
+from disttrain_contract.env import ResumePolicy
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
 
 OPERATOR = "kubectl get pods --all-namespaces --selector app.kubernetes.io/name=disttrain"
@@ -25,6 +27,10 @@ def _sentences(job: Job, command: object) -> Iterator[str]:
     if job.succeeded:
         yield from _models(job)
         yield f"what it printed: {command('logs')}"
+    elif (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.RUN_CHANGED:
+        yield f"first delete this job; the checkpoints are kept: {command('delete')} --wait"
+        yield "to continue from them: set spec.checkpoint.resume to Always and submit it again"
+        yield "to start from step 0 and keep them under another name: submit it again with --fresh"
     elif job.failed:
         yield f"why: {command('logs')} --errors"
         yield f"when it is mended: {command('delete')} --wait, then submit it again; {_goes_on(job)}"
@@ -80,15 +86,30 @@ def _goes_on(job: Job) -> str:
     step = committed.step if committed is not None else (kept.found_step if kept is not None else None)
     if step is None and job.spec.get("command"):
         return "it goes on from what it has saved itself"
-    return f"it goes on from step {step}" if step else "it starts from step 0"
+    if not step:
+        return "it starts from step 0"
+    return f"it goes on from step {step}{describe_resume_condition(job)}"
+
+
+def describe_resume_condition(job: Job) -> str:
+    """Return the clause that qualifies "a new job continues from these checkpoints"; empty if it always does."""
+    policy = (job.spec.get("checkpoint") or {}).get("resume")
+    if job.spec.get("command") or policy == ResumePolicy.ALWAYS:
+        return ""
+    if policy == ResumePolicy.NEVER:
+        return " unless it is submitted with --fresh or spec.checkpoint.resume: Never again"
+    return " if its entrypoint, args, image and env are unchanged, or with spec.checkpoint.resume: Always"
 
 
 def checkpoint_place(job: Job) -> str:
     """`claim digits-checkpoints, digits/checkpoints/step-00000300`; empty when there is none."""
     kept = job.status.checkpoint
     committed = kept.last_committed if kept is not None else None
-    if committed is None:
+    if committed is not None:
+        path = committed.path or f"{job.name}/checkpoints"
+    elif kept is not None and kept.found_path:
+        path = kept.found_path
+    else:
         return ""
     claim = claim_name(job)
-    path = committed.path or f"{job.name}/checkpoints"
     return f"claim {claim}, {path}" if claim else path

@@ -69,7 +69,7 @@ def resume(
     client = session.client(kubeconfig, context, namespace)
     if (job := client.resume(name)).finished:
         session.err().print(
-            f"job {name} has {job.state.lower()} already: delete it and submit it again, and it goes on from its checkpoint"
+            f"job {name} has {job.state.lower()} already: delete it and submit it again; its checkpoints are kept"
         )
         return Exit.REFUSED
     if wait:
@@ -94,6 +94,7 @@ def delete(
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """Delete a job and its pods; its checkpoints stay."""
+    from disttrain.cli.advice import describe_resume_condition
     from disttrain.sdk.client import claim_name
 
     client = session.client(kubeconfig, context, namespace)
@@ -103,7 +104,8 @@ def delete(
         own = not job.spec["checkpoint"]["volume"].get("claimName")  # else it may hold those of others
         remove = f"kubectl delete pvc {claim} -n {job.namespace}" if own else f"delete the folder {job.name} in it"
         session.err().print(
-            f"its checkpoints stay in claim {claim}, a job of the same name goes on from them; to remove them: {remove}"
+            f"its checkpoints stay in claim {claim}, a job of the same name goes on from them"
+            f"{describe_resume_condition(job)}; to remove them: {remove}"
         )
     return Exit.SUCCEEDED
 

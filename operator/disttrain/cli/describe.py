@@ -130,6 +130,8 @@ def _checkpoint(job: Job, now: datetime) -> str:
 
     kept = job.status.checkpoint
     last = kept.last_committed if kept is not None else None
+    if last is None and kept is not None and kept.found_path:
+        return f"step {kept.found_step}, from an earlier job, {kept.found_path}"
     if last is None:
         return words.NONE if job.spec.get("checkpoint") else "none: a failure starts training again from step 0"
     made = parse_time(last.time)

@@ -9,7 +9,7 @@ from typing import Any
 
 from disttrain.cli import preview, words
 from disttrain_contract import paths
-from disttrain_contract.env import RunConfig
+from disttrain_contract.env import ResumePolicy, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.strategy import ALL_REDUCE, NONE, Compression, StrategyConfig
 from disttrain_operator.core import group
@@ -128,9 +128,18 @@ def saves(job: Job) -> Iterator[str]:
     if config.entrypoint:
         how = "in the background" if checkpoint.asynchronous else "while training waits"
         yield f"every {every}, {how}, to {place}/{paths.CHECKPOINTS}; the newest {checkpoint.keep} stay"
-        yield "a job of the same name goes on from the newest one that verifies"
+        yield _describe_resume(checkpoint.resume, f"{place}/{paths.PREVIOUS_RUNS}")
     else:
         yield f"whatever the command saves itself; DISTTRAIN_JOB_DIR={place} is on the volume and outlives pods"
+
+
+def _describe_resume(policy: str, archive: str) -> str:
+    if policy == ResumePolicy.NEVER:
+        return f"resume: Never; it starts from step 0 and moves the checkpoints of an earlier job of this name to {archive}"
+    resumes = f"resume: {policy}; it continues from the checkpoints of an earlier job of this name"
+    if policy == ResumePolicy.ALWAYS:
+        return f"{resumes}, even if the run has changed"
+    return f"{resumes}, but fails if entrypoint, args, image or env differ"
 
 
 def _saves_nothing(job: Job) -> str:

@@ -21,6 +21,13 @@ Follow = Annotated[
     typer.Option("--follow/--no-follow", help="Stay until the job ends. Default: on a terminal.", show_default=False),
 ]
 Force = Annotated[bool, typer.Option("--force-conflicts", help="Take over fields that somebody else has set.")]
+Fresh = Annotated[
+    bool,
+    typer.Option(
+        "--fresh",
+        help="Start from step 0, and keep earlier checkpoints under another name (spec.checkpoint.resume: Never).",
+    ),
+]
 
 
 def submit(
@@ -28,6 +35,7 @@ def submit(
     follow: Follow = None,
     dry_run: DryRun = False,
     force_conflicts: Force = False,
+    fresh: Fresh = False,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -46,7 +54,7 @@ def submit(
             f"{filename} says namespace {own!r}, the command line says {namespace!r}", hint="leave one of them out"
         )
     client = session.client(kubeconfig, context, namespace or own)
-    done = client.submit(job, dry_run=dry_run, force_conflicts=force_conflicts)
+    done = client.submit(job, dry_run=dry_run, force_conflicts=force_conflicts, fresh=fresh)
     _say(done, dry_run)
     if dry_run:
         return Exit.SUCCEEDED
@@ -102,4 +110,7 @@ def _say(done: Submitted, dry_run: bool) -> None:
     console.print(f"disttrainjob {job.name} {what}" + (" (dry run)" if dry_run else ""))
     if job.finished and not done.changed:
         delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} --wait"
-        console.print(f"it has {job.state.lower()} already; to run it again: {delete}, then submit it")
+        fresh = (
+            " (with --fresh to start from step 0)" if job.spec.get("entrypoint") and job.spec.get("checkpoint") else ""
+        )
+        console.print(f"it has {job.state.lower()} already; to run it again: {delete}, then submit it{fresh}")

@@ -104,4 +104,6 @@ def checkpoint(job: Job) -> str:
     """`step 120`"""
     kept = job.status.checkpoint
     committed = kept.last_committed if kept is not None else None
+    if committed is None and kept is not None and kept.found_path:
+        return f"step {kept.found_step}"
     return f"step {committed.step}" if committed is not None else NONE

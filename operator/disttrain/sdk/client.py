@@ -19,6 +19,7 @@ from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport
 from disttrain.sdk.updates import JobGone, JobSeen, Update
 from disttrain.sdk.watching import Sight, Watch
 from disttrain_contract import names
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.torchrun import is_torchrun
 
 if TYPE_CHECKING:
@@ -65,10 +66,21 @@ class Client:
         return cls(transport, namespace or default)
 
     def submit(
-        self, job: Mapping[str, Any] | DistTrainJob, *, dry_run: bool = False, force_conflicts: bool = False
+        self,
+        job: Mapping[str, Any] | DistTrainJob,
+        *,
+        dry_run: bool = False,
+        force_conflicts: bool = False,
+        fresh: bool = False,
     ) -> Submitted:
-        """Create it, or change the one that is there (server-side apply). Raises `Invalid` with every wrong field."""
+        """Create it, or change the one that is there (server-side apply). Raises `Invalid` with every wrong field.
+
+        `fresh` sets `spec.checkpoint.resume: Never`. It raises `BadInput` for a command job and `Conflict` if the job
+        exists already.
+        """
         manifest = self._manifest(job)
+        if fresh:
+            manifest = _make_fresh(manifest)
         namespace, name = manifest["metadata"]["namespace"], manifest["metadata"].get("name")
         if not name:
             return self._create(manifest, {"dryRun": "All"} if dry_run else {})
@@ -85,6 +97,20 @@ class Client:
                 status=409,
                 hint=f"disttrain wait {name} -n {namespace} --for=delete",
             )
+        if old is not None and fresh:
+            raise errors.Conflict(
+                f"job {name!r} exists already, and only a new job can start fresh",
+                status=409,
+                hint=f"delete it first; its checkpoints are kept: disttrain delete {name} -n {namespace} --wait",
+            )
+        if (
+            old is not None
+            and (old.spec.get("checkpoint") or {}).get("resume") == ResumePolicy.NEVER
+            and _omits_resume(manifest)
+        ):
+            manifest = _make_fresh(
+                manifest
+            )  # Apply would otherwise try to remove the immutable field that `fresh` set.
         query = WRITE | ({"force": "true"} if force_conflicts else {}) | ({"dryRun": "All"} if dry_run else {})
         new = self._apply(namespace, name, manifest, query)
         changed = old is None or old.raw["metadata"].get("generation") != new.raw["metadata"].get("generation")
@@ -225,6 +251,26 @@ class Client:
     def _send(self, method: str, path: str, **request: Any) -> dict[str, Any]:
         answer = self._transport.send(Request(method=method, path=path, **request))
         return dict(answer.body) if isinstance(answer.body, Mapping) else {}
+
+
+def _omits_resume(manifest: Mapping[str, Any]) -> bool:
+    spec = manifest.get("spec") or {}
+    return bool(spec.get("entrypoint")) and not (spec.get("checkpoint") or {}).get("resume")
+
+
+def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
+    """Return the manifest with `resume: Never`. A task without checkpoints always starts from step 0."""
+    spec = manifest.get("spec")
+    if not isinstance(spec, Mapping):
+        return manifest  # The API server names the mistake.
+    if spec.get("command"):
+        raise errors.BadInput(
+            "--fresh applies only to jobs with an entrypoint, because a command loads its own checkpoints",
+            hint="give the job another name, or remove the files that the command saved",
+        )
+    if not isinstance(checkpoint := spec.get("checkpoint"), Mapping):
+        return manifest
+    return manifest | {"spec": {**spec, "checkpoint": {**checkpoint, "resume": ResumePolicy.NEVER.value}}}
 
 
 def claim_name(job: Job) -> str:

@@ -237,6 +237,8 @@ def _stacks(job: Job) -> str:
 
 def verdict(spec: Spec, found: Found) -> Verdict:
     """The first rule that matches; else by class."""
+    if found.failure_class is FailureClass.RUN_CHANGED:
+        return Verdict.FAIL  # No rule applies: the spec is immutable, so every restart would be refused again.
     for rule in spec.rules:
         if found.exit_code in rule.exit_codes or (rule.reason is not None and rule.reason is found.failure_class):
             return rule.action

@@ -29,7 +29,14 @@ def succeed(world: World, status: Status, now: datetime) -> Plan:
     recoveries = "1 recovery" if status.recoveries == 1 else f"{status.recoveries} recoveries"
     message = f"all {len(group.seats(world.job))} workers finished{step} after {recoveries}"
     reason, ended = "WorkersFinished", status.progress.ended if status.progress is not None else None
-    if ended is not None:
+    if status.found_path is not None and status.progress is not None and status.progress.step == status.found_step:
+        reason = "NothingToTrain"
+        message = (
+            f"trained 0 steps: an earlier job of this name had already reached step {status.found_step}"
+            f"{f' ({ended.message})' if ended is not None else ''}, and its model is in {status.found_path}. To train "
+            "again, delete this job and submit it with spec.checkpoint.resume: Never (disttrain submit --fresh)"
+        )
+    elif ended is not None:
         reason, message = _word(ended.reason), f"{message}: {ended.message}"
     status = narrate.with_condition(world, status, Type.SUCCEEDED, True, reason, message, now)
     return _ended(world, status, now, "Succeeded", message)

@@ -164,12 +164,17 @@ def membership(world: World) -> Membership | None:
     leader = group[0]
     if leader.ip is None:
         return None
+    records_run = job.spec.tells_steps and job.spec.claim is not None
+    # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
+    if records_run and leader.image_digest is None and job.status.progress is None:
+        return None
     return Membership(
         incarnation=job.status.incarnation,
         workers=len(group),
         processes_per_worker=processes_per_worker(group),
         master_addr=leader.ip,
         master_port=topology.master_port(job.status.incarnation),
+        image_digest=(leader.image_digest or "") if records_run else "",
     )
 
 

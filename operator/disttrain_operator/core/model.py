@@ -207,6 +207,8 @@ class Status:
     checkpoint: Checkpoint | None = None
     found_step: int | None = None
     """Where training went on from an earlier job's checkpoint. Set until this job has committed one itself."""
+    found_path: str | None = None
+    """Where that checkpoint is on the volume."""
     lost_steps: int | None = None
     """What the last stop has cost: set while the job is suspended, when it has failed and all have ended, or when a resized group had to go
     back."""
@@ -305,6 +307,8 @@ class Pod:
     """It is lost because its node does not answer, has turned it away, or has not removed it long after it was deleted."""
     waiting: tuple[str, str] | None = None
     """(reason, message) while the container cannot start: ImagePullBackOff, Unschedulable, CreateContainerConfigError…"""
+    image_digest: str | None = ""
+    """Of the trainer container. None: the kubelet has not reported the container's start yet. Empty: it reports no digest."""
     agent: AgentView | None = None
     foreign: bool = False
 

@@ -35,6 +35,7 @@ def fold(world: World, now: datetime) -> Status:
         checkpoint=_checkpoint(status.checkpoint, tuple(_all_reports(world))),
     )
     status = _regained(replace(status, found_step=_found(status, current)), current)
+    status = replace(status, found_path=_get_found_path(status, current))
     charges, last = budget.refill(world.job.spec, status, now), _recovered(world, status, current, now)
     drills = fire_drill.results(status, last, world.job.drilled)
     return replace(status, last_recovery=last, charges=charges, drills=drills)
@@ -138,6 +139,14 @@ def _found(status: Status, reports: tuple[Report, ...]) -> int | None:
     found = {r.restore.source: r.restore.step for r in reports if r.restore is not None}
     stored = (found[source] for source in ("volume", "remote") if source in found)
     return None if "none" in found else next(stored, status.found_step)
+
+
+def _get_found_path(status: Status, reports: tuple[Report, ...]) -> str | None:
+    """Return the path of the checkpoint of `found_step`. A restore from memory keeps the known one."""
+    if status.found_step is None:
+        return None
+    stored = (r.restore for r in reports if r.restore is not None and r.restore.source in ("volume", "remote"))
+    return next((restore.found_path for restore in stored), status.found_path) or None
 
 
 def _regained(status: Status, reports: tuple[Report, ...]) -> Status:

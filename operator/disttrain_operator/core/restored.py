@@ -32,7 +32,8 @@ def verdict(incarnation: int, start: Restore, recorded: Checkpoint | None) -> Ve
         if start.step == recorded.step and start.digest != recorded.digest:
             return False, "DigestDiffers", f"{goes_on}: {_differs(start, recorded)}{skipped}"
     if start.source == "none":
-        return None
+        fresh = f"training starts at step 0 (resume: Never); the previous run was moved to {start.archive_path}"
+        return (True, "StartedFresh", fresh) if start.archive_path else None
     equal = recorded is not None and (start.step, start.digest) == (recorded.step, recorded.digest)
     as_recorded = ", equal to the one recorded at its commit" if equal else ""
     reason = "SkippedCorrupt" if start.skipped else "Verified"

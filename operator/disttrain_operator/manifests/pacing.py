@@ -51,7 +51,7 @@ def _durable(status: Status) -> Status:
     wordless = tuple(replace(c, message="") for c in status.conditions)
     planned = tuple(d for d in status.drills if d.incarnation is not None)
     steps = replace(status, progress=None, checkpoint=None, found_step=None, lost_steps=None, resized_at_step=None)
-    return replace(steps, first_run=None, finished=(), drills=planned, conditions=wordless)
+    return replace(steps, found_path=None, first_run=None, finished=(), drills=planned, conditions=wordless)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Mapping
 from typing import Any
 
 from disttrain_contract import env, paths
-from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig, WorkerEnv
+from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, WorkerEnv
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
@@ -66,6 +68,7 @@ def _checkpoint(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
         keep=raw.integer(spec, "keep") or 3,
         asynchronous=spec.get("async") is not False,
         remote=_remote(job, raw.text(spec, "remote")),
+        resume=raw.text(spec, "resume") or ResumePolicy.IF_UNCHANGED,
     )
 
 
@@ -112,9 +115,21 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     fixed |= {name: _from_field(name, path) for name, path in FROM_THE_POD.items()}
     if job.spec.claim is not None:  # for `$(DISTTRAIN_JOB_DIR)` in spec.env: the kubelet knows what stands before it
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
+        if job.spec.tells_steps:
+            fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
     defaults = HOME_ENV | {"OMP_NUM_THREADS": str(threads(job)), "PYTHONUNBUFFERED": "1"}
     chosen = {name: _literal(name, value) for name, value in defaults.items()} | _users(job)
     return [*fixed.values(), *chosen.values()]
+
+
+def _build_record_env(job: Job) -> dict[str, str]:
+    """Return the image and the hashes of the literal `spec.env` values, for the run record."""
+    hashes = {
+        name: hashlib.sha256(json.dumps([job.name, name, variable.get("value") or ""]).encode()).hexdigest()
+        for name, variable in _users(job).items()
+        if not variable.get("valueFrom")
+    }
+    return {env.IMAGE: raw.text(job.raw_spec, "image") or "", env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
 
 
 def _users(job: Job) -> dict[str, dict[str, Any]]:

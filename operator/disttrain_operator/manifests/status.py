@@ -48,6 +48,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         checkpoint=_present(
             lastCommitted=_checkpoint(status.checkpoint) if status.checkpoint else None,
             foundStep=_whole(status.found_step),
+            foundPath=status.found_path,
             lostSteps=_whole(status.lost_steps),
             resizedAtStep=_whole(status.resized_at_step),
         )
@@ -91,6 +92,7 @@ def from_wire(wire: object) -> Status:
         progress=_read_progress(raw.obj(found, "progress")),
         checkpoint=_read_checkpoint(raw.obj(raw.obj(found, "checkpoint"), "lastCommitted")),
         found_step=raw.integer(raw.obj(found, "checkpoint"), "foundStep"),
+        found_path=raw.text(raw.obj(found, "checkpoint"), "foundPath"),
         lost_steps=raw.integer(raw.obj(found, "checkpoint"), "lostSteps"),
         resized_at_step=raw.integer(raw.obj(found, "checkpoint"), "resizedAtStep"),
         recoveries=raw.integer(recovery, "count") or 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,6 +17,7 @@ Raw = Mapping[str, Any]
 TAKES_ITS_COURSE = frozenset({"ContainerCreating", "PodInitializing"})
 """Waiting reasons of every healthy start."""
 NO_INDEX = -1
+_DIGEST = re.compile(r"sha\d+:[0-9a-f]{32,128}$")
 MAX_MESSAGE = 1000
 UNREACHABLE = frozenset({"NodeLost"})
 DISRUPTIONS = frozenset({"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"})
@@ -47,6 +49,7 @@ def pod(found: Raw) -> Pod:
         placed=parse_time(_condition(state, "PodScheduled").get("lastTransitionTime")),
         waiting=_waiting(state) if ended is None else None,
         running_seconds=0.0 if "running" in raw.obj(_container(state), "state") else None,
+        image_digest=_read_image_digest(_container(state)),
         foreign=index is None or name != names.pod_name(raw.text(marks, labels.JOB) or "", index),
     )
 
@@ -57,6 +60,13 @@ def _number(value: object) -> int | None:
 
 def _container(state: Raw) -> Raw:
     return next((c for c in raw.objects(state, "containerStatuses") if c.get("name") == names.CONTAINER), {})
+
+
+def _read_image_digest(container: Raw) -> str | None:
+    """Container runtimes put a scheme or a repository before the digest in `imageID`."""
+    if found := _DIGEST.search(raw.text(container, "imageID") or ""):
+        return found[0]
+    return None if "waiting" in raw.obj(container, "state") else ""
 
 
 def _inits(state: Raw) -> Iterator[tuple[str, Raw]]:

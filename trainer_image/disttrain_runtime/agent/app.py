@@ -9,13 +9,14 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from functools import partial
+from pathlib import Path, PurePosixPath
 from threading import Thread
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
 from disttrain_contract.drill import SILENCE, SILENT_SECONDS, Strike
-from disttrain_contract.env import WorkerEnv
+from disttrain_contract.env import IMAGE_DIGEST, WorkerEnv
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
     AgentState,
@@ -55,6 +56,8 @@ from disttrain_runtime.agent.termination import write_last_words
 from disttrain_runtime.agent.told import Told, present
 from disttrain_runtime.agent.warm import Warm
 from disttrain_runtime.agent.watch import Alarm, Watch
+from disttrain_runtime.checkpoint.previous_run import is_run_refused
+from disttrain_runtime.checkpoint.run_record import build_record
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.stream import Stream
@@ -222,6 +225,7 @@ class App:
     def _do(self, action: d.Action) -> None:
         match action:
             case d.Start(members, group_rank):
+                self._protect_previous_logs(members)
                 self._move(members, group_rank)
                 self._start_when_ready(members, group_rank)
             case d.Hold(incarnation):
@@ -250,6 +254,12 @@ class App:
             self._loop.call_soon_threadsafe(self._output.say, f"fire drill: {line}")
 
         carry_out(drill, say)
+
+    def _protect_previous_logs(self, members: Membership) -> None:
+        worker, directory = self._worker, job_directory(self._worker)
+        if directory is not None and worker.run.entrypoint is not None:
+            run = build_record(worker.job_uid, worker.run, {**self._environment, IMAGE_DIGEST: members.image_digest})
+            self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
 
     def _move(self, members: Membership, group_rank: int) -> None:
         """Ranks that live go to the next group at once, whatever the others still wait for."""

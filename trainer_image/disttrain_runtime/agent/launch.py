@@ -115,7 +115,8 @@ def job_directory(worker: WorkerEnv) -> PurePosixPath | None:
 def place_environment(worker: WorkerEnv, members: Membership, group_rank: int, local_rank: int) -> dict[str, str]:
     """The part of a rank's environment that another incarnation changes."""
     place = rank_env(members, group_rank, local_rank, worker.job_uid)
-    return place | {env.INCARNATION: str(members.incarnation)}
+    digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
+    return place | digest | {env.INCARNATION: str(members.incarnation)}
 
 
 def _environment(

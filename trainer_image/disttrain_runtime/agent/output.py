@@ -19,7 +19,17 @@ class Output:
         """Whose ranks are speaking."""
         self._directory, self._worker = job_directory, worker
         self._stdout = Writer("stdout", write_stdout, on_room)
-        self._volume = Writer("volume-log", VolumeFiles(self.say).write) if job_directory else None
+        self._files = VolumeFiles(self.say)
+        self._volume = Writer("volume-log", self._write_to_volume) if job_directory else None
+        self.is_refused: Callable[[], bool] | None = None
+        """Checks whether the job may not use the run on the volume. A refused job leaves that run's logs unchanged."""
+
+    def _write_to_volume(self, path: str, data: bytes) -> None:
+        """Runs on the writer's thread, because the check reads from a volume that may hang."""
+        if (is_refused := self.is_refused) is not None and is_refused():
+            return
+        self.is_refused = None
+        self._files.write(path, data)
 
     @property
     def full(self) -> bool:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import argparse
 import os
+import uuid
 from collections.abc import Sequence
 from pathlib import Path
 
-from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
+from disttrain_contract.env import CheckpointConfig, ResumePolicy, RunConfig, WorkerEnv
 from disttrain_runtime.agent.app import Places
 from disttrain_runtime.agent.entry import run_agent
 
@@ -23,21 +24,26 @@ def trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     parser.add_argument("--volume", type=Path, metavar="DIR", help="keep checkpoints and logs in DIR/trial")
     parser.add_argument("--every-steps", type=int, default=100, metavar="N", help="checkpoint that often (default 100)")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--resume", choices=[p.value for p in ResumePolicy], help="as spec.checkpoint.resume")
     parser.add_argument("words", nargs="*", metavar="-- COMMAND", help="a program, or the arguments of a task")
     options = parser.parse_args(arguments)
     if options.entrypoint is None and not options.words:
         parser.error("say what to run: a command after --, or --entrypoint")
+    if options.resume is not None and (options.entrypoint is None or options.volume is None):
+        parser.error("--resume needs --entrypoint and --volume")
     run = RunConfig(
         entrypoint=options.entrypoint,
         command=() if options.entrypoint else tuple(options.words),
         args=tuple(options.words) if options.entrypoint else (),
         processes_per_worker=options.processes,
         seed=options.seed,
-        checkpoint=CheckpointConfig(every_steps=options.every_steps),
+        checkpoint=CheckpointConfig(
+            every_steps=options.every_steps, resume=options.resume or ResumePolicy.IF_UNCHANGED
+        ),
     )
     worker = WorkerEnv(
         job="trial",
-        job_uid="trial",
+        job_uid=str(uuid.uuid4()),
         namespace="",
         pod_name="trial-0",
         pod_uid="",

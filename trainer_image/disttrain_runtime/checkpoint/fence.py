@@ -128,8 +128,17 @@ class Fence:
 
     def _read(self) -> tuple[Holder | None, str | None]:
         """Nobody when there is none, or none that can be read: a claim then writes it anew, a commit is refused."""
-        try:
-            raw = json.loads(self._path.read_bytes())
-            return Holder(str(raw["job_uid"]), int(raw["incarnation"])), raw.get("claimant")
-        except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
-            return None, None
+        return _read_fence(self._path)
+
+
+def read_holder(job_dir: Path) -> Holder | None:
+    """Return who claimed the directory last, without taking the lock. Raises OSError."""
+    return _read_fence(job_dir / FENCE)[0]
+
+
+def _read_fence(path: Path) -> tuple[Holder | None, str | None]:
+    try:
+        raw = json.loads(path.read_bytes())
+        return Holder(str(raw["job_uid"]), int(raw["incarnation"])), raw.get("claimant")
+    except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
+        return None, None

@@ -8,11 +8,13 @@ from pathlib import Path
 
 from typing_extensions import override
 
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
 from disttrain_runtime.checkpoint.manifest import Expectation
 from disttrain_runtime.checkpoint.mirror_request import MirrorAnswer, MirrorRequest, decode_answer
+from disttrain_runtime.checkpoint.run_record import RunRecord
 
 PROGRAM = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
@@ -38,7 +40,17 @@ class MirrorProcess(HelperProcess):
 class Mirror:
     """One process, one copy at a time; of what is committed meanwhile only the newest is copied next."""
 
-    def __init__(self, url: str, job_dir: Path, keep: int, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        url: str,
+        job_dir: Path,
+        keep: int,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        run: RunRecord | None = None,
+        resume: str = ResumePolicy.IF_UNCHANGED,
+    ) -> None:
+        self._run, self._resume = run, resume
         self._url, self._job_dir, self._keep, self._clock = url, job_dir, keep, clock
         self._process = MirrorProcess()
         self._fence: Fence | None = None
@@ -59,7 +71,7 @@ class Mirror:
             self._flight = None
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=fence.holder, claimant=fence.claimant,
-            expected=expected, avoid=tuple(avoid),
+            expected=expected, avoid=tuple(avoid), run=self._run, resume=self._resume,
         )  # fmt: skip
         try:
             self._process.tell(request.send)
@@ -101,7 +113,7 @@ class Mirror:
         assert self._fence is not None
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
-            keep=self._keep, step=step,
+            keep=self._keep, step=step, run=self._run, resume=self._resume,
         )  # fmt: skip
         try:
             self._process.tell(request.send)

@@ -20,11 +20,12 @@ from disttrain_runtime.checkpoint.remote import Remote
 from disttrain_runtime.checkpoint.remote_store import StoreError, connect, forget
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import explain, reason
-from disttrain_runtime.errors import FencedError
+from disttrain_runtime.errors import FencedError, RunChangedError
 
 NICENESS = 15
 """Below the writer: the volume comes first."""
 FENCED = "RemoteFenced"
+RUN_CHANGED = "RunChanged"
 
 
 def main(fd: int, rank: int) -> None:
@@ -45,7 +46,7 @@ def attempt(request: MirrorRequest) -> MirrorAnswer:
     step, volume = request.step or 0, Volume(Path(request.job_dir))
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
-        remote = Remote(connect(request.url), fence)
+        remote = Remote(connect(request.url), fence, request.run, request.resume)
         if request.expected is None:
             return MirrorAnswer(step=step, digest=remote.copy(volume, step, request.keep))
         got = remote.fetch(volume, request.expected, request.avoid)
@@ -56,6 +57,8 @@ def attempt(request: MirrorRequest) -> MirrorAnswer:
         return MirrorAnswer(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
         return MirrorAnswer(step=step, reason=FENCED, message=str(error))
+    except RunChangedError as error:
+        return MirrorAnswer(step=step, reason=RUN_CHANGED, message=str(error))
     except RejectedError as error:
         return MirrorAnswer(step=step, reason="NotVerified", message=f"it did not verify on its way: {error}")
     except OSError as error:

@@ -7,8 +7,10 @@ import socket
 from dataclasses import asdict, dataclass
 
 from disttrain_contract.decode import build, parse_object
+from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import Holder
 from disttrain_runtime.checkpoint.manifest import Expectation
+from disttrain_runtime.checkpoint.run_record import RunRecord
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +26,8 @@ class MirrorRequest:
     expected: Expectation | None = None
     avoid: tuple[str, ...] = ()
     """Copies that were fetched before and turned out to be of no use."""
+    run: RunRecord | None = None
+    resume: str = ResumePolicy.IF_UNCHANGED
 
     def send(self, line: socket.socket) -> None:
         """Raises OSError when nobody is there to read it."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,13 +12,20 @@ from typing import Any
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint.fence import Fence, Holder
 from disttrain_runtime.checkpoint.manifest import Expectation, RejectedError, UnreadableError
-from disttrain_runtime.checkpoint.mirror_main import FENCED
+from disttrain_runtime.checkpoint.mirror_main import FENCED, RUN_CHANGED
 from disttrain_runtime.checkpoint.mirror_request import MirrorAnswer
+from disttrain_runtime.checkpoint.previous_run import (
+    archive_previous_run,
+    check_previous_run,
+    finish_archives,
+    write_record,
+)
 from disttrain_runtime.checkpoint.read_back import mark
 from disttrain_runtime.checkpoint.restore import Found, assemble, newest, verify
+from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import explain
-from disttrain_runtime.errors import FencedError, ForeignCheckpointError, StorageError
+from disttrain_runtime.errors import FencedError, ForeignCheckpointError, RunChangedError, StorageError
 from disttrain_runtime.groups import Group
 
 Fetch = Callable[[Collection[str]], MirrorAnswer]
@@ -34,6 +42,8 @@ class Restored:
     state: dict[str, Any] | None = None
     rejected: frozenset[int] = frozenset()
     """Steps whose checkpoints did not verify. Known to rank 0 only."""
+    job_uid: str | None = None
+    """Of the job that wrote the checkpoint. Known to rank 0 only."""
 
 
 def open_volume(job_dir: Path, holder: Holder) -> tuple[Volume, Fence]:
@@ -53,19 +63,57 @@ def open_volume(job_dir: Path, holder: Holder) -> tuple[Volume, Fence]:
     return volume, fence
 
 
+def open_run(job_dir: Path, holder: Holder, run: RunRecord, policy: str) -> tuple[Volume, Fence, Path | None]:
+    """Apply the resume policy and take over the directory, as `open_volume` does.
+
+    Returns:
+        The volume, its fence, and the directory that the previous run was moved to, if it was.
+
+    Raises:
+        RunChangedError: The checkpoints are from a different run. Nothing has been written.
+        StorageError: The volume cannot be used.
+    """
+    with _convert_os_errors(Volume(job_dir)):
+        action = check_previous_run(job_dir, run, policy)
+        volume, fence = open_volume(job_dir, holder)
+        finish_archives(job_dir, fence)
+        return volume, fence, archive_previous_run(volume, fence, run) if action is Action.ARCHIVE else None
+
+
+def record_run(volume: Volume, fence: Fence, run: RunRecord) -> None:
+    """Make this job's run the owner of the checkpoints. Raises StorageError, FencedError."""
+    with _convert_os_errors(volume):
+        write_record(volume.job_dir, fence, run)
+
+
+@contextmanager
+def _convert_os_errors(volume: Volume) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(f"training was not started, because {explain(error, volume)}") from error
+
+
 def inherit_volume(job_dir: Path, holder: Holder) -> tuple[Volume, Fence]:
     """The same for a rank that leads where another one led, with the state of those who lived on. A disk that is full, or hangs, is no
     reason to lose that: nothing is asked of it now, and the next save says what is wrong."""
     return Volume(job_dir), Fence(job_dir, holder, heir=True)
 
 
-def restore(volume: Volume | None, expected: Expectation, group: Group, fetch: Fetch | None = None) -> Restored:
+def restore(
+    volume: Volume | None,
+    expected: Expectation,
+    group: Group,
+    fetch: Fetch | None = None,
+    on_accept: Callable[[], None] = lambda: None,
+) -> Restored:
     """A collective. Rank 0 looks and verifies; all ranks load the very bytes that it verified.
 
     One reader instead of one per rank: the volume is read and hashed once, need not be mounted everywhere, and no
-    two ranks can come to different conclusions.
+    two ranks can come to different conclusions. `on_accept` is called once the search has succeeded, before any rank has the state.
     """
     found = search(volume, expected, fetch) if volume is not None else Found(None)
+    on_accept()
     verified = found.verified
     head: dict[str, Any] = {"skipped": few(found.skipped), "source": found.source}
     if volume is not None and verified is not None:
@@ -77,7 +125,7 @@ def restore(volume: Volume | None, expected: Expectation, group: Group, fetch: F
         return Restored(Restore(step=0, source="none", skipped=skipped), None, found.rejected)
     files = ((name, group.broadcast(verified.files[name] if verified else None)) for name in head["files"])
     message = Restore(step=head["step"], source=head["source"], digest=head["digest"], skipped=skipped)
-    return Restored(message, assemble(files), found.rejected)
+    return Restored(message, assemble(files), found.rejected, verified.manifest.job_uid if verified else None)
 
 
 def few(sentences: tuple[str, ...]) -> tuple[str, ...]:
@@ -96,7 +144,7 @@ def search(volume: Volume, expected: Expectation, fetch: Fetch | None = None) ->
     if found.verified is None and found.foreign:
         raise ForeignCheckpointError(
             f"the volume holds checkpoints that this task cannot continue ({'; '.join(few(found.foreign))}): "
-            f"undo the change, give the job another name, or remove {volume.checkpoints}"
+            f"undo the change, give the job another name, set spec.checkpoint.resume to Never, or remove {volume.checkpoints}"
         )
     if found.verified is None and fetch is not None:
         found = _from_remote(volume, expected, found, fetch)
@@ -115,6 +163,8 @@ def _from_remote(volume: Volume, expected: Expectation, found: Found, fetch: Fet
         got = fetch(useless)
         if got.reason == FENCED:
             raise FencedError(got.message)
+        if got.reason == RUN_CHANGED:
+            raise RunChangedError(got.message)
         if got.reason:
             raise StorageError(
                 f"training was not started, because the volume holds no good checkpoint and the remote one cannot be asked: {got.message}"
@@ -123,7 +173,7 @@ def _from_remote(volume: Volume, expected: Expectation, found: Found, fetch: Fet
         if not got.name and got.foreign:
             raise ForeignCheckpointError(
                 f"checkpoint.remote holds checkpoints that this task cannot continue ({'; '.join(few(got.foreign))}): "
-                f"undo the change, give the job another name, or remove them"
+                f"undo the change, give the job another name, set spec.checkpoint.resume to Never, or remove them"
             )
         if not got.name:
             return replace(found, skipped=tuple(skipped), unreadable=tuple(unreadable))

@@ -69,6 +69,11 @@ class Store:
     def __init__(self, fs: Any, root: str, url: str) -> None:
         self._fs, self._root, self._url = fs, root.rstrip("/"), url
 
+    @property
+    def url(self) -> str:
+        """The folder's URL, for messages."""
+        return self._url
+
     def folders(self, path: str) -> tuple[str, ...]:
         """Names of the folders in a folder; none when it does not exist."""
         with _told(self._url):

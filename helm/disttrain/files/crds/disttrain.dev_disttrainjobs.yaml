@@ -165,6 +165,9 @@ spec:
               rule: '!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != ''/checkpoints'')'
             - message: 'spec.checkpoint.remote belongs to jobs with an entrypoint: a plain command saves its state by itself'
               rule: '!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)'
+            - message: 'spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints:
+                remove the field'
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)'
             - message: 'spec.drill cuts off a worker (partition), and with workers: 1 nobody would miss it: set 2 or more,
                 or take stop-rank'
               rule: '!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != ''partition'')'
@@ -202,95 +205,95 @@ spec:
                 ''PET_MASTER_PORT'', ''PET_NNODES'', ''PET_NODE_RANK'', ''PET_NPROC_PER_NODE'', ''RANK'', ''ROLE_RANK'', ''ROLE_WORLD_SIZE'',
                 ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'', ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE'']))'
             - rule: has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image)
-              message: 'spec.image cannot be changed after creation: delete the job and apply it again, it goes on from its
-                checkpoint'
+              message: 'spec.image cannot be changed after creation: delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume)'
               fieldPath: .image
             - rule: '!has(self.runtimeRef)'
               message: 'not implemented yet: spec.runtimeRef'
               fieldPath: .runtimeRef
             - rule: has(self.entrypoint) == has(oldSelf.entrypoint) && (!has(self.entrypoint) || self.entrypoint == oldSelf.entrypoint)
-              message: 'spec.entrypoint cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.entrypoint cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .entrypoint
             - rule: has(self.command) == has(oldSelf.command) && (!has(self.command) || self.command == oldSelf.command)
-              message: 'spec.command cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.command cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .command
             - rule: has(self.args) == has(oldSelf.args) && (!has(self.args) || self.args == oldSelf.args)
-              message: 'spec.args cannot be changed after creation: delete the job and apply it again, it goes on from its
-                checkpoint'
+              message: 'spec.args cannot be changed after creation: delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume)'
               fieldPath: .args
             - rule: has(self.elastic) || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers) || self.workers
                 == oldSelf.workers))
-              message: 'spec.workers cannot be changed after creation without spec.elastic: delete the job and apply it again,
-                it goes on from its checkpoint'
+              message: 'spec.workers cannot be changed after creation without spec.elastic: delete the job and apply it again;
+                its checkpoints are kept (see spec.checkpoint.resume)'
               fieldPath: .workers
             - rule: has(self.processesPerWorker) == has(oldSelf.processesPerWorker) && (!has(self.processesPerWorker) || self.processesPerWorker
                 == oldSelf.processesPerWorker)
-              message: 'spec.processesPerWorker cannot be changed after creation: delete the job and apply it again, it goes
-                on from its checkpoint'
+              message: 'spec.processesPerWorker cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .processesPerWorker
             - rule: has(self.seed) == has(oldSelf.seed) && (!has(self.seed) || self.seed == oldSelf.seed)
-              message: 'spec.seed cannot be changed after creation: delete the job and apply it again, it goes on from its
-                checkpoint'
+              message: 'spec.seed cannot be changed after creation: delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume)'
               fieldPath: .seed
             - rule: has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources == oldSelf.resources)
-              message: 'spec.resources cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.resources cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .resources
             - rule: has(self.sharedMemory) == has(oldSelf.sharedMemory) && (!has(self.sharedMemory) || self.sharedMemory ==
                 oldSelf.sharedMemory)
-              message: 'spec.sharedMemory cannot be changed after creation: delete the job and apply it again, it goes on
-                from its checkpoint'
+              message: 'spec.sharedMemory cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .sharedMemory
             - rule: has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-              message: 'spec.volumes cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.volumes cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .volumes
             - rule: has(self.env) == has(oldSelf.env) && (!has(self.env) || self.env == oldSelf.env)
-              message: 'spec.env cannot be changed after creation: delete the job and apply it again, it goes on from its
-                checkpoint'
+              message: 'spec.env cannot be changed after creation: delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume)'
               fieldPath: .env
             - rule: has(self.nodeSelector) == has(oldSelf.nodeSelector) && (!has(self.nodeSelector) || self.nodeSelector ==
                 oldSelf.nodeSelector)
-              message: 'spec.nodeSelector cannot be changed after creation: delete the job and apply it again, it goes on
-                from its checkpoint'
+              message: 'spec.nodeSelector cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .nodeSelector
             - rule: has(self.tolerations) == has(oldSelf.tolerations) && (!has(self.tolerations) || self.tolerations == oldSelf.tolerations)
-              message: 'spec.tolerations cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.tolerations cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .tolerations
             - rule: has(self.priorityClassName) == has(oldSelf.priorityClassName) && (!has(self.priorityClassName) || self.priorityClassName
                 == oldSelf.priorityClassName)
-              message: 'spec.priorityClassName cannot be changed after creation: delete the job and apply it again, it goes
-                on from its checkpoint'
+              message: 'spec.priorityClassName cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .priorityClassName
             - rule: has(self.podTemplate) == has(oldSelf.podTemplate) && (!has(self.podTemplate) || self.podTemplate == oldSelf.podTemplate)
-              message: 'spec.podTemplate cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.podTemplate cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .podTemplate
             - rule: has(self.strategy) == has(oldSelf.strategy) && (!has(self.strategy) || self.strategy == oldSelf.strategy)
-              message: 'spec.strategy cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.strategy cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .strategy
             - rule: has(self.checkpoint) == has(oldSelf.checkpoint) && (!has(self.checkpoint) || self.checkpoint == oldSelf.checkpoint)
-              message: 'spec.checkpoint cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.checkpoint cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .checkpoint
             - rule: has(self.evaluation) == has(oldSelf.evaluation) && (!has(self.evaluation) || self.evaluation == oldSelf.evaluation)
-              message: 'spec.evaluation cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.evaluation cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .evaluation
             - rule: has(self.drill) == has(oldSelf.drill) && (!has(self.drill) || self.drill == oldSelf.drill)
-              message: 'spec.drill cannot be changed after creation: delete the job and apply it again, it goes on from its
-                checkpoint'
+              message: 'spec.drill cannot be changed after creation: delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume)'
               fieldPath: .drill
             - rule: '!has(self.queueName)'
               message: 'not implemented yet: spec.queueName'
               fieldPath: .queueName
             - rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
-              message: 'spec.managedBy cannot be changed after creation: delete the job and apply it again, it goes on from
-                its checkpoint'
+              message: 'spec.managedBy cannot be changed after creation: delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume)'
               fieldPath: .managedBy
             properties:
               image:
@@ -1743,7 +1746,8 @@ spec:
                         description: An existing PersistentVolumeClaim of this namespace.
                       size:
                         description: 'Make a claim of this size, named JOB-checkpoints. It is kept when the job is deleted:
-                          remove it with `kubectl delete pvc`. A job of the same name goes on from what it holds.'
+                          remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same
+                          name continues from it.'
                         pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                         maxLength: 32
                         x-kubernetes-int-or-string: true
@@ -1794,6 +1798,16 @@ spec:
                     description: 'A second tier: every committed checkpoint is also copied below this place (s3, gs, az, abfs
                       or file), in NAMESPACE/JOB, and fetched from there when the volume has none that verifies. Credentials
                       and endpoint come from spec.env. Not with strategy.privacy.'
+                  resume:
+                    enum:
+                    - IfUnchanged
+                    - Always
+                    - Never
+                    type: string
+                    description: 'What a new job does with the checkpoints of an earlier job of the same name (entrypoint
+                      jobs). IfUnchanged, the default: continue from them if entrypoint, args, image, image digest and literal
+                      env values are the same, and otherwise fail with reason RunChanged. Always: continue from them. Never:
+                      keep them under another name and start from step 0. It has no effect on recoveries of a running job.'
               recovery:
                 description: What to do when workers fail.
                 type: object
@@ -2254,6 +2268,10 @@ spec:
                     type: integer
                     description: The step of an earlier job's checkpoint from which training went on. Set until this job has
                       committed one itself.
+                  foundPath:
+                    maxLength: 32768
+                    type: string
+                    description: Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps.
                   lostSteps:
                     type: integer
                     description: 'Of a job that is suspended or has failed: finished steps that are in no checkpoint. 0: the

@@ -14,6 +14,7 @@ from disttrain.sdk.check import check
 from disttrain.sdk.documents import load_all
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import labels
+from disttrain_contract.env import ResumePolicy
 
 STUDY = f"{labels.GROUP}/study"
 """Label: which search a job belongs to."""
@@ -93,6 +94,10 @@ class Search(ApiModel):
             raise ValueError(
                 "a search compares a metric, and of a job with a command nobody knows any: write it as a task (spec.entrypoint)"
             )
+        if isinstance(spec.get("checkpoint"), dict) and spec["checkpoint"].get("resume") == ResumePolicy.ALWAYS:
+            raise ValueError(
+                "with spec.checkpoint.resume: Always a trial could report the result of an earlier search's trial: remove the field"
+            )
         if (spec.get("strategy") or {}).get("privacy") is not None:
             raise ValueError(
                 "spec.strategy.privacy bounds what one job tells about its records; all trials of a search, those given up too, "
@@ -133,6 +138,9 @@ class Search(ApiModel):
         metadata["labels"] = {**(metadata.get("labels") or {}), STUDY: self.name, TRIAL: str(number)}
         metadata["annotations"] = {**(metadata.get("annotations") or {}), STUDY_ID: study_id}
         spec["args"] = [*(spec.get("args") or []), *arguments]
+        if isinstance(checkpoint := spec.get("checkpoint"), dict) and not checkpoint.get("resume"):
+            # An earlier search of the same name may have left checkpoints under this trial's name.
+            spec["checkpoint"] = checkpoint | {"resume": ResumePolicy.NEVER.value}
         return {"apiVersion": labels.API_VERSION, "kind": labels.KIND, **self.job, "metadata": metadata, "spec": spec}
 
 

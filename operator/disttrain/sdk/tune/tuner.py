@@ -166,8 +166,7 @@ class Tuner:
         if not self._is_ours(job):
             raise errors.BadInput(
                 f"job {name} is there already and belongs to no trial of this search",
-                hint="give the search another name, or name the study file it belongs to with --study; if you delete the job, "
-                "delete its checkpoints, too: the new one would go on from them",
+                hint="give the search another name, or name the study file it belongs to with --study, or delete the job",
             )
 
 

@@ -1,0 +1,157 @@
+"""Applies `spec.checkpoint.resume` to what an earlier job of the same name left on the volume.
+
+Rank 0 calls `check_previous_run` before it claims the fence, `archive_previous_run` after the claim if the check
+asked for it, and `write_record` once the checkpoints are known to be loadable. From then on the record carries this
+job's UID, so no recovery, resize or resume repeats the check.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from disttrain_contract import paths
+from disttrain_contract.env import ResumePolicy
+from disttrain_runtime.checkpoint.durable import replace_file, sync_directory
+from disttrain_runtime.checkpoint.fence import Fence, read_holder
+from disttrain_runtime.checkpoint.manifest import MAX_BYTES, RejectedError, decode
+from disttrain_runtime.checkpoint.run_record import (
+    Action,
+    RunRecord,
+    build_refusal,
+    choose_action,
+    decode_record,
+    encode_record,
+)
+from disttrain_runtime.checkpoint.volume import REPLACING, Folder, Volume
+from disttrain_runtime.errors import RunChangedError
+
+_PARTIAL = ".partial-"
+"""Prefix of an archive directory that is not complete yet."""
+_RUN_FILES = (paths.PRIVACY, paths.METRICS, paths.TENSORBOARD, paths.RUN_RECORD)
+"""What is archived with the checkpoints. Logs and the task's own files stay, because the new job has them open."""
+
+
+def read_record(job_dir: Path) -> RunRecord | None:
+    """Return the record on the volume, or None if it is missing or damaged. Raises OSError if the volume fails."""
+    try:
+        return decode_record((job_dir / paths.RUN_RECORD).read_bytes())
+    except FileNotFoundError:
+        return None
+
+
+def check_previous_run(job_dir: Path, run: RunRecord, policy: str) -> Action:
+    """Decide what this job does with the checkpoints on the volume. Only reads.
+
+    Raises:
+        RunChangedError: The policy forbids resuming from them.
+        OSError: The volume cannot be read.
+    """
+    volume, recorded = Volume(job_dir), read_record(job_dir)
+    if _has_started(volume, recorded, run, policy):
+        return Action.USE
+    action = choose_action(policy, recorded, run, has_checkpoints=_has_checkpoints(volume))
+    if action is Action.REFUSE:
+        raise build_refusal(str(volume.checkpoints), recorded, run)
+    return action
+
+
+def is_run_refused(job_dir: Path, run: RunRecord, policy: str) -> bool:
+    """Return whether `check_previous_run` refuses this job. Errors of the volume are left for rank 0 to report."""
+    try:
+        with suppress(OSError):
+            check_previous_run(job_dir, run, policy)
+    except RunChangedError:
+        return True
+    return False
+
+
+def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path | None:
+    """Move the previous run to `previous/before-<job UID>` and record this one, at most once per job.
+
+    Renaming the checkpoint directory is the commit point. If the process dies after it, `finish_archives` moves the
+    remaining files.
+
+    Returns:
+        The archive directory, or None if there was nothing to keep.
+
+    Raises:
+        FencedError: A newer incarnation owns the volume.
+        OSError: The volume cannot be written.
+    """
+    job_dir = volume.job_dir
+    archive = job_dir / paths.PREVIOUS_RUNS / f"before-{run.job_uid}"
+    with fence.held():
+        if not _is_own(read_record(job_dir), run):
+            has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.METRICS))
+            if not archive.exists() and (_has_checkpoints(volume) or has_files):
+                partial = archive.with_name(_PARTIAL + archive.name)
+                partial.mkdir(parents=True)
+                sync_directory(partial.parent)
+                volume.checkpoints.rename(partial / paths.CHECKPOINTS)
+                sync_directory(partial)
+                _finish_archive(job_dir, partial)
+                volume.create()
+            replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
+    return archive if archive.exists() else None
+
+
+def finish_archives(job_dir: Path, fence: Fence) -> None:
+    """Complete or roll back an archive that a crash interrupted, whichever job began it. Raises OSError, FencedError."""
+    with fence.held():
+        for partial in list((job_dir / paths.PREVIOUS_RUNS).glob(f"{_PARTIAL}*")):
+            if os.path.lexists(partial / paths.CHECKPOINTS):
+                _finish_archive(job_dir, partial)
+            else:
+                partial.rmdir()
+
+
+def write_record(job_dir: Path, fence: Fence, run: RunRecord) -> None:
+    """Record this job's run unless it has done so before. Raises OSError, FencedError."""
+    with fence.held():
+        if not _is_own(read_record(job_dir), run):
+            replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
+
+
+def _finish_archive(job_dir: Path, partial: Path) -> None:
+    for name in _RUN_FILES:
+        with suppress(FileNotFoundError):
+            (job_dir / name).rename(partial / name)
+    sync_directory(partial)
+    sync_directory(job_dir)
+    partial.rename(partial.with_name(partial.name.removeprefix(_PARTIAL)))
+    sync_directory(partial.parent)
+
+
+def _is_own(recorded: RunRecord | None, run: RunRecord) -> bool:
+    return recorded is not None and recorded.job_uid == run.job_uid
+
+
+def _has_started(volume: Volume, recorded: RunRecord | None, run: RunRecord, policy: str) -> bool:
+    """Return whether this job is past its check. Losing the record must not stop or reset a running job."""
+    if _is_own(recorded, run):
+        return True
+    if policy == ResumePolicy.NEVER:  # Its claim comes before its archive, so the fence proves nothing.
+        return recorded is None and any(_read_job_uid(volume, step) == run.job_uid for step in _list_steps(volume))
+    holder = read_holder(volume.job_dir)
+    return holder is not None and holder.job_uid == run.job_uid
+
+
+def _has_checkpoints(volume: Volume) -> bool:
+    return bool(_list_steps(volume)) or any(volume.checkpoints.glob(f"{REPLACING}*"))
+
+
+def _list_steps(volume: Volume) -> tuple[int, ...]:
+    try:
+        return volume.steps()
+    except FileNotFoundError:
+        return ()
+
+
+def _read_job_uid(volume: Volume, step: int) -> str | None:
+    try:
+        with Folder(volume.path(step)) as folder:
+            return decode(folder.read(paths.MANIFEST, at_most=MAX_BYTES))[0].job_uid
+    except RejectedError:
+        return None

@@ -1,0 +1,133 @@
+"""The record of which run wrote a set of checkpoints, and what a new job does with them. No I/O."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
+from enum import Enum, auto
+from os.path import commonprefix
+
+from disttrain_contract import env as contract
+from disttrain_contract.decode import build, parse_object
+from disttrain_contract.env import ResumePolicy, RunConfig
+from disttrain_runtime.errors import RunChangedError
+
+MAX_RECORD_BYTES = 8 * 1024 * 1024
+"""Larger than any record that a valid spec can produce."""
+_MAX_VALUE_CHARS = 90
+_MAX_DIFFERENCE_CHARS = 520
+"""Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunRecord:
+    """What a run is. Runs that differ only in `job_uid` are the same run."""
+
+    job_uid: str
+    """The job that wrote this record. It is never checked against the record again."""
+    entrypoint: str
+    args: tuple[str, ...] = ()
+    image: str = ""
+    """Empty outside Kubernetes."""
+    image_digest: str = ""
+    """Empty if the kubelet did not report one."""
+    env_hashes: Mapping[str, str] = field(default_factory=dict)
+    """The hash of each literal `spec.env` value, by variable name."""
+
+
+class Action(Enum):
+    """What a new job does with the checkpoints that it finds."""
+
+    USE = auto()
+    """Restore the newest one, if there is any."""
+    ARCHIVE = auto()
+    """Keep them under another name and start from step 0."""
+    REFUSE = auto()
+    """Stop without changing anything."""
+
+
+def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRecord:
+    """Describe the run of a job from its configuration and the environment of a rank."""
+    return RunRecord(
+        job_uid=job_uid,
+        entrypoint=run.entrypoint or "",
+        args=run.args,
+        image=env.get(contract.IMAGE, ""),
+        image_digest=env.get(contract.IMAGE_DIGEST, ""),
+        env_hashes=json.loads(env.get(contract.ENV_HASHES, "{}")),
+    )
+
+
+def encode_record(record: RunRecord) -> bytes:
+    """Return the contents of `run.json`."""
+    return json.dumps(asdict(record), indent=1).encode() + b"\n"
+
+
+def decode_record(data: bytes | None) -> RunRecord | None:
+    """Parse the contents of `run.json`. Return None if they are missing or damaged."""
+    try:
+        return build(RunRecord, parse_object(data or b""))
+    except ValueError:
+        return None
+
+
+def choose_action(policy: str, recorded: RunRecord | None, run: RunRecord, *, has_checkpoints: bool) -> Action:
+    """Decide what a new job does. Checkpoints without a record cannot be shown to be unchanged."""
+    if policy == ResumePolicy.NEVER:
+        return Action.ARCHIVE
+    if policy == ResumePolicy.ALWAYS or not has_checkpoints:
+        return Action.USE
+    return Action.REFUSE if recorded is None or any(list_differences(recorded, run)) else Action.USE
+
+
+def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
+    """Yield one short phrase for each part of the run that changed."""
+    if old.entrypoint != new.entrypoint:
+        yield f"entrypoint was {_shorten(old.entrypoint)} and is now {_shorten(new.entrypoint)}"
+    if old.args != new.args:
+        yield _describe_args(old.args, new.args)
+    if old.image != new.image:
+        yield f"image was {_shorten(old.image) or 'none'} and is now {_shorten(new.image) or 'none'}"
+    elif old.image_digest and new.image_digest and old.image_digest != new.image_digest:
+        yield f"the image digest was {old.image_digest[:19]} and is now {new.image_digest[:19]}"
+    for name in sorted(old.env_hashes.keys() | new.env_hashes.keys()):
+        before, after = old.env_hashes.get(name), new.env_hashes.get(name)
+        if before != after:
+            yield f"env {name} was {'added' if before is None else 'removed' if after is None else 'changed'}"
+
+
+def build_refusal(location: str, recorded: RunRecord | None, run: RunRecord) -> RunChangedError:
+    """Return the error that names the difference and both ways forward."""
+    if recorded is None:
+        cause = "have no readable record of the run that wrote them (run.json), so it may have been a different one"
+    else:
+        differences = _shorten("; ".join(list_differences(recorded, run)), _MAX_DIFFERENCE_CHARS)
+        cause = f"are from a different run: {differences}"
+    if run.image:
+        advice = (
+            "Delete this job, then submit it with spec.checkpoint.resume: Always to continue from them, or with "
+            "resume: Never (disttrain submit --fresh) to start from step 0 and keep them under another name"
+        )
+    else:
+        advice = "Pass --resume Always to continue from them, or choose another directory to start from step 0"
+    return RunChangedError(f"the checkpoints in {_shorten(location, 160)} {cause}. Nothing was trained. {advice}")
+
+
+def _describe_args(old: tuple[str, ...], new: tuple[str, ...]) -> str:
+    """Show only the part of the two lists that differs, with the option that a changed value belongs to."""
+    start = len(commonprefix([old, new]))
+    common_end = len(commonprefix([old[start:][::-1], new[start:][::-1]]))
+    changed = (*old[start : len(old) - common_end][:1], *new[start : len(new) - common_end][:1])
+    if start and old[start - 1].startswith("-") and not all(word.startswith("--") for word in changed):
+        start -= 1
+    before, after = (_shorten(shlex.join(args[start : len(args) - common_end])) for args in (old, new))
+    if before and after:
+        return f"args had [{before}] and now have [{after}]"
+    return f"args now include [{after}]" if after else f"args no longer include [{before}]"
+
+
+def _shorten(text: str, limit: int = _MAX_VALUE_CHARS) -> str:
+    """Drop the middle: image tags and option values are at the end."""
+    return text if len(text) <= limit else f"{text[: limit // 2 - 1]}…{text[-(limit // 2) :]}"
