@@ -18,6 +18,7 @@ from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateServic
 from disttrain_operator.core.admission import OUR_NAME, as_granted
 from disttrain_operator.core.conditions import Type, is_true
 from disttrain_operator.core.finish import is_finished
+from disttrain_operator.core.group import seats
 from disttrain_operator.core.model import AgentView, Job, Pod, World
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
@@ -72,6 +73,8 @@ class Memory:
     """Worker index of a pod that was not made → how often in a row, and when it is asked for again. All else goes on: a standby that the quota
     forbids makes no recovery late."""
     sights: Sights = field(default_factory=Sights)
+    seen_indices: set[int] = field(default_factory=set)
+    """Worker indices for which this process has seen a pod."""
     writes: Allowance = field(default_factory=Allowance)
     """Of its status, for what is only seen."""
     unsaid: tuple[Said, ...] = ()
@@ -122,6 +125,7 @@ class Reconciler:
         if (wait := self._redial_seconds(seen.job, pods)) is not None:
             return wait
         children, memory = await self._children(key, seen.job, now), self._memory.setdefault(key, Memory())
+        memory.seen_indices.update(p.index for p in pods if not p.foreign)
         answer = plan(self._world(seen.job, memory.sights.aged(pods, now), children, memory), now)
         memory.pace = pacing.follow(memory.pace, answer.status, now)
         memory.steps_per_second = pacing.steps_per_second(memory.pace, answer.status, now)
@@ -194,6 +198,7 @@ class Reconciler:
             trusted=self.trusted,
             may_drill=self.may_drill,
             steps_per_second=memory.steps_per_second,
+            never_seen=frozenset(seats(job)) - memory.seen_indices,
         )
 
     def _agent(self, job: Job, pod: Pod) -> AgentView | None:

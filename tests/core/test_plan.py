@@ -315,10 +315,11 @@ def test_rules_decide(rule, state, attempts):
         assert answer.status.attempts == attempts
 
 
-def test_back_off_holds_the_group_but_not_the_pods():
+def test_back_off_holds_the_group_and_new_pods():
     status = starting(3, attempts=3, charges=(NOW,) * 3, restart_after=later(4))
     answer = ask(a_job(status=status), idle(0, 2), idle(1, 2))
-    assert CreatePod(2, 3) in answer.actions and answer.wake_at == later(4)
+    assert CreatePod(2, 3) not in answer.actions and answer.wake_at == later(4)
+    assert CreatePod(2, 3) in ask(a_job(status=status), idle(0, 2), idle(1, 2), now=later(4)).actions
     held = ask(a_job(status=status), idle(0, 2), idle(1, 2), idle(2))
     assert all(a.assignment.membership is None for a in held.actions)
     go = ask(a_job(status=status), idle(0, 2), idle(1, 2), idle(2), now=later(4))

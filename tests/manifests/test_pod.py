@@ -244,7 +244,8 @@ def test_a_dying_worker_leaves_its_last_words_and_has_time_to_save() -> None:
     only = rendered["spec"]["containers"][0]
     assert rendered["spec"]["terminationGracePeriodSeconds"] == 120
     assert WorkerEnv.from_env(env_of(only)).run.grace_seconds == 120.0
-    assert only["terminationMessagePath"] == "/dev/termination-log" and only["terminationMessagePolicy"] == "File"
+    assert only["terminationMessagePath"] == "/dev/termination-log"
+    assert only["terminationMessagePolicy"] == "FallbackToLogsOnError"
     assert rendered["spec"]["restartPolicy"] == "Never"
 
 

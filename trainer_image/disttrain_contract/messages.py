@@ -206,6 +206,8 @@ class Report:
     """All ranks of the pod have made no progress for too long; of the one furthest behind. When all wait, with its traceback."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for others for a while. None: they show no signs of life to tell by."""
+    terminating: bool = False
+    """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     version: int = VERSION
 
 
@@ -234,7 +236,9 @@ class Assignment:
     group_rank: int | None = None
     """The pod's position in the group. None: its worker index, or it is not a member."""
     planned: bool = False
-    """The group is given another size, and nobody failed: programs that have to end have all the time to checkpoint."""
+    """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
+    stop_ranks: bool = False
+    """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     drill: Strike | None = None
     """What the job has planned to happen to this pod in this incarnation."""
     version: int = VERSION
@@ -383,7 +387,13 @@ def _shorter(report: Report) -> Iterator[Report]:
     if lean.progress is not None:
         lean = replace(lean, progress=replace(lean.progress, metrics={}, evaluated=False))
     yield lean
-    lean = Report(incarnation=report.incarnation, state=report.state, processes=report.processes, failure=lean.failure)
+    lean = Report(
+        incarnation=report.incarnation,
+        state=report.state,
+        processes=report.processes,
+        failure=lean.failure,
+        terminating=report.terminating,
+    )
     yield lean
     if lean.failure is not None:
         yield replace(lean, failure=replace(lean.failure, message=lean.failure.message[:100]))

@@ -93,11 +93,12 @@ def _errors(client: Client, name: str, ranks: frozenset[int] | None, console: Co
     job = client.get(name)
     last = job.status.recovery.last if job.status.recovery is not None else None
     found = log_lines.troubles(client.logs(name, ranks=ranks), first=last.rank if last is not None else None)
-    told = last is not None and last.traceback and (ranks is None or last.rank in ranks)
+    told = last is not None and (ranks is None or last.rank is None or last.rank in ranks)
     if last is not None and told:  # survives the pod that it happened in
-        where = f"rank {last.rank} in {last.pod}, incarnation {last.incarnation}: {last.failure_class}"
+        source = f"rank {last.rank} in {last.pod}" if last.rank is not None else f"pod {last.pod}"
+        where = f"{source}, incarnation {last.incarnation}: {last.failure_class}"
         console.print(Text(f"── last failure, as the operator knows it: {where}", style="bold"), soft_wrap=True)
-        console.print(Text((last.traceback or "").rstrip()), soft_wrap=True)
+        console.print(Text((last.traceback or last.cause or "").rstrip()), soft_wrap=True)
     for trouble in found:
         who = f"rank {trouble.rank}" if trouble.rank is not None else "agent"
         console.print(Text(f"── {who} in {trouble.pod}, {trouble.time}", style=f"bold {rank_style(trouble.rank)}"))

@@ -58,7 +58,15 @@ _START = "Traceback (most recent call last):"
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 _ALARM = re.compile(
     r"\b(ERROR|CRITICAL|FATAL)\b|^\w*(Error|Exception)\b|out of memory|\bKilled\b|Segmentation fault|Fatal Python error"
+    # An exception anywhere in a line, for example with its module or after the name of the program.
+    r"|\w(Error|Exception): (?!\d)|: (Error|error:) "
+    # The interpreter, a shell, the dynamic loader or the container runtime could not start a program.
+    r"|: No module named |: can't (open file|find '__main__' module) |: (command )?not found$|^exec \S+: "
+    r"|: (No such file or directory|Permission denied)$|error while loading shared libraries"
+    r"|^\[agent\] (rank \d+ failed|the agent failed|the worker pod is misconfigured)"
 )
+_INNER_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)\d+\]: ?)+")
+"""What torch, torchrun and the agent put before each line of a traceback."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,5 +98,6 @@ def _keep(text: str, inside: bool) -> tuple[bool, bool]:
         return True, True
     if inside:
         # Indented lines are frames; the first other one is the exception; a blank one may come before a chained traceback.
-        return True, not text.strip() or text[:1].isspace() or text.startswith(_CHAINED)
+        bare = _INNER_PREFIX.sub("", text)
+        return True, not bare.strip() or bare[:1].isspace() or bare.startswith(_CHAINED)
     return bool(_ALARM.search(text)) or text.startswith(_CHAINED), False

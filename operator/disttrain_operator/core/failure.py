@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -10,7 +11,7 @@ from disttrain_contract import exits, paths
 from disttrain_contract.failures import NEVER_CHARGED, FailureClass
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.stall import ADVICE, Stall, everybody_waits, suspicion
-from disttrain_operator.core import group
+from disttrain_operator.core import graceful_stop, group
 from disttrain_operator.core.conditions import Type, is_true
 from disttrain_operator.core.marks import SUSPICIOUS
 from disttrain_operator.core.model import Exit, Job, Pod, Spec, Verdict, World
@@ -30,6 +31,15 @@ _KILLED = 137
 """SIGKILL."""
 
 _GONE = frozenset({FailureClass.POD, FailureClass.NODE})
+
+_MISSING_RUNTIME = re.compile(
+    r"No module named '?disttrain_(runtime|contract)\b|exec: \\?\"python\\?\": executable file not found"
+)
+"""What the interpreter or the container runtime prints when the agent's command cannot run in the image."""
+_ADD_RUNTIME = (
+    "the image lacks the disttrain runtime: build it FROM the disttrain trainer image, or install the "
+    "disttrain_runtime and disttrain_contract packages for the `python` on its PATH (see docs/install.md)"
+)
 
 _DIED = (False, False, -1, -1)
 """More suspicious than any that hangs."""
@@ -138,10 +148,11 @@ def group_formed(world: World) -> bool:
 
 def suspects(world: World) -> tuple[Pod, ...]:
     """Members that may be dead though nobody has said so yet: stream lost, or shutting down."""
+    terminating = {p.uid for p in graceful_stop.find_terminating_members(world)}
     return tuple(
         p
         for p in group.members(world).values()
-        if p.exit is None and (p.deleting or p.agent is None or not p.agent.connected)
+        if p.exit is None and (p.deleting or p.uid in terminating or p.agent is None or not p.agent.connected)
     )
 
 
@@ -265,7 +276,10 @@ def _of_pod(pod: Pod, job: Job) -> Found | None:
         return None  # it belongs to an incarnation that has been charged; who was never told of one (0) fails now
     if pod.exit is not None and pod.exit.exit_code == 0:
         return None
-    return _dead(pod, n)
+    found = _dead(pod, n)
+    if group.is_failed_start_counted(pod, job.status) and verdict(job.spec, found) is not Verdict.FAIL:
+        return None
+    return found
 
 
 def _told(pod: Pod, failure: Failure) -> Found:
@@ -287,7 +301,7 @@ def _dead(pod: Pod, incarnation: int) -> Found:
     return Found(
         index=pod.index, pod=pod.name, pod_uid=pod.uid, node=pod.node, failure_class=kind, message=message,
         exit_code=pod.exit.exit_code if pod.exit and pod.exit.init is None else None, step=_step(pod),
-        seconds_ago=pod.ended_seconds,
+        seconds_ago=pod.ended_seconds, traceback=_extract_traceback(pod.exit),
         node_at_fault=kind is FailureClass.NODE and pod.node_at_fault,
     )  # fmt: skip
 
@@ -312,9 +326,16 @@ def why_dead(pod: Pod) -> tuple[FailureClass, str]:
     assert ended is not None
     if ended.init is not None:
         return _of_init(pod.name, ended.init, ended)
-    return _class_of(
-        ended.exit_code, ended.reason
-    ), f"pod {pod.name}: {exits.describe(ended.exit_code)}{_because(ended.message or ended.reason)}"
+    error = ended.message.strip().rpartition("\n")[2]
+    message = f"pod {pod.name}: {exits.describe(ended.exit_code)}{_because(error or ended.reason)}"
+    if _MISSING_RUNTIME.search(ended.message):
+        return FailureClass.IMAGE, f"{message}; {_ADD_RUNTIME}"
+    return _class_of(ended.exit_code, ended.reason), message
+
+
+def _extract_traceback(ended: Exit | None) -> str | None:
+    """Return the end of the container's log if it holds the frames of a Python traceback."""
+    return ended.message if ended is not None and '  File "' in ended.message else None
 
 
 def _of_init(pod: str, name: str, ended: Exit) -> tuple[FailureClass, str]:

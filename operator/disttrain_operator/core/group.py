@@ -11,7 +11,7 @@ from disttrain_contract import topology
 from disttrain_contract.messages import AgentState, Assignment, Membership
 from disttrain_operator.core import marks, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
-from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.conditions import Type, find, is_true
 from disttrain_operator.core.model import Job, Pod, Status, World
 
 
@@ -124,8 +124,24 @@ def is_outdated(pod: Pod, job: Job) -> bool:
         return False
     report = pod.report
     if report is None or (report.incarnation == 0 and pod.dead):
-        return False
+        return is_failed_start_counted(pod, job.status)
     return report.incarnation < job.status.incarnation
+
+
+def is_failed_start_counted(pod: Pod, status: Status) -> bool:
+    """Return whether a pod failed at start in the same attempt and the same way as the last recorded failure.
+
+    Pods that are created together fail together, a moment apart. Counting each of them would let a job with many
+    workers spend its whole budget on one attempt, without any back-off.
+    """
+    last, report = status.last_recovery, pod.report
+    if last is None or pod.incarnation > last.incarnation or is_true(status.conditions, Type.RUNNING):
+        return False
+    if pod.exit is None or not pod.dead or pod.lost is not None or pod.deleting:
+        return False
+    never_joined = report is None or (report.incarnation == 0 and report.state is AgentState.FAILED)
+    exit_code = pod.exit.exit_code if pod.exit.init is None else None  # that of an init container is not recorded
+    return never_joined and exit_code == last.exit_code
 
 
 def is_ready(pod: Pod) -> bool:
@@ -207,9 +223,10 @@ def assignments(world: World, group: Membership | None) -> Iterator[Assign]:
 
 
 def is_planned(status: Status) -> bool:
-    """The present incarnation began although nobody had failed, and does not run yet."""
+    """Return whether the current incarnation follows an orderly stop and is not running yet."""
     running = find(status.conditions, Type.RUNNING)
-    return running is not None and running.status == "False" and running.reason in ("Resized", "StatusPutBack")
+    orderly = ("Resized", "StatusPutBack", "GracefulRestart")
+    return running is not None and running.status == "False" and running.reason in orderly
 
 
 def is_resized(status: Status) -> bool:
@@ -231,13 +248,22 @@ def stops(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:
 
 
 def replacements(world: World, now: datetime) -> Iterator[CreatePod | DeletePod]:
-    """Delete what is dead and charged, or no longer wanted; create what is missing. A name is free only when its old pod is gone."""
+    """Delete what is dead and charged, or no longer wanted; create what is missing. A name is free only when its old pod is gone.
+
+    During a back-off no pod is created, because one that fails at start would be charged at once. Failed pods stay
+    until then, so that their logs can be read.
+    """
     job, indices = world.job, frozenset(wanted(world))
+    backing_off = timing.is_held(job.status, now)
     for pod in world.pods:
         if pod.foreign or pod.deleting and not is_stuck(pod):
             continue
+        if backing_off and pod.dead and pod.lost is None and not pod.lingers:
+            continue
         if pod.uid in job.status.replacing or pod.index not in indices or is_outdated(pod, job):
             yield DeletePod(pod.name, pod.uid, force=is_stuck(pod) or pod.exit is not None)
+    if backing_off:
+        return
     held, absent_pods = frozenset(seats(job)), missing(world)
     avoid = marks.avoided(world, now) if absent_pods else ()
     for index in absent_pods:

@@ -353,3 +353,5 @@ class World:
     """Whether jobs of this cluster may plan faults for themselves."""
     steps_per_second: float = 0.0
     """Of late. 0: nobody knows."""
+    never_seen: frozenset[int] = frozenset()
+    """Worker indices of members for which this operator process has not seen any pod."""

@@ -35,6 +35,7 @@ QUIET = frozenset(
         "Recovered",
         "Finished",
         "Restarting",
+        "GracefulRestart",
         "WaitingForStandby",
         "StandbyReady",
     }

@@ -20,6 +20,7 @@ from disttrain_operator.core import (
     finish,
     fire_drill,
     goodput,
+    graceful_stop,
     group,
     narrate,
     progress,
@@ -167,7 +168,8 @@ def _go_on(world: World, now: datetime, *, acting: bool = True) -> Plan:
         status = replace(status, drills=(*status.drills, drill))
         return Plan(status=status, wake_at=now, reason=f"fire drill: {drill.fault}, {drill.where}")
     held = timing.is_held(status, now)
-    together = None if held or group.unequal(world) else group.membership(world)
+    saving = graceful_stop.find_saving_pods(world)
+    together = None if held or saving or group.unequal(world) else group.membership(world)
     actions: tuple[Action, ...] = (
         (
             *_children(world),
@@ -178,6 +180,7 @@ def _go_on(world: World, now: datetime, *, acting: bool = True) -> Plan:
         if acting
         else ()
     )
+    actions += tuple(graceful_stop.request_stops(world))
     wake = timing.earliest(
         status.restart_after if held else None,
         timing.active_deadline(job),
@@ -187,7 +190,7 @@ def _go_on(world: World, now: datetime, *, acting: bool = True) -> Plan:
         narrate.unheard_at(world, now),
         change.at if change is not None else None,
     )
-    return Plan(status=status, actions=actions, wake_at=wake, reason=_sentence(status, held))
+    return Plan(status=status, actions=actions, wake_at=wake, reason=_sentence(status, held, saving))
 
 
 def _children(world: World) -> tuple[Action, ...]:
@@ -209,7 +212,9 @@ def _not_started(world: World, status: Status) -> str:
     return f"not running within spec.startupDeadlineSeconds ({_seconds(world.job.spec.startup_deadline)} s){because}"
 
 
-def _sentence(status: Status, held: bool) -> str:
+def _sentence(status: Status, held: bool, saving: tuple[Pod, ...]) -> str:
+    if saving:
+        return f"waiting for the ranks in {', '.join(p.name for p in saving)} to save and exit"
     if held:
         return "backing off before the next incarnation"
     running = conditions.find(status.conditions, Type.RUNNING)

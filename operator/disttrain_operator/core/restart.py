@@ -13,6 +13,7 @@ from disttrain_operator.core import (
     finish,
     fire_drill,
     goodput,
+    graceful_stop,
     group,
     marks,
     narrate,
@@ -150,7 +151,8 @@ def _next_incarnation(
     after = f" in {int(delay.total_seconds())} s" if delay else ""
     seats = seating.after_loss(world, doomed)
     message = f"{what}{seating.moves(world, seats)}; incarnation {n} starts{after}"
-    status = narrate.with_condition(world, status, Type.RUNNING, False, "Restarting", message, now)
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(world) else "Restarting"
+    status = narrate.with_condition(world, status, Type.RUNNING, False, reason, message, now)
     status = narrate.with_condition(world, status, Type.RESTARTING, True, kind, message, now)
     status = replace(
         status,

@@ -166,7 +166,7 @@ def _container(job: Job, pod_name: str, index: int, stream: Stream, template: Ma
         "env": container_env(job, pod_name, index, operator_url=stream.url, operator_ca=stream.ca),
         "volumeMounts": [*_own_mounts(job), *(_mount(v, i) for i, v in _users_volumes(job))],
         "terminationMessagePath": str(paths.TERMINATION_LOG),
-        "terminationMessagePolicy": "File",
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # an agent that cannot start writes no message
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -20,6 +21,7 @@ MAX_MESSAGE = 1000
 UNREACHABLE = frozenset({"NodeLost"})
 DISRUPTIONS = frozenset({"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"})
 """`status.reason` of a pod that the cluster took down, not its program."""
+_AGENT_LINE = re.compile(r"^\[(?:agent|spare|rank \d+)\] .*", re.MULTILINE)
 
 
 def pod(found: Raw) -> Pod:
@@ -79,7 +81,7 @@ def _exit(state: Raw) -> Exit | None:
         return Exit(
             exit_code=code if code is not None else 1,
             reason=raw.text(ended, "reason") or "",
-            message="" if report is not None else message[-MAX_MESSAGE:],
+            message="" if report is not None else _drop_agent_output(message)[-MAX_MESSAGE:],
             report=report,
         )
     if state.get("phase") == "Succeeded":
@@ -105,6 +107,15 @@ def _failed_init(state: Raw) -> Exit | None:
     return Exit(
         exit_code=raw.integer(how, "exitCode") or 1, reason=raw.text(how, "reason") or "", message=message, init=name
     )
+
+
+def _drop_agent_output(message: str) -> str:
+    """Keep only what follows the last line that the agent wrote.
+
+    Without a termination message the kubelet reports the end of the log. For a container that was killed, that is
+    ordinary training output, which does not explain the failure.
+    """
+    return _AGENT_LINE.split(message)[-1].strip("\n")
 
 
 def _last_words(message: str) -> Report | None:

@@ -211,6 +211,7 @@ class App:
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
             self._output.say(f"rank {failure.rank} failed: {failure.message}")
+        self._supervisor.wait_for_descendants = self._agent.graceful and not self._rules.task
         for action in actions:
             self._do(action)
         if _has_no_seat(self._agent) and not _has_no_seat(before):

@@ -53,7 +53,7 @@ class Ending(Enum):
     """Why live ranks are being stopped."""
 
     ABANDON = auto()
-    """A newer incarnation exists."""
+    """A newer incarnation exists, or will exist once a terminating pod is gone."""
     FAILURE = auto()
     """A local rank failed, so its group is broken."""
     STOP = auto()
@@ -75,6 +75,8 @@ class Agent:
     failing: frozenset[int] = frozenset()
     """Those of them that have said that they cannot go on: they end by themselves, and belong to no further group."""
     ending: Ending | None = None
+    graceful: bool = False
+    """The ranks that are being stopped have been given the full grace period."""
     kill_at: float | None = None
     killed: bool = False
     """Those whose time that was have been."""
@@ -264,6 +266,8 @@ def _assigned(rules: Rules, agent: Agent, new: Assignment, now: float) -> Step:
     agent, told = replace(agent, wanted=new), agent.wanted
     if new.stop is not None:
         return _stop(rules, agent, now)
+    if new.stop_ranks and new.incarnation == agent.incarnation:
+        return _end_gracefully(rules, agent, Ending.ABANDON, now) if agent.live else (agent, ())
     agent, actions = _pursue(rules, agent, now)
     return agent, (*actions, *_planned(agent, new, told))
 
@@ -286,7 +290,9 @@ def _pursue(rules: Rules, agent: Agent, now: float) -> Step:
         # Also a standby from now on: what it holds would be old by the time that it has a place again.
         left_out = position >= members.workers if members is not None else wanted.group_rank is None
         if agent.live and (left_out or agent.ending is not None or not rules.regroups):
-            return _end(agent, Ending.ABANDON, now + _time_to_end(rules, wanted))
+            if wanted.planned and not rules.task:  # a command loses whatever it does not save now
+                return _end_gracefully(rules, agent, Ending.ABANDON, now)
+            return _end(agent, Ending.ABANDON, now + ABANDON_SECONDS)
         hold = (Hold(wanted.incarnation),) if agent.live else ()
         agent = replace(
             agent, state=AgentState.IDLE, incarnation=wanted.incarnation, failure=None, spoken=frozenset(), ending=None
@@ -298,19 +304,27 @@ def _pursue(rules: Rules, agent: Agent, now: float) -> Step:
     return replace(agent, state=AgentState.RUNNING, started=wanted.incarnation), (*hold, Start(members, position))
 
 
-def _time_to_end(rules: Rules, wanted: Assignment) -> float:
-    """A program that is not ours is healthy when its group is only given another size: what it does not save now is lost."""
-    return rules.stop_seconds if wanted.planned and not rules.task else ABANDON_SECONDS
-
-
 def _position(rules: Rules, wanted: Assignment) -> int:
     return wanted.group_rank if wanted.group_rank is not None else rules.worker_index
 
 
 def _stop(rules: Rules, agent: Agent, now: float) -> Step:
     if agent.live:
-        return _end(agent, Ending.STOP, now + rules.stop_seconds)
+        return _end_gracefully(rules, agent, Ending.STOP, now)
     return _leave(agent)
+
+
+def _end_gracefully(rules: Rules, agent: Agent, why: Ending, now: float) -> Step:
+    """Stop the ranks with the full grace period, which is granted once.
+
+    A shorter deadline is extended: a rank often fails on a peer's exit just before the agent learns that the stop is
+    orderly, and another rank of the pod may be saving.
+    """
+    deadline = now + rules.stop_seconds
+    agent, actions = _end(agent, why, deadline)
+    if not agent.graceful and not agent.killed:
+        agent = replace(agent, graceful=True, kill_at=max(deadline, agent.kill_at or deadline))
+    return agent, actions
 
 
 def _end(agent: Agent, why: Ending, kill_at: float, spare: int | None = None) -> Step:
@@ -361,7 +375,7 @@ def _ended(rules: Rules, agent: Agent, local_rank: int, failure: Failure | None,
 
 
 def _all_gone(rules: Rules, agent: Agent, now: float) -> Step:
-    agent = replace(agent, kill_at=None, killed=False)
+    agent = replace(agent, kill_at=None, killed=False, graceful=False)
     match agent.ending:
         case None if agent.state is AgentState.RUNNING:
             return _leave(replace(agent, state=AgentState.FINISHED))
@@ -370,7 +384,8 @@ def _all_gone(rules: Rules, agent: Agent, now: float) -> Step:
         case Ending.FAILURE if not rules.alone:
             return replace(agent, ending=None), ()
         case Ending.ABANDON:
-            return _pursue(rules, replace(agent, ending=None), now)
+            state = AgentState.IDLE if agent.state is AgentState.RUNNING else agent.state
+            return _pursue(rules, replace(agent, state=state, ending=None), now)
         case _:
             return _leave(agent)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -60,8 +61,13 @@ def preload(run: RunConfig, path: str | None) -> tuple[str, ...]:
 
 def parent_environment(worker: WorkerEnv, processes: int, base: Mapping[str, str]) -> dict[str, str]:
     """What a warm parent starts with: what its ranks will have, as far as it is known before there is a group."""
-    ours = OUTLIVE_NCCL if worker.run.entrypoint is not None else {}
+    ours = OUTLIVE_NCCL if worker.run.entrypoint is not None else _launcher_defaults(worker.run)
     return _defaults(processes) | ours | dict(base) | worker.to_env()
+
+
+def _launcher_defaults(run: RunConfig) -> dict[str, str]:
+    """Keep torchrun from killing its workers 30 s after SIGTERM. A variable also reaches a torchrun behind a shell."""
+    return {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(run.grace_seconds))}
 
 
 def settled(environment: Mapping[str, str]) -> dict[str, str]:

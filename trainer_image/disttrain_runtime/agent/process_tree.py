@@ -14,6 +14,27 @@ _PARENT, _TIMES = 1, slice(11, 15)
 """Places in `stat_fields`: its own time, and that of its children that have ended."""
 
 
+def list_descendants(root: int) -> dict[int, int]:
+    """Map the process ID of every descendant of `root` to its session ID."""
+    sessions: dict[int, int] = {}
+    pending = [root]
+    while pending:
+        for child in _list_children(pending.pop()):
+            with suppress(ProcessLookupError):
+                sessions[child] = os.getsid(child)
+                pending.append(child)
+    return sessions
+
+
+def _list_children(pid: int) -> list[int]:
+    children: list[int] = []
+    with suppress(OSError):  # the process has exited
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # the thread has exited
+                children += map(int, (thread / "children").read_text().split())
+    return children
+
+
 def cpu_seconds(roots: Collection[int]) -> dict[int, float]:
     """By root. Read in one pass, whatever their number."""
     parents: dict[int, int] = {}

@@ -13,7 +13,7 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_contract.messages import Order, RankBody, RankEvent, encode_order
-from disttrain_runtime.agent import main_thread
+from disttrain_runtime.agent import kernel, main_thread, process_tree
 from disttrain_runtime.agent.board import Board
 from disttrain_runtime.agent.execute import Ends, Launch
 from disttrain_runtime.agent.launch import RankSpec
@@ -46,9 +46,11 @@ class RankProcess:
         self.killed = False
         """It has no time left."""
         self.outlived: int | None = None
-        """Its status, where it was a shell that has died of SIGTERM, and what it had started goes on."""
+        """Its status, if it exited after SIGTERM while processes that it had started are still running."""
         self.told = set[int]()
         """Who of those has had the signal, too."""
+        self.with_handler = set[int]()
+        """Descendants that had a SIGTERM handler when the rank was signalled."""
         self.printed = 0
         """Bytes."""
         self._listener = listener
@@ -64,6 +66,8 @@ class RankProcess:
         """Nobody reads its output: it may be blocked on that."""
         self.pid = self._spawn(launch)
         """Also the number of its process group and session."""
+        self.sessions = {self.pid}
+        """Its session and, once it is signalled, those of its descendants: torchrun starts one for each worker."""
         self.resume()
 
     @property
@@ -80,6 +84,9 @@ class RankProcess:
         """SIGTERM to the rank alone, as the kubelet does to PID 1: a data-loading child that dies of the signal would
         break the very checkpoint that the signal asks for."""
         self.signalled = True
+        descendants = process_tree.list_descendants(self.pid)  # first, because the signal may orphan them
+        self.sessions.update(descendants.values())
+        self.with_handler = {pid for pid in descendants if kernel.catches(pid, signal.SIGTERM)}
         with suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGTERM)
 

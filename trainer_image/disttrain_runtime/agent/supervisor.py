@@ -41,6 +41,8 @@ class Supervisor:
         self._loop = asyncio.get_running_loop()
         self._ranks: dict[int, RankProcess] = {}
         self._spares: dict[int, RankProcess] = {}
+        self.wait_for_descendants = False
+        """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
             kernel.adopt_orphans()
         self._loop.add_signal_handler(signal.SIGCHLD, self.reap)
@@ -139,15 +141,20 @@ class Supervisor:
                 self._ended_for_good(rank, self._bury(rank))
 
     def _is_outlived(self, rank: RankProcess) -> bool:
-        """A shell dies of the SIGTERM that it was sent, and tells nobody: what it has started gets the signal now, and its own time to end."""
-        if not self._init or not rank.signalled or rank.killed:
+        """Hand the signal and the remaining time to the children of a wrapper that exited before them.
+
+        A shell without a trap dies of SIGTERM and does not forward it. A shell with a trap exits by itself, often
+        before its child has saved. After SIGKILL, the workers of a launcher survive in sessions of their own.
+        """
+        if not self._init or not rank.signalled:
             return False
         how = os.waitid(os.P_PID, rank.pid, os.WEXITED | os.WNOWAIT)
+        died_of_sigterm = how is not None and (how.si_code, how.si_status) == (os.CLD_KILLED, signal.SIGTERM)
         left = self._left_by(rank)
-        if how is None or (how.si_code, how.si_status) != (os.CLD_KILLED, signal.SIGTERM) or not left:
+        if not left or not (self.wait_for_descendants or (died_of_sigterm and not rank.killed)):
             return False
         rank.outlived = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])  # its number stays its session's
-        _pass_on(rank, left)
+        _kill(left) if rank.killed else _pass_on(rank, left)
         return True
 
     def _see_off(self) -> None:
@@ -163,11 +170,11 @@ class Supervisor:
                 self._ended_for_good(rank, rank.outlived)
 
     def _left_by(self, rank: RankProcess) -> list[int]:
-        """Orphans of its session: they are ours now. What it runs with `timeout` or as a job has a process group of its own."""
+        """Orphans of its sessions: they are ours now. What it runs with `timeout` or as a job has a process group of its own."""
         found = []
         for pid in self._children():
             with suppress(ProcessLookupError):
-                if pid != rank.pid and os.getsid(pid) == rank.pid:
+                if pid != rank.pid and os.getsid(pid) in rank.sessions:
                     found.append(pid)
         return found
 
@@ -233,7 +240,9 @@ def _kill(pids: list[int]) -> None:
 def _pass_on(rank: RankProcess, pids: list[int]) -> None:
     """SIGTERM, once to each; first to those that have a use for it: who prints into a pipe loses its save when the other end dies."""
     catching = {pid for pid in pids if kernel.catches(pid, signal.SIGTERM)}
-    for pid in (catching or set(pids)) - rank.told:
+    # A process that has removed its handler is already reacting to a forwarded SIGTERM, and another would kill it.
+    reacting = rank.with_handler.intersection(pids) - catching
+    for pid in (catching if catching or reacting else set(pids)) - rank.told:
         rank.told.add(pid)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)

@@ -17,7 +17,7 @@ from disttrain_contract.messages import (
     Restore,
 )
 from disttrain_contract.stall import Stall
-from disttrain_runtime.agent.decide import Agent
+from disttrain_runtime.agent.decide import Agent, Ending
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,4 +86,5 @@ def present(
         failure=failure,
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
+        terminating=agent.ending is Ending.STOP,
     )

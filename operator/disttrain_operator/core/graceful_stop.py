@@ -1,0 +1,80 @@
+"""Orderly stops: every rank gets the grace period, and the next incarnation waits until all of them have exited.
+
+A command keeps its state only in what it saves, and any rank may be the one that saves. So when one pod terminates,
+the ranks of all pods are stopped. The ranks of a task keep their state in memory and recover in process instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from disttrain_contract.messages import AgentState, Assignment
+from disttrain_operator.core import group
+from disttrain_operator.core.actions import Assign
+from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.model import Pod, Status, World
+
+_MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
+"""A pod reports FAILED as soon as one rank has failed, while another may still be saving."""
+
+
+def find_terminating_members(world: World) -> tuple[Pod, ...]:
+    """Return the members of a command job that were asked to stop in the current incarnation.
+
+    The agent's report is used rather than the deletion timestamp, which an eviction by the kubelet does not set.
+    """
+    if world.job.spec.tells_steps:
+        return ()
+    incarnation = world.job.status.incarnation
+    reports = ((pod, pod.report) for pod in group.members(world).values())
+    return tuple(pod for pod, r in reports if r is not None and r.terminating and r.incarnation == incarnation)
+
+
+def request_stops(world: World) -> Iterator[Assign]:
+    """Ask the other members to stop their ranks as soon as one member is terminating."""
+    if not find_terminating_members(world):
+        return
+    job, incarnation = world.job, world.job.status.incarnation
+    for group_rank, pod in group.members(world).items():
+        report = pod.report
+        if report is None or report.terminating or not group.is_ready(pod):
+            continue
+        if report.incarnation == incarnation and report.state in _MAY_HAVE_RANKS:
+            stop = Assignment(job_uid=job.uid, incarnation=incarnation, group_rank=group_rank, stop_ranks=True)
+            yield Assign(pod.uid, stop)
+
+
+def is_restart_graceful(world: World) -> bool:
+    """Return whether the restart that is being decided must leave the grace period to the running ranks.
+
+    A member that disappeared while no operator was watching counts as evicted, because one drain often takes both
+    the operator and a worker. A member that the operator saw disappear without terminating was deleted by force.
+    """
+    if world.job.spec.tells_steps:
+        return False
+    expected = set(group.seats(world.job)) - set(world.job.status.finished)
+    return bool(find_terminating_members(world) or find_saving_pods(world) or expected & world.never_seen)
+
+
+def find_saving_pods(world: World) -> tuple[Pod, ...]:
+    """Return the pods whose ranks of an earlier incarnation may still be saving after an orderly stop.
+
+    Ranks that started now would load the previous checkpoint. The grace period bounds the wait.
+    """
+    status = world.job.status
+    if not (_is_resuming(status) or (group.is_planned(status) and not world.job.spec.tells_steps)):
+        return ()
+    alive = (pod for pod in world.pods if not pod.foreign and pod.exit is None and pod.lost is None)
+    return tuple(pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
+
+
+def _is_resuming(status: Status) -> bool:
+    running = find(status.conditions, Type.RUNNING)
+    return running is not None and (running.status, running.reason) == ("False", "Starting")
+
+
+def _may_have_old_ranks(pod: Pod, incarnation: int) -> bool:
+    if pod.agent is None:  # it may not have reconnected to a restarted operator yet
+        return pod.deleting and pod.running_seconds is not None and pod.incarnation < incarnation
+    report = pod.agent.report
+    return pod.agent.connected and 0 < report.incarnation < incarnation and report.state in _MAY_HAVE_RANKS
