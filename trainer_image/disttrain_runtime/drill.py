@@ -41,7 +41,7 @@ from disttrain_contract.drill import (
     Strike,
 )
 from disttrain_contract.stall import Phase
-from disttrain_runtime import pulse
+from disttrain_runtime import pulse, syscalls
 from disttrain_runtime.agent.kernel import stat_fields
 
 AGENT = 1
@@ -119,13 +119,13 @@ def send(
     if found is None:
         listed = ", ".join(str(r.rank) for r in here)
         raise NotHere(f"rank {wanted} does not run here; ranks here: {listed}" if listed else "no rank runs here")
-    handle = os.pidfd_open(found.pid)
+    handle = syscalls.pidfd_open(found.pid)
     try:
         if found not in ranks(agent):  # it ended meanwhile, and its number may be somebody else's
             raise NotHere(f"rank {found.rank} ended just now")
         step = _reached(found, handle, at_step, AT_STEP_SECONDS if patience is None else patience)
         say(f"rank {found.rank}{AFTER}{step}" if step else f"rank {found.rank}")
-        signal.pidfd_send_signal(handle, number)
+        syscalls.pidfd_send_signal(handle, number)
     finally:
         os.close(handle)
 
@@ -164,7 +164,7 @@ def _beat(page: int) -> pulse.Beat:
 
 def cut_off(agent: int, seconds: float, say: Callable[[str], None]) -> None:
     """For so long no rank here moves and the agent is silent. Its connections stay open: so a node looks whose cable is pulled."""
-    handles = [os.pidfd_open(rank.pid) for rank in ranks(agent)]
+    handles = [syscalls.pidfd_open(rank.pid) for rank in ranks(agent)]
     if not handles:
         raise NotHere("no rank runs here")
     try:
@@ -181,7 +181,7 @@ def cut_off(agent: int, seconds: float, say: Callable[[str], None]) -> None:
 def _signal_all(handles: Sequence[int], number: signal.Signals) -> None:
     for handle in handles:
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(handle, number)
+            syscalls.pidfd_send_signal(handle, number)
 
 
 def carry_out(drill: Strike, say: Callable[[str], None]) -> None:

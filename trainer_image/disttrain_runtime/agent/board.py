@@ -6,7 +6,7 @@ import mmap
 import os
 from collections.abc import Callable
 
-from disttrain_runtime import death_notice
+from disttrain_runtime import death_notice, syscalls
 from disttrain_runtime.pulse import LOCK_AT, PAGE, Beat, read, writes_stacks
 
 MAX_STACKS = 256 * 1024
@@ -18,7 +18,7 @@ class Board:
 
     def __init__(self) -> None:
         self._last: Beat | None = None
-        self._fd = os.memfd_create("rank")
+        self._fd = syscalls.memfd_create("rank")
         try:
             os.ftruncate(self._fd, PAGE)
             self._page = mmap.mmap(self._fd, PAGE)

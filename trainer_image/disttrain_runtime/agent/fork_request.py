@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from disttrain_contract import env
+from disttrain_runtime import syscalls
 from disttrain_runtime.agent.execute import Ends
 from disttrain_runtime.agent.launch import RankSpec
 
@@ -54,7 +55,7 @@ def ask(parent: socket.socket, spec: RankSpec, ends: Ends, seconds: float) -> in
     """In the agent: the process number of the new rank. Raises OSError when there is none, and there will be none."""
     ours, theirs = socket.socketpair()
     with ours:
-        with theirs, os.fdopen(os.memfd_create("rank"), "wb") as text:
+        with theirs, os.fdopen(syscalls.memfd_create("rank"), "wb") as text:
             text.write(json.dumps([spec.argv, dict(spec.environment)]).encode())
             text.flush()
             parent.settimeout(seconds)

@@ -11,6 +11,8 @@ import os
 import weakref
 from contextlib import suppress
 
+from disttrain_runtime import syscalls
+
 
 class Block:
     """So many bytes, mapped."""
@@ -22,7 +24,7 @@ class Block:
     @classmethod
     def make(cls, size: int) -> Block:
         """New memory, to read and write."""
-        fd = os.memfd_create("checkpoint", os.MFD_CLOEXEC)
+        fd = syscalls.memfd_create("checkpoint")
         try:
             os.ftruncate(fd, size)
             return cls(fd, mmap.mmap(fd, size))
