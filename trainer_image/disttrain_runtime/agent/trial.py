@@ -14,26 +14,40 @@ from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
 from disttrain_runtime.agent.app import Places
 from disttrain_runtime.agent.entry import run_agent
 
+DEFAULT_CHECKPOINT_STEPS = 100
+
 
 def trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     """What the operator would give to the only worker of such a job."""
     parser = argparse.ArgumentParser(prog="python -m disttrain_runtime.agent.trial", description=__doc__)
     parser.add_argument("--entrypoint", metavar="MODULE:BUILD", help="a task; what follows -- are its arguments")
     parser.add_argument("--processes", type=int, metavar="N", help="default: one for each GPU, else one")
-    parser.add_argument("--volume", type=Path, metavar="DIR", help="keep checkpoints and logs in DIR/trial")
-    parser.add_argument("--every-steps", type=int, default=100, metavar="N", help="checkpoint that often (default 100)")
+    parser.add_argument(
+        "--volume", type=Path, metavar="DIR", help="keep checkpoints and logs in DIR/trial (default: save nothing)"
+    )
+    parser.add_argument(
+        "--every-steps",
+        type=int,
+        metavar="N",
+        help=f"steps between checkpoints; requires --volume (default: {DEFAULT_CHECKPOINT_STEPS})",
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("words", nargs="*", metavar="-- COMMAND", help="a program, or the arguments of a task")
     options = parser.parse_args(arguments)
     if options.entrypoint is None and not options.words:
         parser.error("say what to run: a command after --, or --entrypoint")
+    every_steps = options.every_steps
+    if every_steps is not None and options.volume is None:
+        parser.error("--every-steps needs a directory for the checkpoints: add --volume DIR")
+    if every_steps is None and options.volume is not None:
+        every_steps = DEFAULT_CHECKPOINT_STEPS
     run = RunConfig(
         entrypoint=options.entrypoint,
         command=() if options.entrypoint else tuple(options.words),
         args=tuple(options.words) if options.entrypoint else (),
         processes_per_worker=options.processes,
         seed=options.seed,
-        checkpoint=CheckpointConfig(every_steps=options.every_steps),
+        checkpoint=CheckpointConfig(every_steps=every_steps),
     )
     worker = WorkerEnv(
         job="trial",
