@@ -115,6 +115,22 @@ def test_fire_drills_are_a_table_with_those_that_are_still_to_come(api: FakeApi,
     assert "still to come: kill-pod of rank 0 after step 500\n" in said
 
 
+@pytest.mark.parametrize(
+    ("outcome", "text"),
+    [
+        ({}, "pending"),
+        ({"injected": False, "cause": "denied"}, "not injected: denied"),
+        ({"cause": "resized"}, "not confirmed: resized"),
+    ],
+)
+def test_drill_without_injection(api: FakeApi, cli: Cli, outcome: dict[str, Any], text: str) -> None:
+    api.put(JOBS, job(drill=[{"fault": "kill-pod"}]))
+    drill = {"fault": "kill-pod", "where": "mnist-0", "step": 12, "recovered": False, "incarnation": 1}
+    api.status("mnist", drills=[drill | outcome])
+    (row,) = (line for line in cli("describe", "mnist").out.splitlines() if line.startswith("kill-pod"))
+    assert row.rstrip().endswith(text) and "no" not in row.split()
+
+
 def test_a_hang_is_shown_with_the_place_and_the_sentence(recovered: FakeApi, cli: Cli) -> None:
     hang = {"class": "Hang", "cause": "all ranks wait for each other", "traceback": '  File "train.py", line 3 in main'}
     recovered.status("mnist", recovery={"count": 1, "last": LAST | hang})

@@ -82,7 +82,7 @@ STATUSES = st.builds(
         st.builds(
             Drilled, fault=st.sampled_from(Fault), where=TEXT, step=WHOLE, recovered=st.booleans(), failure_class=maybe(TEXT), cause=maybe(TEXT),
             detect_seconds=maybe(st.floats(0, 1e9)), recover_seconds=maybe(st.floats(0, 1e9)), source=maybe(TEXT), lost_steps=maybe(WHOLE),
-            incarnation=maybe(WHOLE), pod=maybe(TEXT), rank=maybe(WHOLE),
+            incarnation=maybe(WHOLE), pod=maybe(TEXT), rank=maybe(WHOLE), injected=maybe(st.booleans()),
         ),
         max_size=3,
     ).map(tuple),

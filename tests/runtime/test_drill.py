@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.drill import CONTINUE_RANK, MODULE, SILENCE, Exit, Fault
+from disttrain_contract.drill import CONTINUE_RANK, MODULE, SILENCE, DrillReport, Exit, Fault, Strike
 from disttrain_contract.env import PULSE
+from disttrain_contract.stall import Phase
 from disttrain_runtime import drill
 from disttrain_runtime.agent.board import Board
 from disttrain_runtime.drill import Rank, main, rank_of, ranks
@@ -195,6 +196,36 @@ def test_a_fault_that_was_meant_for_one_group_does_not_hit_the_next(
     spared = pod.start(regroups, name="rank-3", **{PULSE: board.path})
     assert main([Fault.KILL_RANK, "--at-step", "9"], {}, ME) == Exit.IMPOSSIBLE
     assert capfd.readouterr().err == "the group of rank 3 ended after step 4, before step 9\n" and pod.alive(spared)
+
+
+@pytest.mark.parametrize("fault", [Fault.KILL_RANK, Fault.STOP_RANK])
+def test_buddy_copy_does_not_cancel_drill(
+    pod: Pod, board: Board, capfd: pytest.CaptureFixture[str], fault: Fault
+) -> None:
+    program = TRAIN.format(steps=2000).replace("Phase.LOADING", "Phase.TAKING_UP")
+    target = pod.start(program, name="rank-3", **{PULSE: board.path})
+    assert main([fault, "--at-step", "9"], {}, ME) == Exit.DONE
+    assert int(capfd.readouterr().out.removeprefix("rank 3 after step ")) >= 9
+    eventually(lambda: state(target) == ("Z" if fault is Fault.KILL_RANK else "T"))
+
+
+def test_rendezvous_ends_only_a_group_that_trained() -> None:
+    assert not drill.has_left_group(Phase.MEETING, highest_step=0)
+    assert drill.has_left_group(Phase.MEETING, highest_step=1)
+
+
+def test_cancelled_drill_sends_no_signal(pod: Pod, board: Board) -> None:
+    target = pod.start(TRAIN.format(steps=2000), name="rank-3", **{PULSE: board.path})
+    reports: list[DrillReport] = []
+    drill.carry_out(Strike(Fault.KILL_RANK, 3), print, reports.append, is_cancelled=lambda: True)
+    assert reports == [] and pod.alive(target)
+
+
+def test_drill_reports_missing_rank(pod: Pod) -> None:
+    pod.start(name="rank-0")
+    request, reports = Strike(Fault.KILL_RANK, 3), list[DrillReport]()
+    drill.carry_out(request, print, reports.append, is_cancelled=lambda: False)
+    assert reports == [DrillReport(request=request, error="rank 3 does not run here; ranks here: 0")]
 
 
 def test_a_pod_that_is_cut_off_stands_still_tells_its_agent_and_goes_on_afterwards(pod: Pod) -> None:

@@ -42,6 +42,18 @@ class Strike:
     """As soon as the rank has finished it, if it is one of `OF_A_RANK`."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillReport:
+    """The progress of a planned fault, as the agent that has to inject it reports it to the operator."""
+
+    request: Strike
+    injected: bool = False
+    step: int | None = None
+    """The last step that the rank had finished when the fault was injected."""
+    error: str | None = None
+    """Why the agent cannot inject the fault. It does not try again."""
+
+
 SPARE, WARM_PARENT = "spare", "warm-parent"
 """Names in /proc/PID/comm of processes that do not train."""
 CONTINUE_RANK = "continue-rank"

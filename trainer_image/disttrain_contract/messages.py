@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.drill import Strike
+from disttrain_contract.drill import DrillReport, Strike
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Stall
 
@@ -24,6 +24,8 @@ MAX_MESSAGE_BYTES = 64 * 1024
 MAX_TRACEBACK = 6000
 MAX_TEXT = 1000
 """Any other text: one line for a condition, a path, a digest."""
+MAX_AGENT_ERROR = 300
+"""An error of the agent itself. It must leave room for a rank's traceback in the termination message."""
 MAX_METRICS = 32
 """Per report, so that status stays small."""
 MAX_METRIC_NAME = 64
@@ -206,6 +208,8 @@ class Report:
     """All ranks of the pod have made no progress for too long; of the one furthest behind. When all wait, with its traceback."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for others for a while. None: they show no signs of life to tell by."""
+    drill: DrillReport | None = None
+    """The latest planned fault of this incarnation."""
     version: int = VERSION
 
 
@@ -343,6 +347,8 @@ def bounded(report: Report) -> Report:
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
         failure = replace(failure, stall=_brief(failure.stall), **texts)
+    if (drill := report.drill) is not None and drill.error is not None:
+        report = replace(report, drill=replace(drill, error=drill.error[:MAX_AGENT_ERROR]))
     return replace(
         report,
         progress=progress,

@@ -36,6 +36,7 @@ from disttrain_contract.drill import (
     SILENT_SECONDS,
     SPARE,
     WARM_PARENT,
+    DrillReport,
     Exit,
     Fault,
     Strike,
@@ -60,7 +61,6 @@ LARGEST, SMALLEST = 64 * 1024 * 1024, 4096
 """Steps in which a disk is filled: large ones for speed, then ever smaller ones up to the last block."""
 ROUNDING = 1.25
 """A file system may be a little larger than the claim that it was made for: storage is handed out in steps."""
-_BETWEEN_GROUPS = frozenset({Phase.REGROUPING, Phase.MEETING, Phase.TAKING_UP})
 LOOK_SECONDS = 0.001
 """Between looks at a rank's page: shorter than any step."""
 REFILL_SECONDS = 0.1
@@ -73,6 +73,14 @@ class Impossible(Exception):
 
 class NotHere(Exception):
     """That rank is not in this pod."""
+
+
+class RankExited(NotHere):
+    """The rank exited before it reached the step of the fault."""
+
+
+class GroupEnded(Impossible):
+    """The rank left its process group before it reached the step of the fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,11 +117,27 @@ def send(
     agent: int,
     wanted: int | None,
     number: signal.Signals,
-    say: Callable[[str], None],
+    on_signal: Callable[[int, int], None],
     at_step: int = 0,
     patience: float | None = None,
+    is_cancelled: Callable[[], bool] = lambda: False,
 ) -> None:
-    """To that rank, or to the first one here, as soon as it has finished that step. Says whom it hits just before it does."""
+    """Send a signal to a rank as soon as it has finished a step.
+
+    Args:
+        agent: The process ID of the agent.
+        wanted: The rank, or None for the first rank of this pod.
+        number: The signal.
+        on_signal: Called with the rank and its last finished step just before the signal is sent, because the pod
+            may end with the rank.
+        at_step: The step to wait for.
+        patience: How many seconds to wait for that step. The default is `AT_STEP_SECONDS`.
+        is_cancelled: Returns True once the process group that the fault is meant for has ended.
+
+    Raises:
+        NotHere: If the rank does not run in this pod, or exits first.
+        Impossible: If the process group ends first, or the step is not reached in time.
+    """
     here = sorted(ranks(agent), key=lambda r: r.rank)
     found = next((r for r in here if wanted in (None, r.rank)), None)
     if found is None:
@@ -122,15 +146,19 @@ def send(
     handle = syscalls.pidfd_open(found.pid)
     try:
         if found not in ranks(agent):  # it ended meanwhile, and its number may be somebody else's
-            raise NotHere(f"rank {found.rank} ended just now")
-        step = _reached(found, handle, at_step, AT_STEP_SECONDS if patience is None else patience)
-        say(f"rank {found.rank}{AFTER}{step}" if step else f"rank {found.rank}")
+            raise RankExited(f"rank {found.rank} ended just now")
+        step = _reached(found, handle, at_step, AT_STEP_SECONDS if patience is None else patience, is_cancelled)
+        on_signal(found.rank, step)
         syscalls.pidfd_send_signal(handle, number)
     finally:
         os.close(handle)
 
 
-def _reached(rank: Rank, handle: int, at_step: int, patience: float) -> int:
+def _describe_target(rank: int, step: int) -> str:
+    return f"rank {rank}{AFTER}{step}" if step else f"rank {rank}"
+
+
+def _reached(rank: Rank, handle: int, at_step: int, patience: float, is_cancelled: Callable[[], bool]) -> int:
     """Wait until it has finished that step; the one that it is at then. 0: it notes none, or has finished none.
 
     Its group may end before: in the next one the fault would be nobody's drill."""
@@ -138,14 +166,25 @@ def _reached(rank: Rank, handle: int, at_step: int, patience: float) -> int:
     if page is None:
         return 0
     with os.fdopen(page, "rb", buffering=0) as file:
-        while (beat := _beat(file.fileno())).step < at_step:
+        step = 0
+        while (beat := _beat(file.fileno())).step < at_step or is_cancelled():
+            step = max(step, beat.step)
             if select.select([handle], [], [], LOOK_SECONDS)[0]:
-                raise NotHere(f"rank {rank.rank} ended after step {beat.step}")
-            if beat.phase in _BETWEEN_GROUPS:
-                raise Impossible(f"the group of rank {rank.rank} ended after step {beat.step}, before step {at_step}")
+                raise RankExited(f"rank {rank.rank} ended after step {step}")
+            if is_cancelled() or has_left_group(beat.phase, step):
+                raise GroupEnded(f"the group of rank {rank.rank} ended after step {step}, before step {at_step}")
             if time.monotonic() > end:
                 raise Impossible(f"rank {rank.rank} has not finished step {at_step} within {patience:.0f} s")
         return beat.step
+
+
+def has_left_group(phase: Phase, highest_step: int) -> bool:
+    """Return whether a rank has left the process group in which it was seen to finish `highest_step` steps.
+
+    A state transfer is no evidence of that: the ranks of a sharded model send buddy copies while they train. A
+    rendezvous is evidence only if the rank has trained before it.
+    """
+    return phase is Phase.REGROUPING or (phase is Phase.MEETING and highest_step > 0)
 
 
 def _page(pid: int) -> int | None:
@@ -184,16 +223,34 @@ def _signal_all(handles: Sequence[int], number: signal.Signals) -> None:
             syscalls.pidfd_send_signal(handle, number)
 
 
-def carry_out(drill: Strike, say: Callable[[str], None]) -> None:
-    """What the job has planned for this pod, made by its agent: on a thread, since a partition lasts."""
+def carry_out(
+    drill: Strike, log: Callable[[str], None], report: Callable[[DrillReport], None], is_cancelled: Callable[[], bool]
+) -> None:
+    """Inject a planned fault from within the agent. Blocks until the fault's step, or for the length of a partition.
+
+    Args:
+        drill: The fault.
+        log: Receives lines for the pod's log.
+        report: Receives the outcome, for the operator.
+        is_cancelled: Returns True once the incarnation that the fault is meant for has ended.
+    """
+
+    def on_signal(rank: int, step: int) -> None:
+        log(_describe_target(rank, step))
+        report(DrillReport(request=drill, injected=True, step=step or None))
+
     agent = os.getpid()
     try:
         if drill.fault is Fault.PARTITION:
-            cut_off(agent, SILENT_SECONDS, say)
+            cut_off(agent, SILENT_SECONDS, log)
         else:
-            send(agent, drill.rank, SIGNALS[drill.fault], say, drill.at_step, patience=inf)
+            send(agent, drill.rank, SIGNALS[drill.fault], on_signal, drill.at_step, inf, is_cancelled)
+    except (RankExited, GroupEnded) as problem:
+        # The operator is about to learn why. An error would make it spend the next drill on the same dying group.
+        log(f"no {drill.fault}: {problem}")
     except (NotHere, Impossible, OSError) as problem:
-        say(f"no {drill.fault}: {problem}")
+        log(f"no {drill.fault}: {problem}")
+        report(DrillReport(request=drill, error=str(problem)))
 
 
 def fill(folder: Path, claim_bytes: int, seconds: float, say: Callable[[str], None]) -> None:
@@ -247,7 +304,7 @@ def main(argv: Sequence[str], environment: Mapping[str, str], agent: int = AGENT
         elif asked.fault == Fault.PARTITION:
             cut_off(agent, SILENT_SECONDS, _say)
         else:
-            send(agent, asked.rank, SIGNALS[asked.fault], _say, asked.at_step)
+            send(agent, asked.rank, SIGNALS[asked.fault], _print_target, asked.at_step)
     except NotHere as problem:
         sys.stderr.write(f"{problem}\n")
         return Exit.NOT_HERE
@@ -277,6 +334,10 @@ def _environment(folder: Path) -> dict[str, str]:
     """What a process was executed with."""
     words = (folder / "environ").read_bytes().decode(errors="replace").split("\0")
     return dict(word.split("=", 1) for word in words if "=" in word)
+
+
+def _print_target(rank: int, step: int) -> None:
+    _say(_describe_target(rank, step))
 
 
 def _say(line: str) -> None:

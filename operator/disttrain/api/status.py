@@ -218,6 +218,11 @@ class DrillResult(ApiModel):
     )
     pod: Text | None = Field(None, description="The same: the pod that was hit.")
     rank: Steps | None = Field(None, description="The same: the rank.")
+    injected: bool | None = Field(
+        None,
+        description="Whether a fault of spec.drill happened. If false, cause gives the reason, and where and step are "
+        "only what was planned. Unset while the fault is pending, or if it could not be confirmed.",
+    )
 
 
 class DistTrainJobStatus(ApiModel):

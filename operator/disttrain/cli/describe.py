@@ -201,8 +201,9 @@ def _drills(console: Console, job: Job) -> None:
         _title(console, "Fire drills")
     if made:
         show(console, made)
+    label = "not run" if job.finished else "still to come"
     for fault in coming:
-        line = f"still to come: {fault.get('fault')} of rank {fault.get('rank', 0)} after step {fault.get('atStep', 0)}"
+        line = f"{label}: {fault.get('fault')} of rank {fault.get('rank', 0)} after step {fault.get('atStep', 0)}"
         console.print(Text(line, style="dim"))
 
 

@@ -149,14 +149,18 @@ def _cells(result: DrillResult) -> tuple[str, ...]:
     from disttrain.cli.words import NONE
 
     cause = " ".join((result.cause or "").split())
-    recovered = _seconds(result.recover_seconds)
+    recovered = _seconds(result.recover_seconds) if result.recovered else "no"
+    if result.injected is False:
+        recovered, cause = NONE, f"not injected: {cause}"
+    elif result.incarnation is not None and not (result.injected or result.recovered or result.failure_class):
+        recovered, cause = NONE, f"not confirmed: {cause}" if cause else "pending"
     return (
         result.fault,
         result.where,
         str(result.step),
         result.failure_class or NONE,
         _seconds(result.detect_seconds),
-        recovered if result.recovered else "no",
+        recovered,
         result.source or NONE,
         NONE if result.lost_steps is None else str(result.lost_steps),
         cause if len(cause) <= MAX_CAUSE else cause[: MAX_CAUSE - 1] + "…",

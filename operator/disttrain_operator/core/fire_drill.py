@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from disttrain_contract.drill import OF_A_RANK, Fault, Strike
+from disttrain_contract.drill import OF_A_RANK, DrillReport, Fault, Strike
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign, DeletePod
@@ -20,8 +21,19 @@ from disttrain_operator.core.model import Drilled, Job, Recovery, Status, World
 KEPT = 16
 """Results of `disttrain drill` that stay in the status. Those of `spec.drill` are as few, and all stay."""
 
+MAX_CAUSE = 1000
+"""The length at which a cause is truncated when the status is read back."""
+
 AHEAD_SECONDS = 5.0
 """A fault that waits beside its rank is told so long before its step: what is heard of steps may be two seconds old."""
+
+_EXPECTED_CLASSES = {
+    Fault.KILL_RANK: {FailureClass.SIGNAL},
+    Fault.STOP_RANK: {FailureClass.HANG},
+    Fault.KILL_POD: {FailureClass.POD, FailureClass.NODE},
+    Fault.PARTITION: {FailureClass.NODE},
+}
+"""The failures that each fault can cause in its pod."""
 
 
 def due(world: World, status: Status) -> Drilled | None:
@@ -29,6 +41,8 @@ def due(world: World, status: Status) -> Drilled | None:
     planned = [d for d in status.drills if d.incarnation is not None]
     rest = world.job.spec.drills[len(planned) :]
     if not rest or not world.may_drill or not _trains(status) or under_way(status) is not None:
+        return None
+    if not _has_current_progress(world):
         return None
     chosen, seen = rest[0], status.progress
     ahead = world.steps_per_second * AHEAD_SECONDS if chosen.fault in OF_A_RANK else 0.0
@@ -50,14 +64,14 @@ def due(world: World, status: Status) -> Drilled | None:
 
 def under_way(status: Status) -> Drilled | None:
     """The planned drill of the present incarnation: it is to be made, and what it costs is not known yet."""
-    return next((d for d in status.drills if d.incarnation == status.incarnation), None)
+    return next((d for d in status.drills if d.incarnation == status.incarnation and d.cause is None), None)
 
 
 def strike(world: World) -> Iterator[DeletePod | Assign]:
     """Make the drill that the status holds. Asked for at every pass until the failure is there; hearing it twice changes nothing."""
     job, drill = world.job, under_way(world.job.status)
     pod = next((p for p in group.members(world).values() if drill is not None and p.name == drill.pod), None)
-    if drill is None or drill.rank is None or pod is None or pod.deleting:
+    if drill is None or drill.injected or drill.rank is None or pod is None or pod.deleting:
         return
     if drill.fault is Fault.KILL_POD:
         yield DeletePod(pod.name, pod.uid, force=True)
@@ -72,18 +86,45 @@ def strike(world: World) -> Iterator[DeletePod | Assign]:
         )
 
 
-def fault_of(job: Job, cause: Found) -> str | None:
+def apply_report(world: World, status: Status) -> Status:
+    """Update the pending drill with what its agent reports: that it has injected the fault, or that it cannot."""
+    drill = under_way(status)
+    report = _find_report(world, drill) if drill is not None else None
+    if drill is None or report is None:
+        return status
+    if report.error is not None:
+        return _update(status, drill, replace(drill, injected=False, cause=report.error or "unknown error"))
+    if report.injected:
+        return _update(status, drill, replace(drill, injected=True, step=report.step or drill.step))
+    return status
+
+
+def apply_failure(world: World, status: Status, cause: Found) -> Status:
+    """Decide whether the pending drill was injected, given the failure that ends its incarnation."""
+    drill = under_way(status)
+    if drill is None or drill.injected:
+        return status
+    if _is_evidence(world, drill, cause):
+        return _update(status, drill, replace(drill, injected=True))
+    return _update(status, drill, _cancel(drill, f"another failure came first: {cause.message}"))
+
+
+def fault_of(job: Job, status: Status, cause: Found) -> str | None:
     """The fault that this failure was made by, if it was made on purpose: planned, or announced on the job. The status is written
     over the version of the job that was planned from, so an announcement that was made before the fault cannot be overlooked."""
-    for told in (job.drill, under_way(job.status)):
-        if told is not None and (told.incarnation, told.pod) == (job.status.incarnation, cause.pod):
-            return told.fault
-    return None
+    announced, planned = job.drill, under_way(status)
+    if planned is not None and planned.injected and planned.pod == cause.pod:
+        return planned.fault
+    if announced is None or (announced.incarnation, announced.pod) != (status.incarnation, cause.pod):
+        return None
+    # These faults are announced seconds before their step, and the rank may fail by itself in that time.
+    unrelated = announced.fault in OF_A_RANK and cause.failure_class not in _EXPECTED_CLASSES[announced.fault]
+    return None if unrelated else announced.fault
 
 
 def results(status: Status, last: Recovery | None, heard: Drilled | None) -> tuple[Drilled, ...]:
     """All drills, with what the newest recovery tells of a planned one, and with what `disttrain drill` has measured."""
-    known = tuple(_told(d, status.incarnation, last) for d in status.drills)
+    known = tuple(_told(d, status, last) for d in status.drills)
     if heard is None or heard in known:
         return known
     by_hand = [d for d in known if d.incarnation is None]
@@ -91,12 +132,13 @@ def results(status: Status, last: Recovery | None, heard: Drilled | None) -> tup
     return (*(d for d in known if d not in old), heard)
 
 
-def _told(drill: Drilled, incarnation: int, last: Recovery | None) -> Drilled:
+def _told(drill: Drilled, status: Status, last: Recovery | None) -> Drilled:
+    if drill.incarnation is None or (drill.cause is not None and drill.failure_class is None):
+        return drill
     if last is None or last.incarnation != drill.incarnation:
-        missed = drill.incarnation is not None and drill.incarnation < incarnation and drill.cause is None
-        return replace(drill, cause="the group was formed anew before it") if missed else drill
-    if last.drill is None:
-        return replace(drill, cause=f"another failure came first: {last.cause}")
+        return drill if drill.cause is not None else _close_if_over(drill, drill.incarnation, status)
+    if last.drill is None or last.pod != drill.pod:
+        return replace(drill, cause=f"the restart was attributed to another failure: {last.cause}"[:MAX_CAUSE])
     return replace(
         drill,
         step=last.step if last.step is not None else drill.step,
@@ -108,6 +150,55 @@ def _told(drill: Drilled, incarnation: int, last: Recovery | None) -> Drilled:
         source=last.source,
         lost_steps=last.lost_steps,
     )
+
+
+def _close_if_over(drill: Drilled, incarnation: int, status: Status) -> Drilled:
+    """Close a drill whose incarnation or job has ended without a failure."""
+    if incarnation < status.incarnation:
+        event = "the group was formed anew"
+    elif status.completion_time is not None:
+        event = "the job ended"
+    else:
+        return drill
+    if drill.injected:
+        return replace(drill, cause=f"{event} before the fault was detected")
+    return _cancel(drill, f"{event} before it")
+
+
+def _cancel(drill: Drilled, reason: str) -> Drilled:
+    # Agents confirm the signals that they send. A deletion or a partition may have begun without being detected yet.
+    return replace(drill, injected=False if drill.fault in OF_A_RANK else None, cause=reason[:MAX_CAUSE])
+
+
+def _update(status: Status, old: Drilled, new: Drilled) -> Status:
+    return replace(status, drills=tuple(new if drill is old else drill for drill in status.drills))
+
+
+def _find_report(world: World, drill: Drilled) -> DrillReport | None:
+    report = next((pod.report for pod in group.seated(world) if pod.name == drill.pod), None)
+    if report is None or report.incarnation != drill.incarnation or report.drill is None:
+        return None
+    request = report.drill.request
+    matches = (request.fault, request.rank, request.at_step) == (drill.fault, drill.rank, drill.step)
+    return report.drill if matches else None
+
+
+def _is_evidence(world: World, drill: Drilled, cause: Found) -> bool:
+    """Return whether a failure shows that a fault was injected although no agent has confirmed it."""
+    if cause.pod != drill.pod:
+        return False
+    if drill.fault is Fault.KILL_POD and any(pod.name == drill.pod and pod.deleting for pod in world.pods):
+        return True
+    # Only an agent from an older release sends a signal without reporting it.
+    if drill.fault in OF_A_RANK and (cause.rank != drill.rank or _find_report(world, drill) is not None):
+        return False
+    return cause.failure_class in _EXPECTED_CLASSES.get(drill.fault, ())
+
+
+def _has_current_progress(world: World) -> bool:
+    """After a resize or a resume, `status.progress` is from the previous group until the new one finishes a step."""
+    reports = (pod.report for pod in group.members(world).values() if pod.report is not None)
+    return any(r.incarnation == world.job.status.incarnation and r.progress is not None for r in reports)
 
 
 def _trains(status: Status) -> bool:

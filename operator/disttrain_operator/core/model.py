@@ -152,6 +152,8 @@ class Drilled:
     pod: str | None = None
     rank: int | None = None
     """The same: whom it is for."""
+    injected: bool | None = None
+    """Whether a fault of `spec.drill` happened. None: not yet, or it could not be confirmed."""
 
 
 @dataclass(frozen=True, slots=True)

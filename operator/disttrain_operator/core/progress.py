@@ -36,7 +36,7 @@ def fold(world: World, now: datetime) -> Status:
     )
     status = _regained(replace(status, found_step=_found(status, current)), current)
     charges, last = budget.refill(world.job.spec, status, now), _recovered(world, status, current, now)
-    drills = fire_drill.results(status, last, world.job.drilled)
+    drills = fire_drill.results(fire_drill.apply_report(world, status), last, world.job.drilled)
     return replace(status, last_recovery=last, charges=charges, drills=drills)
 
 

@@ -41,7 +41,7 @@ def restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime) 
 
 
 def _restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
-    spec, status = world.job.spec, progress.fold(world, now)
+    spec, status = world.job.spec, fire_drill.apply_failure(world, progress.fold(world, now), cause)
     verdict, before = failure.verdict(spec, cause), status.last_recovery
     charged = verdict is Verdict.RESTART_GROUP
     event = _recorded(world.job, status, cause, now)
@@ -139,7 +139,7 @@ def _recorded(job: Job, status: Status, cause: Found, now: datetime) -> Recovery
         exit_code=cause.exit_code,
         step=cause.step if cause.step is not None else seen,
         traceback=cause.traceback[-MAX_TRACEBACK:] if cause.traceback else None,
-        drill=fire_drill.fault_of(job, cause),
+        drill=fire_drill.fault_of(job, status, cause),
     )
 
 

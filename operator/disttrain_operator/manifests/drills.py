@@ -29,6 +29,7 @@ def to_wire(drill: Drilled) -> dict[str, Any]:
         "incarnation": drill.incarnation,
         "pod": drill.pod,
         "rank": drill.rank,
+        "injected": drill.injected,
     }
     return {name: value for name, value in fields.items() if value is not None}
 
@@ -51,6 +52,7 @@ def from_wire(wire: Mapping[str, Any]) -> Drilled | None:
         incarnation=raw.integer(wire, "incarnation"),
         pod=raw.text(wire, "pod"),
         rank=raw.integer(wire, "rank"),
+        injected=injected if isinstance(injected := wire.get("injected"), bool) else None,
     )
 
 

@@ -49,7 +49,7 @@ def _durable(status: Status) -> Status:
     """Without what changes from step to step: numbers, and the wording of conditions that did not change otherwise. Without what an older
     CRD drops, too, or each pass would write it again at once."""
     wordless = tuple(replace(c, message="") for c in status.conditions)
-    planned = tuple(d for d in status.drills if d.incarnation is not None)
+    planned = tuple(replace(d, injected=None) for d in status.drills if d.incarnation is not None)
     steps = replace(status, progress=None, checkpoint=None, found_step=None, lost_steps=None, resized_at_step=None)
     return replace(steps, first_run=None, finished=(), drills=planned, conditions=wordless)
 

@@ -8,13 +8,13 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 from threading import Thread
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
-from disttrain_contract.drill import SILENCE, SILENT_SECONDS, Strike
+from disttrain_contract.drill import SILENCE, SILENT_SECONDS, DrillReport, Strike
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
@@ -94,6 +94,7 @@ class App:
         )
         self._agent = d.Agent()
         self._told = Told()
+        self._drill: DrillReport | None = None
         self._processes = processes_per_worker(worker.run.processes_per_worker, visible_gpus(environment))
         self._memory = OomKills(memory_group())
         self._timer: asyncio.TimerHandle | None = None
@@ -113,7 +114,8 @@ class App:
     def report(self) -> Report:
         """The whole present state."""
         watch = self._watch
-        return present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
+        report = present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
+        return replace(report, drill=self._drill)
 
     async def run(self, early: Sequence[int] = ()) -> int:
         """Until the pod's work is over; the exit code. `early`: signals that came before we could listen."""
@@ -204,6 +206,7 @@ class App:
         self._agent, actions = d.decide(self._rules, before, event, self._loop.time())
         if self._agent.incarnation != before.incarnation:
             self._told = self._told.next_incarnation()
+            self._drill = None
             self._watch.begin()
             self._output.incarnation = self._agent.incarnation
             if self._agent.state is AgentState.IDLE:
@@ -237,19 +240,32 @@ class App:
                 self._output.say(
                     f"{drill.fault} of rank {drill.rank}: a fire drill that the job has planned (spec.drill)"
                 )
-                Thread(target=self._break, args=(drill,), daemon=True).start()
+                self._record_drill(self._agent.incarnation, DrillReport(request=drill))
+                Thread(target=self._break, args=(drill, self._agent.incarnation), daemon=True).start()
             case d.Leave(code):
                 if not self._leaving.done():
                     self._leaving.set_result(code)
 
-    def _break(self, drill: Strike) -> None:
+    def _break(self, drill: Strike, incarnation: int) -> None:
         """On a thread of its own."""
         from disttrain_runtime.drill import carry_out  # hardly any agent needs it
 
         def say(line: str) -> None:
             self._loop.call_soon_threadsafe(self._output.say, f"fire drill: {line}")
 
-        carry_out(drill, say)
+        def report(outcome: DrillReport) -> None:
+            self._loop.call_soon_threadsafe(self._record_drill, incarnation, outcome)
+
+        def is_cancelled() -> bool:
+            agent = self._agent
+            return agent.incarnation != incarnation or agent.state is not AgentState.RUNNING or self._is_over()
+
+        carry_out(drill, say, report, is_cancelled)
+
+    def _record_drill(self, incarnation: int, outcome: DrillReport) -> None:
+        if incarnation == self._agent.incarnation:
+            self._drill = outcome
+            self._changed(urgent=True)
 
     def _move(self, members: Membership, group_rank: int) -> None:
         """Ranks that live go to the next group at once, whatever the others still wait for."""

@@ -2483,6 +2483,10 @@ spec:
                       minimum: 0
                       type: integer
                       description: 'The same: the rank.'
+                    injected:
+                      type: boolean
+                      description: Whether a fault of spec.drill happened. If false, cause gives the reason, and where and
+                        step are only what was planned. Unset while the fault is pending, or if it could not be confirmed.
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 52
           message: 'metadata.name must have at most 52 characters: pods are named NAME-INDEX and their host names have at
