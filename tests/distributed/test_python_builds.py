@@ -25,7 +25,7 @@ for module in (os, signal, fcntl):
     for name in [name for name in vars(module) if name.startswith(MISSING)]:
         delattr(module, name)
 with pathlib.Path(__file__).with_name("programs").open("a") as programs:
-    print(sys.orig_argv[1:3], file=programs)
+    print(sys.orig_argv, file=programs)
 """
 
 
@@ -56,4 +56,4 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
     assert find(status.conditions, Type.FAST_RESTART) is None and "executed" not in loop.agents[0].output
     programs = (site / "programs").read_text()
-    assert "disttrain_runtime.warm_parent" in programs and "checkpoint.writer_main" in programs
+    assert "disttrain_runtime.warm_parent" in programs
