@@ -9,6 +9,8 @@ from pathlib import Path
 
 from tests.agent.stage import Stage, children, descriptors, in_a_process_of_its_own
 
+from disttrain_runtime.agent import warm as warm_module
+
 PORTRAIT = """
 import faulthandler, json, os, signal, sys
 main = sys.modules["__main__"]
@@ -148,7 +150,8 @@ async def test_a_parent_that_hangs_costs_a_bounded_time_and_never_forks_late() -
 
 
 @in_a_process_of_its_own
-async def test_a_parent_that_always_dies_is_given_up() -> None:
+async def test_ranks_start_during_fork_server_back_off() -> None:
+    warm_module.RETRY_SECONDS = (0.0, 0.0, 0.0, 300.0)
     stage = await Stage().ready()
     for _ in range(4):
         os.kill(stage.parent, signal.SIGTERM)
@@ -156,6 +159,7 @@ async def test_a_parent_that_always_dies_is_given_up() -> None:
         await stage.until(lambda ended=ended: stage.warm and stage.warm.pid != ended)
         await stage.ready()
     assert stage.warm and stage.warm.pid is None and stage.has_said("(-15); ranks will be executed")
+    assert stage.has_said("starting a new fork server in 300 s")
     assert await stage.run("") == 0 and children() == []
 
 

@@ -131,6 +131,12 @@ def test_drill_without_injection(api: FakeApi, cli: Cli, outcome: dict[str, Any]
     assert row.rstrip().endswith(text) and "no" not in row.split()
 
 
+def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:
+    api.put(JOBS, job())
+    api.status("mnist", conditions=[condition("FastRestart", "False", "ForkServerUnavailable", "pod mnist-1")])
+    assert re.search(r"^FastRestart +False +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)
+
+
 def test_a_hang_is_shown_with_the_place_and_the_sentence(recovered: FakeApi, cli: Cli) -> None:
     hang = {"class": "Hang", "cause": "all ranks wait for each other", "traceback": '  File "train.py", line 3 in main'}
     recovered.status("mnist", recovery={"count": 1, "last": LAST | hang})

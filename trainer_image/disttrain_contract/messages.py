@@ -210,6 +210,8 @@ class Report:
     """Whether all ranks of the pod have been waiting for others for a while. None: they show no signs of life to tell by."""
     drill: DrillReport | None = None
     """The latest planned fault of this incarnation."""
+    fork_server_error: str | None = None
+    """Why this pod cannot fork ranks at the moment, which makes its restarts slow."""
     version: int = VERSION
 
 
@@ -347,10 +349,8 @@ def bounded(report: Report) -> Report:
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
         failure = replace(failure, stall=_brief(failure.stall), **texts)
-    if (drill := report.drill) is not None and drill.error is not None:
-        report = replace(report, drill=replace(drill, error=drill.error[:MAX_AGENT_ERROR]))
     return replace(
-        report,
+        _truncate_agent_errors(report),
         progress=progress,
         checkpoint=checkpoint,
         checkpoint_problem=problem,
@@ -359,6 +359,13 @@ def bounded(report: Report) -> Report:
         failure=failure,
         stall=_brief(report.stall),
     )
+
+
+def _truncate_agent_errors(report: Report) -> Report:
+    drill, error = report.drill, report.fork_server_error
+    if drill is not None and drill.error is not None:
+        drill = replace(drill, error=drill.error[:MAX_AGENT_ERROR])
+    return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])
 
 
 def _brief(stall: Stall | None) -> Stall | None:

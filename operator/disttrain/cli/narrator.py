@@ -20,6 +20,7 @@ ORDER = (
     "RestoreVerified",
     "Checkpointed",
     "RemoteCopied",
+    "FastRestart",
     "Straggler",
     "Learning",
     "WorkersReady",
@@ -36,6 +37,7 @@ BAD = frozenset(
         ("Checkpointed", "False"),
         ("RemoteCopied", "False"),
         ("RestoreVerified", "False"),
+        ("FastRestart", "False"),
         ("Straggler", "True"),
         ("Learning", "False"),
     }

@@ -19,6 +19,8 @@ class Type(StrEnum):
     """Only of a job that asks for standbys."""
     RUNNING = "Running"
     RESTARTING = "Restarting"
+    FAST_RESTART = "FastRestart"
+    """Present only after a fork server has failed, and only while the job has pods."""
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
     """Only of a job that has a second tier for its checkpoints."""

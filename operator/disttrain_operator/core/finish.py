@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from disttrain_operator.core import fire_drill, group, narrate, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan
-from disttrain_operator.core.conditions import Type, find, is_true
+from disttrain_operator.core.conditions import Type, drop, find, is_true
 from disttrain_operator.core.model import CleanPodPolicy, Pod, Status, World
 
 STOP_GRACE = timedelta(seconds=15)
@@ -48,6 +48,7 @@ def fail(world: World, status: Status, now: datetime, reason: str, message: str)
 
 
 def _ended(world: World, status: Status, now: datetime, reason: str, message: str) -> Plan:
+    status = replace(status, conditions=drop(status.conditions, Type.FAST_RESTART))
     for kind in (Type.RUNNING, Type.RESTARTING, Type.STANDBY_READY):
         if find(status.conditions, kind) is not None:
             status = narrate.with_condition(world, status, kind, False, "Finished", message, now)
@@ -130,6 +131,7 @@ def suspend(world: World, now: datetime) -> Plan:
         status = narrate.with_condition(world, status, Type.SUSPENDED, False, "Suspending", message, now)
     else:
         message = f"suspended{_where(status)}: set spec.suspend to false to go on"
+        status = replace(status, conditions=drop(status.conditions, Type.FAST_RESTART))
         for kind in (Type.RUNNING, Type.WORKERS_READY, Type.STANDBY_READY):
             if find(status.conditions, kind) is not None:
                 status = narrate.with_condition(world, status, kind, False, "Suspended", message, now)

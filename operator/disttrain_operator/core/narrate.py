@@ -16,6 +16,7 @@ WARNINGS = frozenset(
     {
         (Type.ADMITTED, "False"),
         (Type.RESTARTING, "True"),
+        (Type.FAST_RESTART, "False"),
         (Type.CHECKPOINTED, "False"),
         (Type.REMOTE_COPIED, "False"),
         (Type.RESTORE_VERIFIED, "False"),
@@ -66,6 +67,7 @@ def observed(world: World, status: Status, now: datetime) -> Status:
     status = _workers_ready(world, status, now)
     status = _standby_ready(world, status, now)
     status = _running(world, status, now)
+    status = _update_fast_restart(world, status, now)
     status = _checkpointed(world, status, now)
     status = _remote_copied(world, status, now)
     status = _restore_verified(world, status, now)
@@ -217,6 +219,23 @@ def _running(world: World, status: Status, now: datetime) -> Status:
 def _failed_in(pod: Pod, n: int) -> bool:
     report = pod.report
     return report is not None and report.incarnation == n and report.state is AgentState.FAILED
+
+
+def _update_fast_restart(world: World, status: Status, now: datetime) -> Status:
+    """Report pods, standbys included, whose fork server is unavailable."""
+    pods = [p for p in world.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None]
+    errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
+    if errors:
+        _, name, error = errors[0]
+        others = f" and {len(errors) - 1} more" if len(errors) > 1 else ""
+        message = f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
+        return with_condition(world, status, Type.FAST_RESTART, False, "ForkServerUnavailable", message, now)
+    # An agent that has not reconnected yet, for example after an operator restart, may still have the problem.
+    unknown = not pods or any(p.ip is not None and not group.is_ready(p) for p in pods)
+    if unknown or find(status.conditions, Type.FAST_RESTART) is None:
+        return status
+    message = "no pod reports a problem with its fork server"
+    return with_condition(world, status, Type.FAST_RESTART, True, "ForkServerRecovered", message, now)
 
 
 def _checkpointed(world: World, status: Status, now: datetime) -> Status:

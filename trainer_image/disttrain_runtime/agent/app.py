@@ -109,13 +109,16 @@ class App:
         self._spares = Spares(self._supervisor, self._memory, spare, self._is_over, self._output.say)
         self._watch = self._make_watch()
         self._stream = None if self._rules.alone else self._dial()
+        if self._warm is not None:
+            self._warm.on_change = self._on_fork_server_change
 
     @property
     def report(self) -> Report:
         """The whole present state."""
         watch = self._watch
         report = present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
-        return replace(report, drill=self._drill)
+        fork_server_error = self._warm.error if self._warm is not None else None
+        return replace(report, drill=self._drill, fork_server_error=fork_server_error)
 
     async def run(self, early: Sequence[int] = ()) -> int:
         """Until the pod's work is over; the exit code. `early`: signals that came before we could listen."""
@@ -166,6 +169,11 @@ class App:
             return None
         environment = parent_environment(self._worker, self._processes, self._environment)
         return Warm(modules, environment, self._output.say, self._memory.excuse)
+
+    def _on_fork_server_change(self) -> None:
+        if self._warm is not None and self._warm.ready:
+            self._spares.replenish()
+        self._changed(urgent=True)
 
     def _make_watch(self) -> Watch:
         run, spinning = self._worker.run, visible_gpus(self._environment) > 0
@@ -279,7 +287,9 @@ class App:
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
         """What new ranks will stand on: the job's directory, and the process that they are forked from."""
-        awaited = (self._volume_ready, *((self._warm.decided,) if self._warm is not None else ()))
+        # A fork server that is being replaced must not delay a recovery that needs no new process.
+        forks = members.processes_per_worker > len(self._agent.live) + self._supervisor.spares
+        awaited = (self._volume_ready, *((self._warm.decided,) if self._warm is not None and forks else ()))
         for thing in awaited:
             if not thing.done():
                 thing.add_done_callback(lambda _: self._start_when_ready(members, group_rank))

@@ -34,13 +34,19 @@ class Spares:
         self._is_over, self._say = is_over, say
         self._loop = asyncio.get_running_loop()
         self._making: asyncio.TimerHandle | None = None
+        self._wanted = 0
         self._guarding = False
         self._in_the_way = False
         """One had to be ended: the ranks need more at times than could be seen."""
 
     def keep(self, count: int) -> None:
         """Have so many, soon."""
+        self._wanted = count
         self._later(SPARE_SECONDS, count)
+
+    def replenish(self) -> None:
+        """Start the spares that could not be forked while the fork server was unavailable."""
+        self.keep(self._wanted)
 
     def _later(self, seconds: float, count: int) -> None:
         if self._making is not None:

@@ -2,7 +2,7 @@
 
 The parent is started with the agent, so that the import overlaps with waiting for the group, and every later start of
 a rank costs milliseconds. It is a convenience, never a condition: whatever goes wrong with it, the rank is executed as
-a program of its own, and a new parent is made behind it. Of commands only `python file.py` and
+a program of its own, `Warm.error` gives the reason, and a new parent is started with a back-off. Of commands only `python file.py` and
 `python -m module` are forked (`launch.preload`); others are executed.
 """
 
@@ -15,10 +15,11 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from disttrain_contract.exits import describe, from_signal
 from disttrain_runtime import blas_threads
 from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.execute import Ends, disowned, execute
@@ -29,12 +30,25 @@ from disttrain_runtime.agent.lines import LineBuffer
 PARENT_MODULE = "disttrain_runtime.warm_parent"
 READY_SECONDS = 60.0
 """How long ranks wait for the import. An executed rank would have to import the same: as long as the parent makes
-progress, waiting is never slower. A minute is what a cold image on a slow disk takes; beyond that it hangs."""
+progress, waiting is never slower. A minute is what a cold image on a slow disk takes; beyond that it may hang."""
+START_TIMEOUT_SECONDS = 600.0
+"""A fork server that is still importing after this long is replaced. Until then it may only be on a busy node."""
 ANSWER_SECONDS = 2.0
 """For one fork, which takes milliseconds: what an import costs at best, so waiting longer could gain nothing, and well
 below the six seconds of silence after which the operator gives this agent up (it does nothing else meanwhile)."""
-REPLACEMENTS = 3
-"""New parents in a pod's life. Each costs an import beside the training; if they keep dying, something wants them to."""
+RETRY_SECONDS = (0.0, 1.0, 10.0, 60.0, 300.0)
+"""Delays before a new fork server is started, by the number of consecutive failures. The last one repeats. Each
+attempt takes CPU time from training to import torch."""
+IMPORT_RETRY_SECONDS = 10.0
+"""The shortest delay after a fork server has failed to start by itself, which is likely to happen again."""
+STABLE_SECONDS = 600.0
+"""A fork server that has run for this long resets the back-off."""
+
+
+def compute_retry_delay(failures: int, *, import_failed: bool) -> float:
+    """Return the seconds to wait before starting a fork server, given the number of consecutive failures (from 1)."""
+    delay = RETRY_SECONDS[min(failures, len(RETRY_SECONDS)) - 1]
+    return max(delay, IMPORT_RETRY_SECONDS) if import_failed else delay
 
 
 @dataclass
@@ -49,6 +63,7 @@ class _Parent:
     unwanted: bool = False
     """We have killed it."""
     lines: LineBuffer = field(default_factory=LineBuffer)
+    last_line: str = ""
 
 
 class Warm:
@@ -67,16 +82,25 @@ class Warm:
         self._say = say
         self.on_killed = on_killed
         self._loop = asyncio.get_running_loop()
-        self._left = REPLACEMENTS
+        self.error: str | None = None
+        """Why ranks cannot be forked. Set at a failure, and cleared when a fork server is ready."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `error` changes or a fork server becomes ready."""
+        self._failures = 0
         self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self.decided: asyncio.Future[None] = self._loop.create_future()
-        """Done when there is nothing to wait for: the parent is ready, or gone."""
+        """Done when there is nothing to wait for: the parent is ready, late, or gone."""
         self._parent: _Parent | None = None
 
     def start(self) -> None:
         """Make the parent. Called by the supervisor, once it would notice its end."""
-        self._parent = self._make()
+        try:
+            self._parent = self._make()
+        except OSError as error:
+            self._set_error(f"the fork server could not be started: {error}")
+            self._decide()
+            self._retry(import_failed=True)
 
     @property
     def pid(self) -> int | None:
@@ -94,7 +118,7 @@ class Warm:
         return execute(spec, ends) if pid is None else pid
 
     def ended(self, status: int) -> None:
-        """The parent is reaped. Make a new one, unless this one could not even import."""
+        """The parent is reaped. Start a new one, now or after a back-off."""
         parent, self._parent = self._parent, None
         if parent is None:
             return
@@ -108,17 +132,40 @@ class Warm:
             return
         if status == -signal.SIGKILL and not parent.unwanted:
             self.on_killed()
-        again = parent.ready and self._left > 0
-        self._say(f"the warm parent ended ({status}); {'making a new one' if again else 'ranks will be executed'}")
-        if again:
-            self._left -= 1
-            self.decided = self._loop.create_future()
-            self._parent = self._make()
+        if not parent.unwanted:
+            detail = f": {parent.last_line}" if status > 0 and parent.last_line else ""
+            self._set_error(
+                f"the fork server ended with {describe(from_signal(-status) if status < 0 else status)}{detail}"
+            )
+        if parent.ready and self._loop.time() - parent.since >= STABLE_SECONDS:
+            self._failures = 0
+        delay = self._retry(import_failed=not parent.ready and status >= 0, wait=parent.ready)
+        self._say(f"the warm parent ended ({status}); {'ranks will be executed' if delay else 'making a new one'}")
 
     def close(self) -> None:
         """No more ranks will be started."""
         self._closed = True
+        self._cancel_timer()
         self._kill()
+
+    def _retry(self, *, import_failed: bool, wait: bool = False) -> float:
+        """Schedule a new fork server and return the delay in seconds. With `wait`, ranks wait for an immediate one."""
+        self._failures += 1
+        delay = compute_retry_delay(self._failures, import_failed=import_failed)
+        if delay:
+            self._say(f"starting a new fork server in {delay:g} s")
+            self._timer = self._loop.call_later(delay, self.start)
+            return delay
+        if wait:
+            self.decided = self._loop.create_future()
+        self.start()
+        return delay
+
+    def _set_error(self, error: str | None) -> None:
+        if error is not None and error != self.error:
+            self._say(f"fast restarts are off: {error}")
+        self.error = error
+        self.on_change()
 
     def _fork(self, spec: RankSpec, ends: Ends) -> int | None:
         parent = self._parent
@@ -131,23 +178,21 @@ class Warm:
             return ask(parent.line, spec, ends, ANSWER_SECONDS)
         except (OSError, ValueError) as error:
             self._say(f"the warm parent did not fork rank {spec.rank}: {error}; it is executed instead")
+            reason = f"took more than {ANSWER_SECONDS:g} s" if isinstance(error, TimeoutError) else f"failed ({error})"
+            self._set_error(f"the fork server {reason} to start a rank")
             self._kill()
             return None
 
-    def _make(self) -> _Parent | None:
-        ours, theirs = socket.socketpair()
-        reading, writing = os.pipe()
-        try:
+    def _make(self) -> _Parent:
+        with ExitStack() as on_error, ExitStack() as child_ends:
+            ours, theirs = socket.socketpair()
+            on_error.enter_context(ours)
+            child_ends.enter_context(theirs)
+            reading, writing = os.pipe()
+            on_error.callback(os.close, reading)
+            child_ends.callback(os.close, writing)
             pid = self._execute(theirs.fileno(), writing)
-        except OSError as error:
-            self._say(f"no warm parent: {error}")
-            ours.close()
-            os.close(reading)
-            self._decide()
-            return None
-        finally:
-            theirs.close()
-            os.close(writing)
+            on_error.pop_all()
         os.set_blocking(reading, False)
         parent = _Parent(pid, ours, reading, self._loop.time())
         self._loop.add_reader(ours.fileno(), self._spoken, parent)
@@ -174,11 +219,12 @@ class Warm:
         self._loop.remove_reader(parent.line.fileno())
         with suppress(OSError):
             parent.ready = bool(parent.line.recv(64))
-        if parent.ready:
+        if self.ready:
             self._say(
                 f"{self._modules[0]} is imported, in {self._loop.time() - parent.since:.1f} s: ranks are forked from it"
             )
             self._decide()
+            self._set_error(None)
 
     def _hear(self, parent: _Parent) -> None:
         """What it prints is about its imports, or about what it cannot do."""
@@ -189,19 +235,24 @@ class Warm:
         if not data:
             self._loop.remove_reader(parent.output)
         for line in parent.lines.feed(data) if data else parent.lines.flush():
-            self._say(f"warm parent: {line.decode(errors='replace')}")
+            parent.last_line = line.decode(errors="replace")
+            self._say(f"warm parent: {parent.last_line}")
 
     def _too_late(self) -> None:
-        self._say(f"the warm parent is not ready after {READY_SECONDS:.0f} s: ranks will be executed")
-        self._kill()
+        """Stop waiting, but let the import go on: on a busy node a new fork server would be just as slow."""
+        self._set_error(f"the fork server was not ready within {READY_SECONDS:g} s")
         self._decide()
+        self._timer = self._loop.call_later(START_TIMEOUT_SECONDS - READY_SECONDS, self._kill)
 
     def _decide(self) -> None:
+        self._cancel_timer()
+        if not self.decided.done():
+            self.decided.set_result(None)
+
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if not self.decided.done():
-            self.decided.set_result(None)
 
     def _kill(self) -> None:
         if self._parent is not None:  # so it is not reaped, and its number is its own

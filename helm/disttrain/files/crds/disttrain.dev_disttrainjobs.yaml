@@ -2037,7 +2037,7 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Admitted, WorkersReady, StandbyReady, Running, Restarting, Checkpointed, RemoteCopied,
+                      description: Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, RemoteCopied,
                         RestoreVerified, Straggler, Learning, Suspended, Succeeded or Failed.
                       maxLength: 316
                       type: string
