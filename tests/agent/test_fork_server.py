@@ -64,6 +64,7 @@ async def test_fork_server_is_always_replaced() -> None:
     await assert_forks_again(stage)
 
 
+@pytest.mark.more
 @in_a_process_of_its_own
 async def test_stable_fork_server_resets_back_off() -> None:
     warm.RETRY_SECONDS, warm.STABLE_SECONDS = (0.0, 300.0), 0.0
@@ -86,6 +87,7 @@ async def test_slow_fork_server_is_used_once_ready() -> None:
     assert stage.parent == slow
 
 
+@pytest.mark.more
 @in_a_process_of_its_own
 async def test_hung_import_is_retried() -> None:
     warm.READY_SECONDS, warm.START_TIMEOUT_SECONDS = 0.05, 0.1
@@ -107,6 +109,7 @@ async def test_failed_import_is_retried() -> None:
     await assert_forks_again(stage)
 
 
+@pytest.mark.more
 @in_a_process_of_its_own
 async def test_failed_spawn_is_retried() -> None:
     warm.IMPORT_RETRY_SECONDS = 0.01
