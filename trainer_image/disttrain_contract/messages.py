@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.drill import Strike
+from disttrain_contract.drill import DrillReport, Strike
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Stall
 
@@ -24,6 +24,8 @@ MAX_MESSAGE_BYTES = 64 * 1024
 MAX_TRACEBACK = 6000
 MAX_TEXT = 1000
 """Any other text: one line for a condition, a path, a digest."""
+MAX_AGENT_ERROR = 300
+"""An error of the agent itself. It must leave room for a rank's traceback in the termination message."""
 MAX_METRICS = 32
 """Per report, so that status stays small."""
 MAX_METRIC_NAME = 64
@@ -212,6 +214,10 @@ class Report:
     """Whether all ranks of the pod have been waiting for others for a while. None: they show no signs of life to tell by."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
+    drill: DrillReport | None = None
+    """The latest planned fault of this incarnation."""
+    fork_server_error: str | None = None
+    """Why this pod cannot fork ranks at the moment, which makes its restarts slow."""
     version: int = VERSION
 
 
@@ -354,7 +360,7 @@ def bounded(report: Report) -> Report:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
         failure = replace(failure, stall=_brief(failure.stall), **texts)
     return replace(
-        report,
+        _truncate_agent_errors(report),
         progress=progress,
         checkpoint=checkpoint,
         checkpoint_problem=problem,
@@ -363,6 +369,13 @@ def bounded(report: Report) -> Report:
         failure=failure,
         stall=_brief(report.stall),
     )
+
+
+def _truncate_agent_errors(report: Report) -> Report:
+    drill, error = report.drill, report.fork_server_error
+    if drill is not None and drill.error is not None:
+        drill = replace(drill, error=drill.error[:MAX_AGENT_ERROR])
+    return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])
 
 
 def _brief(stall: Stall | None) -> Stall | None:

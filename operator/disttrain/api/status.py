@@ -19,7 +19,7 @@ class Condition(ApiModel):
     """metav1.Condition."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="Admitted, WorkersReady, StandbyReady, Running, Restarting, Checkpointed, RemoteCopied, RestoreVerified, Straggler, Learning, Suspended, Succeeded or Failed."
+        description="Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, RemoteCopied, RestoreVerified, Straggler, Learning, Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
@@ -221,6 +221,11 @@ class DrillResult(ApiModel):
     )
     pod: Text | None = Field(None, description="The same: the pod that was hit.")
     rank: Steps | None = Field(None, description="The same: the rank.")
+    injected: bool | None = Field(
+        None,
+        description="Whether a fault of spec.drill happened. If false, cause gives the reason, and where and step are "
+        "only what was planned. Unset while the fault is pending, or if it could not be confirmed.",
+    )
 
 
 class DistTrainJobStatus(ApiModel):

@@ -8,14 +8,14 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from threading import Thread
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
-from disttrain_contract.drill import SILENCE, SILENT_SECONDS, Strike
+from disttrain_contract.drill import SILENCE, SILENT_SECONDS, DrillReport, Strike
 from disttrain_contract.env import IMAGE_DIGEST, WorkerEnv
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
@@ -97,6 +97,7 @@ class App:
         )
         self._agent = d.Agent()
         self._told = Told()
+        self._drill: DrillReport | None = None
         self._processes = processes_per_worker(worker.run.processes_per_worker, visible_gpus(environment))
         self._memory = OomKills(memory_group())
         self._timer: asyncio.TimerHandle | None = None
@@ -111,12 +112,16 @@ class App:
         self._spares = Spares(self._supervisor, self._memory, spare, self._is_over, self._output.say)
         self._watch = self._make_watch()
         self._stream = None if self._rules.alone else self._dial()
+        if self._warm is not None:
+            self._warm.on_change = self._on_fork_server_change
 
     @property
     def report(self) -> Report:
         """The whole present state."""
         watch = self._watch
-        return present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
+        report = present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
+        fork_server_error = self._warm.error if self._warm is not None else None
+        return replace(report, drill=self._drill, fork_server_error=fork_server_error)
 
     async def run(self, early: Sequence[int] = ()) -> int:
         """Until the pod's work is over; the exit code. `early`: signals that came before we could listen."""
@@ -168,6 +173,11 @@ class App:
         environment = parent_environment(self._worker, self._processes, self._environment)
         return Warm(modules, environment, self._output.say, self._memory.excuse)
 
+    def _on_fork_server_change(self) -> None:
+        if self._warm is not None and self._warm.ready:
+            self._spares.replenish()
+        self._changed(urgent=True)
+
     def _make_watch(self) -> Watch:
         run, spinning = self._worker.run, visible_gpus(self._environment) > 0
         rules = hang.Rules(timeout=run.hang_timeout_seconds, spinning=spinning, scripts=run.entrypoint is None)
@@ -207,6 +217,7 @@ class App:
         self._agent, actions = d.decide(self._rules, before, event, self._loop.time())
         if self._agent.incarnation != before.incarnation:
             self._told = self._told.next_incarnation()
+            self._drill = None
             self._watch.begin()
             self._output.incarnation = self._agent.incarnation
             if self._agent.state is AgentState.IDLE:
@@ -242,19 +253,32 @@ class App:
                 self._output.say(
                     f"{drill.fault} of rank {drill.rank}: a fire drill that the job has planned (spec.drill)"
                 )
-                Thread(target=self._break, args=(drill,), daemon=True).start()
+                self._record_drill(self._agent.incarnation, DrillReport(request=drill))
+                Thread(target=self._break, args=(drill, self._agent.incarnation), daemon=True).start()
             case d.Leave(code):
                 if not self._leaving.done():
                     self._leaving.set_result(code)
 
-    def _break(self, drill: Strike) -> None:
+    def _break(self, drill: Strike, incarnation: int) -> None:
         """On a thread of its own."""
         from disttrain_runtime.drill import carry_out  # hardly any agent needs it
 
         def say(line: str) -> None:
             self._loop.call_soon_threadsafe(self._output.say, f"fire drill: {line}")
 
-        carry_out(drill, say)
+        def report(outcome: DrillReport) -> None:
+            self._loop.call_soon_threadsafe(self._record_drill, incarnation, outcome)
+
+        def is_cancelled() -> bool:
+            agent = self._agent
+            return agent.incarnation != incarnation or agent.state is not AgentState.RUNNING or self._is_over()
+
+        carry_out(drill, say, report, is_cancelled)
+
+    def _record_drill(self, incarnation: int, outcome: DrillReport) -> None:
+        if incarnation == self._agent.incarnation:
+            self._drill = outcome
+            self._changed(urgent=True)
 
     def _protect_previous_logs(self, members: Membership) -> None:
         worker, directory = self._worker, job_directory(self._worker)
@@ -274,7 +298,9 @@ class App:
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
         """What new ranks will stand on: the job's directory, and the process that they are forked from."""
-        awaited = (self._volume_ready, *((self._warm.decided,) if self._warm is not None else ()))
+        # A fork server that is being replaced must not delay a recovery that needs no new process.
+        forks = members.processes_per_worker > len(self._agent.live) + self._supervisor.spares
+        awaited = (self._volume_ready, *((self._warm.decided,) if self._warm is not None and forks else ()))
         for thing in awaited:
             if not thing.done():
                 thing.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
