@@ -23,6 +23,11 @@ VICTIM = """\
 [rank0]:   File "/app/train.py", line 9, in <module>
 [rank0]: RuntimeError: [/gloo/transport/tcp/pair.cc:561] Connection closed by peer [127.0.0.1]:33498.
 """
+TIMED_OUT = """\
+[rank0]: Traceback (most recent call last):
+[rank0]:   File "/app/train.py", line 9, in <module>
+[rank0]: RuntimeError: Application timeout caused pair closure
+"""
 CHAIN = """\
 [rank0]: Traceback (most recent call last):
 [rank0]:   File "/app/train.py", line 8, in <module>
@@ -87,6 +92,7 @@ Root Cause (first observed failure):
         pytest.param(
             CHAIN + VICTIM, 1, FailureClass.NETWORK, 1, "RuntimeError: [/gloo/", id="while it handled something"
         ),
+        pytest.param(TIMED_OUT, 1, FailureClass.NETWORK, 1, "RuntimeError: Application", id="after a timeout"),
         pytest.param(VICTIM, -9, FailureClass.SIGNAL, 137, "exit code 137 (SIGKILL)", id="a kill"),
         pytest.param(
             CRASH + VICTIM, -11, FailureClass.SIGNAL, 139, "exit code 139 (SIGSEGV): Segmentation", id="a crash"

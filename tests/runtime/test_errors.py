@@ -28,6 +28,7 @@ class OutOfMemoryError(RuntimeError):
         (RuntimeError("shapes do not match"), "CodeError", 1),
         (ConnectionResetError("the user's own download"), "Outage", 1),
         (RuntimeError(GLOO), "Network", 1),
+        (RuntimeError("Application timeout caused pair closure"), "Network", 1),
         (DistBackendError("NCCL error in ProcessGroupNCCL.cpp"), "Network", 1),
         (RuntimeError("NCCL communicator was aborted after a previous error"), "Network", 1),
         (RuntimeError("Failed to initialize NCCL communicator: invalid usage"), "CodeError", 1),

@@ -119,7 +119,13 @@ NCCL_VICTIM_TEXTS = (
 )  # fmt: skip
 """What NCCL, and torch around it, say in a rank that has lost another one."""
 
-VICTIM_TEXTS = ("/gloo/transport/", "gloo::", "Gloo connectFullMesh failed", "[c10d]", "NCCL error", *NCCL_VICTIM_TEXTS)
+GLOO_CLOSED_AFTER_TIMEOUT = "Application timeout caused pair closure"
+"""What gloo raises, without its source path, for every other operation on a group in which one has timed out."""
+
+VICTIM_TEXTS = (
+    "/gloo/transport/", "gloo::", "Gloo connectFullMesh failed", GLOO_CLOSED_AFTER_TIMEOUT, "[c10d]", "NCCL error",
+    *NCCL_VICTIM_TEXTS,
+)  # fmt: skip
 """How the same thing reads when it arrives as a bare RuntimeError: gloo prints its source path. Not all that NCCL says at the start, which may
 be about its configuration."""
 

@@ -7,9 +7,9 @@ it should stop. Here every wait is a loop that looks; what is left to the librar
 from __future__ import annotations
 
 import encodings.idna  # noqa: F401 - else the first look at an address imports it, while the group waits for this rank
+import math
 import os
 import socket
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -18,17 +18,21 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
+from torch.distributed.constants import default_pg_timeout
 
 from disttrain_runtime.agent.devices import visible_gpus
 from disttrain_runtime.config import Place
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
-from disttrain_runtime.gloo_threads import patient_threads
 from disttrain_runtime.groups import Group, leave_group
+from disttrain_runtime.process_group import init_default_group
 
-TIMEOUT = timedelta(minutes=30)
-"""torch's own default for gloo. A dead peer is seen at once by its closed connection; this only ends what nobody watches."""
+TIMEOUT = default_pg_timeout
+"""The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.
+A dead peer is detected at once by its closed connection, and a hung one by the agent."""
 CONNECT = timedelta(seconds=10)
 """For everybody to connect to everybody, once all are there. Who dies in these milliseconds is not always noticed."""
+_RANKS_PER_CONNECT = 16
+"""gloo connects to one peer after another, so a larger group gets `CONNECT` once for every this many ranks."""
 _KNOCK = timedelta(seconds=1)
 """A node that is cut off swallows the knock; meanwhile nobody looks whether a newer group is called for."""
 _PAUSE = 0.002
@@ -60,11 +64,10 @@ def form_group(place: Place, over: Callable[[], bool]) -> Group:
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     store = _meet(place, over)
-    hook = sys.excepthook
-    with patient_threads():
-        dist.init_process_group(backend, store=store, rank=place.rank, world_size=place.world_size, timeout=CONNECT)
-    sys.excepthook = hook  # torch wraps it once more for every group, and none would ever go
-    dist.distributed_c10d.set_timeout(TIMEOUT)
+    connect_timeout = CONNECT * math.ceil(place.world_size / _RANKS_PER_CONNECT)
+    init_default_group(
+        backend, store, place.rank, place.world_size, timeout=TIMEOUT, connect_timeout=connect_timeout, cancelled=over
+    )
     return Group(place.rank, place.world_size, device, place.per_worker)
 
 
