@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -249,7 +250,7 @@ class Pipeline(Parted):
         """One for each shape of microbatch: buffers are made once."""
         key = signature(cut[0].inputs)
         if key not in self._schedules:
-            between = self._between(cut[0].inputs)
+            between = self._between({}, cut[0].inputs)
             group, shared = self._mesh.ranks(STAGE), TENSOR in self.cut_axes()
             kind = EarlyStage if self.device.type == "cpu" else Stage
             stages = [
@@ -261,9 +262,15 @@ class Pipeline(Parted):
             self._schedules[key] = make_schedule(self._plan.schedule, stages, self._count, self._loss)
         return self._schedules[key]
 
-    def _between(self, inputs: Any) -> list[Boundary]:
-        """What passes from run to run; the runs that are here cast to it."""
-        found = boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
+    def _between(self, cache: dict[Any, list[Boundary]], inputs: Any) -> list[Boundary]:
+        """What passes from run to run; the runs that are here cast to it.
+
+        Results are kept in `cache` by the shape of the inputs. Finding them runs the whole model on the meta device,
+        where torch's operators are written in Python and take longer than a real forward pass of a small batch.
+        """
+        if (key := signature(inputs)) not in cache:
+            cache[key] = boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
+        found = cache[key]
         for number, chunk in self._chunks.items():
             chunk.dtypes = [t.dtype for t in found[number]]
         return found
@@ -272,7 +279,7 @@ class Pipeline(Parted):
     def evaluation_model(self) -> nn.Module:
         """Outputs come out of the last run of layers only; `seat` says who has it."""
         homes = [self._home(number) for number in range(self._runs)]
-        return Relay(self._chunks, homes, self._mesh.ranks(STAGE), self.device, self._between)
+        return Relay(self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {}))
 
     def _home(self, number: int) -> int:
         return home(number, self._plan.stages, self._plan.schedule)
