@@ -22,8 +22,8 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.groups import Group
 from disttrain_runtime.rendezvous import alone
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.original import apart_from
 from disttrain_runtime.strategies.parted import Parted
+from disttrain_runtime.strategies.stale_model import StaleModelGuard
 from disttrain_runtime.task import Loss, Task
 from support import split_tasks
 from support.gloo_ranks import Ranks
@@ -53,12 +53,16 @@ def test_only_a_loss_that_uses_the_models_parameters_is_refused() -> None:
     def scaled(layer: nn.Module) -> Loss:
         return lambda outputs, targets: weighted(layer(outputs), targets)
 
-    for loss in (weighted, scaled(learnable), scaled(deepcopy(model[1]).requires_grad_(requires_grad=False))):
-        given = apart_from(model, loss)(trained(inputs), targets)
-        assert torch.equal(given, loss(trained(inputs), targets))
+    losses = (weighted, scaled(learnable), scaled(deepcopy(model[1]).requires_grad_(requires_grad=False)))
+    expected = [loss(trained(inputs), targets) for loss in losses]
+    guard = StaleModelGuard(model)
+    with guard.suspended():
+        guard.track(list(trained.modules()))
+    for loss, value in zip(losses, expected, strict=True):
+        assert torch.equal(loss(trained(inputs), targets), value)
     for outputs in (trained(inputs), trained(inputs).detach().requires_grad_()):
         with pytest.raises(TaskError, match="uses the model's parameter '1.(weight|bias)'"):
-            apart_from(model, scaled(model[1]))(outputs, targets)
+            scaled(model[1])(outputs, targets)
 
 
 @pytest.mark.parametrize("privacy", [None, PRIVACY])

@@ -18,10 +18,11 @@ class Relay(nn.Module):
     """All ranks of a replica call it with the same inputs; who has the last run gets the outputs, the others None."""
 
     def __init__(
-        self, chunks: Mapping[int, Chunk], homes: Sequence[int], group: dist.ProcessGroup, device: torch.device,
-        between: Callable[[Any], list[Boundary]],
+        self, model: nn.Module, chunks: Mapping[int, Chunk], homes: Sequence[int], group: dist.ProcessGroup,
+        device: torch.device, between: Callable[[Any], list[Boundary]],
     ) -> None:  # fmt: skip
         super().__init__()
+        self.model = model  # Registered so that eval() reaches the whole model: a loss may read `model.training`.
         self.chunks = nn.ModuleList([chunk for _, chunk in sorted(chunks.items())])
         self._numbers = sorted(chunks)
         self._homes, self._group, self._device, self._between = homes, group, device, between

@@ -7,10 +7,9 @@ state has the same names in every split, and a checkpoint is the whole model's, 
 
 from __future__ import annotations
 
-import copy
 import json
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -31,8 +30,9 @@ from disttrain_runtime.strategies.compression.half import Narrow, narrowing, rem
 from disttrain_runtime.strategies.compression.parts import PartCompressor
 from disttrain_runtime.strategies.cut_tensors import fill, is_cut, joined_to, own_part, parted_like, plain, slice_of
 from disttrain_runtime.strategies.mesh import TENSOR
-from disttrain_runtime.strategies.original import apart_from, require_tensors
+from disttrain_runtime.strategies.original import require_tensors
 from disttrain_runtime.strategies.replica import Replica, bare
+from disttrain_runtime.strategies.stale_model import StaleModelGuard
 from disttrain_runtime.strategies.strategy import OWN
 from disttrain_runtime.survivors import collect
 from disttrain_runtime.task import Task
@@ -54,8 +54,11 @@ class Parted(Replica):
         self.part_held = 0
         """Which part this is: of the group in which it was cut."""
         require_tensors(task.model)
+        self._state_names = list(bare(task.model).state_dict())
         super().__init__(task, config, device)
-        self.task = replace(task, loss=apart_from(task.model, task.loss))
+        self._stale_guard = StaleModelGuard(task.model)
+        # The optimizer factory is given the original's parameters, and may read them to initialize its state.
+        self.task = replace(task, optimizer=self._stale_guard.suspended()(task.optimizer))
         self._batch_norms.forget()
 
     @override
@@ -75,6 +78,10 @@ class Parted(Replica):
     def parts(self) -> int:
         """How many ranks of the present group hold a whole model together: rank r holds part r modulo this."""
 
+    def find_remote_modules(self) -> Collection[nn.Module]:
+        """Return the modules of `self.model` whose forward pass runs only on other ranks."""
+        return ()
+
     def cuts(self) -> Mapping[str, Any]:
         """What else decides which rank holds what: plain values."""
         return {}
@@ -89,7 +96,11 @@ class Parted(Replica):
     def cut_anew(self) -> None:
         """Begin with this rank's part of a copy of the task's model. A collective."""
         self.precision, unsent = Precision(self.config.precision, self.device), self._unsent()
-        self.adopt(self.part(copy.deepcopy(self.task.model)))
+        with self._stale_guard.suspended():
+            model = self._stale_guard.copy_model()
+            modules = list(model.modules())
+            self.adopt(self.part(model))
+            self._stale_guard.track(modules, self.find_remote_modules())
         self._ready = False
         self._layout, self.part_held = {"parts": self.parts, **self.cuts()}, self.group.rank % self.parts
         self.quiet_until_update = frozenset({self._key})
@@ -131,9 +142,10 @@ class Parted(Replica):
 
     @override
     def equalise(self) -> None:
-        self.group.equalise(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
-        self._compressor = None
-        self.cut_anew()
+        with self._stale_guard.suspended():
+            self.group.equalise(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
+            self._compressor = None
+            self.cut_anew()
 
     @override
     def state(self) -> Mapping[str, Any]:
@@ -174,7 +186,7 @@ class Parted(Replica):
         if not self.group.leads:
             return {}
         model = join(found)["model"]
-        return {"model": {name: model[name] for name in bare(self.task.model).state_dict()}}
+        return {"model": {name: model[name] for name in self._state_names}}
 
     @override
     def restless(self) -> Iterable[Tensor]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -178,6 +178,11 @@ class Pipeline(Parted):
                 spread(chunk, self._mesh.axis(*self._over), policy, keep=True, narrow=narrow)
         return model
 
+    @override
+    def find_remote_modules(self) -> Collection[nn.Module]:
+        local = {module for chunk in self._chunks.values() for module in chunk.modules()}
+        return {module for _, layer in chain_of(self.model) for module in layer.modules()} - local
+
     def _agree_on_bounds(self) -> list[Run]:
         """What rank 0 measured counts: clocks differ."""
         if self._plan.split or self._told:
@@ -279,7 +284,7 @@ class Pipeline(Parted):
     def evaluation_model(self) -> nn.Module:
         """Outputs come out of the last run of layers only; `seat` says who has it."""
         homes = [self._home(number) for number in range(self._runs)]
-        return Relay(self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {}))
+        return Relay(self.model, self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {}))
 
     def _home(self, number: int) -> int:
         return home(number, self._plan.stages, self._plan.schedule)

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import reduce
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.strategies.cut_tensors import own_part
 from disttrain_runtime.strategies.optimizers import optimizer_of
+from disttrain_runtime.strategies.stale_model import ServerUpdateGuard
 from disttrain_runtime.task import Task
 
 Total = Callable[[float], float]
@@ -44,6 +47,7 @@ class ShardServer:
         # The optimizer may treat parameters by their shape or place, so it sees all; those of others have no memory.
         held = {id(p): _like(p, "cpu" if id(p) in mine else "meta") for p in model.parameters()}
         self._optimizer, self._schedule = optimizer_of(task, list(held.values()))
+        self._guard = ServerUpdateGuard(task.model)
         self._own = [held[id(parameter)] for parameter in own]
         self._names = {name: held[id(p)] for name, p in model.named_parameters() if id(p) in mine}
         order = [p for group in self._optimizer.param_groups for p in group["params"]]
@@ -68,9 +72,11 @@ class ShardServer:
         for parameter, part in zip(self._own, cut(gradient, self._own), strict=True):
             parameter.grad = part.to(parameter.dtype)
         if math.isfinite(norm) or not self._scaled:
-            self._optimizer.step()
+            with self._guard if _runs_task_code(self._optimizer) else nullcontext():
+                self._optimizer.step()
         if self._schedule is not None:
-            self._schedule.step()
+            with self._guard:
+                self._schedule.step()
         for parameter in self._own:
             parameter.grad = None
         flat(self._own, into)
@@ -111,6 +117,11 @@ def cut(row: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """The inverse."""
     parts = torch.split(row, [tensor.numel() for tensor in like])
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+
+def _runs_task_code(optimizer: Optimizer) -> bool:
+    hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    return bool(hooks) or not type(optimizer).__module__.startswith("torch.optim.")
 
 
 def _taken(value: Tensor) -> Tensor:
