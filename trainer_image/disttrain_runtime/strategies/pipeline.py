@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -177,6 +178,11 @@ class Pipeline(Parted):
                 spread(chunk, self._mesh.axis(*self._over), policy, keep=True, narrow=narrow)
         return model
 
+    @override
+    def find_remote_modules(self) -> Collection[nn.Module]:
+        local = {module for chunk in self._chunks.values() for module in chunk.modules()}
+        return {module for _, layer in chain_of(self.model) for module in layer.modules()} - local
+
     def _agree_on_bounds(self) -> list[Run]:
         """What rank 0 measured counts: clocks differ."""
         if self._plan.split or self._told:
@@ -249,7 +255,7 @@ class Pipeline(Parted):
         """One for each shape of microbatch: buffers are made once."""
         key = signature(cut[0].inputs)
         if key not in self._schedules:
-            between = self._between(cut[0].inputs)
+            between = self._between({}, cut[0].inputs)
             group, shared = self._mesh.ranks(STAGE), TENSOR in self.cut_axes()
             kind = EarlyStage if self.device.type == "cpu" else Stage
             stages = [
@@ -261,9 +267,15 @@ class Pipeline(Parted):
             self._schedules[key] = make_schedule(self._plan.schedule, stages, self._count, self._loss)
         return self._schedules[key]
 
-    def _between(self, inputs: Any) -> list[Boundary]:
-        """What passes from run to run; the runs that are here cast to it."""
-        found = boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
+    def _between(self, cache: dict[Any, list[Boundary]], inputs: Any) -> list[Boundary]:
+        """What passes from run to run; the runs that are here cast to it.
+
+        Results are kept in `cache` by the shape of the inputs. Finding them runs the whole model on the meta device,
+        where torch's operators are written in Python and take longer than a real forward pass of a small batch.
+        """
+        if (key := signature(inputs)) not in cache:
+            cache[key] = boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
+        found = cache[key]
         for number, chunk in self._chunks.items():
             chunk.dtypes = [t.dtype for t in found[number]]
         return found
@@ -272,7 +284,7 @@ class Pipeline(Parted):
     def evaluation_model(self) -> nn.Module:
         """Outputs come out of the last run of layers only; `seat` says who has it."""
         homes = [self._home(number) for number in range(self._runs)]
-        return Relay(self._chunks, homes, self._mesh.ranks(STAGE), self.device, self._between)
+        return Relay(self.model, self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {}))
 
     def _home(self, number: int) -> int:
         return home(number, self._plan.stages, self._plan.schedule)
