@@ -55,6 +55,7 @@ def test_a_task_takes_the_words_as_its_arguments() -> None:
     assert (run.entrypoint, run.command, run.args, run.seed) == ("digits:build", (), ("--lr", "1"), 3)
 
 
+@pytest.mark.torch
 def test_entrypoint_trains_without_volume(tmp_path: Path) -> None:
     (tmp_path / "tiny.py").write_text(TASK)
     ended = trial("--entrypoint", "tiny:build", cwd=tmp_path)

@@ -16,6 +16,8 @@ from disttrain_operator.core.model import PlannedDrill
 from support.cases import more
 from support.planner_loop import PlannerLoop
 
+pytestmark = pytest.mark.torch
+
 AT_STEP = 60
 RUN = RunConfig(
     entrypoint="support.split_tasks:build",

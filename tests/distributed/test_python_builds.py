@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from tests.channel.rig import Rig
 
 from disttrain_contract.drill import Fault
@@ -13,6 +14,8 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_operator.core.conditions import Type, find
 from disttrain_operator.core.model import PlannedDrill
 from support.planner_loop import PlannerLoop
+
+pytestmark = pytest.mark.torch
 
 SITECUSTOMIZE = """
 import fcntl, os, pathlib, signal, sys
