@@ -118,6 +118,14 @@ def test_stale_use_is_refused(name: str) -> None:
         use(model)
 
 
+def test_nested_attribute_changed_by_forward_is_refused() -> None:
+    model = make_model()
+    model[4].losses = {"router": []}
+    guard_model(model)[4].losses["router"].append(torch.ones(()))
+    with pytest.raises(TaskError, match="attribute '4.losses'"):
+        sum(model[4].losses["router"])
+
+
 def test_alias_taken_before_training_is_refused() -> None:
     model = make_model()
     state, transposed = model.state_dict(), model[2].weight.t()
@@ -184,6 +192,10 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
     """Build a task that uses its model through a closure in the way that `use` names."""
     model, recorder = make_model(), Recorder()
     average, first = AveragedModel(model), model[0].weight
+    config = model[4].config if use == "shared-config" else None
+    outputs_of_gate = model[4].outputs if use == "shared-list" else []
+    if use == "config-with-function":
+        model[4].config.activation = torch.tanh
     means = [torch.zeros_like(p) for p in model.parameters()]
 
     def after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
@@ -192,6 +204,10 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
                 mean.lerp_(parameter.detach(), 0.5)
         elif use == "averaged-model":
             average.update_parameters(model)
+        elif config is not None:
+            config.shift += 0.1
+        elif use == "config-with-function":
+            model[4].config.shift += 0.1
         elif use == "harmless":
             model[4].scale *= 0.9
             model[4].config.shift += 0.1
@@ -204,7 +220,7 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
         return optimizer
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-        value = cross_entropy(outputs, targets)
+        value = cross_entropy(outputs, targets) + sum(each.mean() for each in outputs_of_gate)
         if use == "penalty":
             return value + first.square().sum()
         if use == "harmless":
@@ -260,6 +276,14 @@ def test_every_kind_of_closure_is_refused(name: str) -> None:
     uses = ["averaged-model", "pre-hook", "penalty", "schedule", "forward-hook"]
     for messages in together(2, collect_errors, PARTITIONED[name], uses):
         assert ["uses the model's parameter" in message for message in messages] == [True] * len(uses)
+
+
+@pytest.mark.parametrize("name", chosen(["full", "tensor"], "full"))
+def test_change_to_shared_object_is_refused(name: str) -> None:
+    uses = {"shared-config": "'4.config'", "shared-list": "'4.outputs'", "config-with-function": "'4.config'"}
+    for messages in together(2, collect_errors, PARTITIONED[name], list(uses)):
+        for message, attribute in zip(messages, uses.values(), strict=True):
+            assert f"shares the model's attribute {attribute}" in message
 
 
 @pytest.mark.more

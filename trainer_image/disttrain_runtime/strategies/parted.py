@@ -296,6 +296,7 @@ class Parted(Replica):
         self.precision.settle(self._overflowed)
         if self.schedule is not None:
             self.schedule.step()
+        self._stale_guard.check_attributes()
         self._before = {}
 
     def norm_axes(self) -> Sequence[dist.ProcessGroup]:

@@ -4,8 +4,8 @@ Sharding, tensor parallelism and pipelines train a partitioned copy of the model
 copy of the parameters. Hooks and closures still refer to the original, so they would read old values and their writes
 would be lost. Such a use raises `TaskError`.
 
-`StaleModelGuard` replaces the classes of the original's tensors and modules, so a task that never touches the original
-runs no check at all.
+`StaleModelGuard` replaces the classes of the original's tensors and modules, so they are checked only when a task
+uses them. Lists, dicts and configuration objects cannot be intercepted that way, and are compared after each step.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from __future__ import annotations
 import copy
 import gc
 import operator
+import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -92,8 +94,7 @@ class _ModuleLink:
 
     def is_current(self, name: str) -> bool:
         """Return whether the forward passes of the counterpart have left this attribute unchanged."""
-        before, now = self.snapshots.get(name, (_MISSING,)), _snapshot(vars(self.trained).get(name, _MISSING))
-        return len(before) == len(now) and all(map(operator.is_, before, now))
+        return _is_unchanged(vars(self.trained).get(name, _MISSING), self.snapshots.get(name, (_MISSING,)))
 
     def may_be_set_elsewhere(self, name: str) -> bool:
         """Return whether a forward pass on another stage may set this attribute, which cannot be checked here."""
@@ -115,8 +116,38 @@ def _list_items(value: Any) -> Collection[Any] | None:
     )
 
 
-def _snapshot(value: Any) -> tuple[Any, ...]:
-    return (value, *(_list_items(value) or ()))
+def _snapshot(value: Any, depth: int = 4) -> tuple[Any, ...]:
+    """Return a value followed by everything that it contains, for a comparison by identity."""
+    items = (_list_items(value) if depth else None) or ()
+    if set(map(type, items)).issubset(_SCALARS):
+        return (value, *items)
+    return (value, *chain.from_iterable(_snapshot(item, depth - 1) for item in items))
+
+
+def _is_unchanged(value: Any, snapshot: tuple[Any, ...]) -> bool:
+    now = _snapshot(value)
+    return len(snapshot) == len(now) and all(map(operator.is_, snapshot, now))
+
+
+def _list_mutable_attributes(module: nn.Module) -> list[str]:
+    return [
+        name
+        for name, value in vars(module).items()
+        if name not in _MODULE_INTERNALS and type(value) is not tuple and _list_items(value) is not None
+    ]
+
+
+def _find_shared_attributes(model: nn.Module) -> set[int]:
+    """Return the IDs of mutable attributes to which something outside the model, such as a closure, also refers."""
+    values = [vars(module)[name] for module in model.modules() for name in _list_mutable_attributes(module)]
+    uses = Counter(map(id, values))
+    # An object that only this list refers to shows how many references the counting itself adds.
+    values.append(object())
+    *counts, overhead = map(sys.getrefcount, values)
+    # Each use adds two references, one from its module and one from the list.
+    return {
+        id(value) for value, count in zip(values, counts, strict=False) if count - overhead + 1 > 2 * uses[id(value)]
+    }
 
 
 def _is_plain_data(value: Any, depth: int = 4) -> bool:
@@ -259,6 +290,8 @@ class StaleModelGuard:
         self._links: dict[nn.Module, _ModuleLink] = {}
         self._guarded: list[Tensor | nn.Module] = []
         self._depth = 0
+        self._shared = _find_shared_attributes(model)
+        self._watched: list[tuple[str, Any, tuple[Any, ...]]] = []
 
     def copy_model(self) -> nn.Module:
         """Return a deep copy of the model. Call this inside `suspended()`.
@@ -291,6 +324,25 @@ class StaleModelGuard:
             )
             for (name, module), trained in zip(self._model.named_modules(), modules, strict=True)
         }
+        # A change to the original never reaches the copy. A change to the copy matters if a closure holds the original.
+        watched: dict[int, tuple[str, Any]] = {}
+        for module, link in self._links.items():
+            for name in _list_mutable_attributes(module):
+                original, copied = vars(module)[name], vars(link.trained).get(name)
+                if original is not copied:
+                    for value in (original, copied) if id(original) in self._shared else (original,):
+                        watched.setdefault(id(value), (link.prefix + name, value))
+        self._watched = [(name, value, _snapshot(value)) for name, value in watched.values()]
+
+    def check_attributes(self) -> None:
+        """Check that the original and the copy still agree on the lists, dicts and objects that the task can reach.
+
+        Raises:
+            TaskError: One of them was changed on one side only.
+        """
+        for name, value, snapshot in self._watched:
+            if not _is_unchanged(value, snapshot):
+                raise _stale_error(f"shares the model's attribute {name!r}, which has changed during training")
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
