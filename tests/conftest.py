@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -33,6 +34,11 @@ def kubeconfig() -> Path:
 # these signals would wait for ever.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+def pytest_collection_finish() -> None:
+    # A process has one fork server, and the benchmark modules set their own list when their tests are collected.
+    multiprocessing.set_forkserver_preload(["tests.support.preload"])
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -38,15 +38,12 @@ from disttrain_contract.messages import (
     encode_order,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
-from disttrain_contract.strategy import CUTS, METHODS
 from disttrain_runtime.checkpoint.fence import LOCK
 from disttrain_runtime.checkpoint.snapshot import PART
 from support import wire
 from support.command_lines import command_line
 from support.wire import Wire
 
-PRELOAD = ["disttrain_runtime.worker", "torch._dynamo", "support.gloo_tasks", "support.local_tasks"]
-PRELOAD += [home.partition(":")[0] for home in (*METHODS.values(), *CUTS.values())]
 USER = "STORY_USER"
 """In a rank's environment: the number of the user that it is."""
 DEADLINE = 90.0
@@ -54,7 +51,7 @@ DEADLINE = 90.0
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: threads that spin make every rank wait for every other
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(PRELOAD)
+_context.set_forkserver_preload(["tests.support.preload"])
 
 
 @dataclass

@@ -1,0 +1,36 @@
+"""Imports for the fork server from which test ranks start. Whatever is missing here is imported again by every rank."""
+
+import gc
+import importlib
+import sys
+from pathlib import Path
+
+# Before Python 3.13, the fork server does not inherit sys.path.
+sys.path.insert(0, str(Path(__file__).parents[1]))
+gc.disable()
+
+from disttrain_contract.strategy import CUTS, METHODS  # noqa: E402
+
+MODULES = [
+    "disttrain_runtime.worker",
+    *(home.partition(":")[0] for home in (*METHODS.values(), *CUTS.values())),
+    "disttrain_runtime.strategies.private",
+    "disttrain_runtime.strategies.private_parts",
+    "torch._dynamo",
+    "safetensors.torch",
+    "tensorboardX",
+    # A rank imports the test module that defines its function, and therefore these.
+    "pytest",
+    "hypothesis.strategies",
+    "support.gloo_group",
+    "support.gloo_tasks",
+    "support.local_tasks",
+    "support.split_tasks",
+    "support.strategy_stories",
+]
+for name in MODULES:
+    importlib.import_module(name)
+
+# Otherwise each rank's garbage collector would traverse, and thereby copy, all of these objects.
+gc.freeze()
+gc.enable()
