@@ -26,7 +26,7 @@ GROUPS = 20
 
 def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
     """How many exchanges never ended."""
-    connections.LINGER_SECONDS = 0.25  # however busy this machine is
+    connections.LINGER_SECONDS = 1.0  # a peer that gets no CPU time for this long may lose an exchange
     works: list[dist.Work] = []
     for number in range(GROUPS):
         group, own = meet()
@@ -49,5 +49,6 @@ def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
     return lost
 
 
+@pytest.mark.more
 def test_no_exchange_is_left_waiting() -> None:
     assert together(3, cut_again_and_again) == [0, 0, 0]

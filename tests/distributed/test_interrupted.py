@@ -96,6 +96,8 @@ def test_a_rank_that_was_cut_off_does_not_finish_its_backward_pass_and_no_bit_is
             with door:
                 ranks.told.messages.clear()
                 ranks.kill(1)
+                # Rank 0 may be waiting only for rank 2, and then learns of the failure only from its agent.
+                ranks.hold(incarnation, 0)
                 holding(ranks, 0)
                 ranks.regroup(incarnation=incarnation)
                 time.sleep(1)  # for its listening thread to cut
