@@ -43,11 +43,17 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Assign tests to workers for `--dist loadgroup`.
+    """Apply the `matrix` marker, and assign tests to workers for `--dist loadgroup`.
 
     Disruptive cluster tests run one after another. The API server tests of one file share their fixtures.
     """
+    matrices = set()
     for item in items:
+        if item.get_closest_marker("matrix") and not item.get_closest_marker("more"):
+            function = item.nodeid.partition("[")[0]
+            if function in matrices:
+                item.add_marker(pytest.mark.more)
+            matrices.add(function)
         if item.get_closest_marker("disruptive"):
             item.add_marker(pytest.mark.xdist_group("disruptive"))
         elif item.get_closest_marker("server") and not item.get_closest_marker("cluster"):

@@ -74,6 +74,7 @@ async def test_from_hello_to_the_end(rig: Rig, dialling: Dialling) -> None:
     assert agent.last_words.state is AgentState.FINISHED and agent.output.count("trained") == 2
 
 
+@pytest.mark.more
 async def test_scripts_that_wait_for_each_other_are_told_of_when_their_owner_has_set_a_limit(
     rig: Rig, dialling: Dialling
 ) -> None:
@@ -222,6 +223,7 @@ async def test_it_dials_on_until_it_reaches_the_leader(rig: Rig, dialling: Diall
     await reported(rig, AgentState.IDLE, 0)
 
 
+@pytest.mark.more
 async def test_an_agent_that_is_frozen_loses_its_lease_and_comes_back_by_itself(rig: Rig, dialling: Dialling) -> None:
     agent = dialling(SLEEPER).start()
     ranks = await running(rig, agent)
@@ -243,6 +245,7 @@ async def test_a_zombie_that_comes_back_obeys_the_newer_incarnation(rig: Rig, di
     await until(lambda: not any(map(alive, ranks)))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("ways", [(), (TO_HUB,), (TO_AGENT,)], ids=["both ways", "to the operator", "to the agent"])
 async def test_a_silent_network_is_noticed_and_dialled_around(
     rig: Rig, dialling: Dialling, ways: tuple[int, ...]

@@ -314,6 +314,7 @@ STEPS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", STEPS)
 def test_a_hundred_thousand_steps_with_heavy_tails_raise_no_alarm(name: str) -> None:
     """Every step is looked at as long as it lasts, by the very functions that the agent calls."""

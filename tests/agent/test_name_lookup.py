@@ -89,6 +89,7 @@ for act in (meet, end_reverse_lookups, meet, lambda: socket.getnameinfo(("127.0.
 """
 
 
+@pytest.mark.more
 @pytest.mark.torch
 def test_ranks_meet_without_a_question_to_the_name_server(names: NameServer, tmp_path: Path) -> None:
     """By itself torch asks for the name of every address; the task's own questions are still asked."""

@@ -7,6 +7,7 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
 from tests.agent.stage import Stage, children, descriptors, in_a_process_of_its_own
 
 from disttrain_runtime.agent import warm as warm_module
@@ -85,6 +86,7 @@ def kept_by(parent: int) -> str:
     return Path(f"/proc/{parent}/task/{parent}/children").read_text()
 
 
+@pytest.mark.more
 @in_a_process_of_its_own
 async def test_two_hundred_restarts_leave_nothing_behind() -> None:
     stage = await Stage().ready()

@@ -92,6 +92,7 @@ def test_of_a_ranks_logs_the_newest_stay(tmp_path: Path, monkeypatch: pytest.Mon
     assert len(left) == 13 and left[-1] == "incarnation-0299"
 
 
+@pytest.mark.more
 def test_an_agent_that_lives_through_thousands_of_incarnations_remembers_the_files_of_one(tmp_path: Path) -> None:
     """Else it grows by a kilobyte with each recovery."""
     files = VolumeFiles(pytest.fail)

@@ -254,6 +254,7 @@ async def test_a_silent_peer_loses_its_lease_and_the_planner_hears_of_it(rig: Ri
         await proxy.stop()
 
 
+@pytest.mark.more
 async def test_pings_alone_keep_the_lease(rig: Rig) -> None:
     async with agent(rig, ping_interval=LEASE_SECONDS / 4):
         await rig.until(lambda: rig.view("a").connected)

@@ -20,6 +20,7 @@ from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, Crea
 from disttrain_operator.core.conditions import Type, is_true
 from disttrain_operator.core.model import AgentView, Exit, Job, NodeFailure, Pod, Status, World
 from disttrain_operator.core.plan import plan
+from support.cases import chosen
 from support.worlds import NOW, a_job
 
 STEPS = 30
@@ -241,7 +242,7 @@ def turn(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
     return job
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
 @pytest.mark.parametrize("trouble", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("spec", WORLDS.values(), ids=WORLDS.keys())
 def test_every_world_ends(seed: int, trouble: float, spec: dict[str, object]) -> None:
@@ -255,7 +256,7 @@ def test_every_world_ends(seed: int, trouble: float, spec: dict[str, object]) ->
     pytest.fail(f"seed {seed}: still {job.status.state} in incarnation {job.status.incarnation}; pods {sim.pods}")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
 @pytest.mark.parametrize("spec", WORLDS.values(), ids=WORLDS.keys())
 def test_once_the_faults_are_over_everybody_is_back_and_nothing_is_done_any_more(
     seed: int, spec: dict[str, object]
@@ -275,7 +276,7 @@ def test_once_the_faults_are_over_everybody_is_back_and_nothing_is_done_any_more
     assert replace(answer.status, progress=job.status.progress, checkpoint=job.status.checkpoint) == job.status
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
 def test_marks_change_where_new_pods_go_and_nothing_else(seed: int) -> None:
     sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, a_job(max_failures=1000, standby=1), 0
     for _ in range(100):

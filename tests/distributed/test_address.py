@@ -24,6 +24,7 @@ TASK = RunConfig(
 )
 
 
+@pytest.mark.more
 def test_a_rank_that_calls_at_an_address_of_another_job_joins_nobody_and_harms_nobody(tmp_path: Path) -> None:
     port = free_port()
     ours = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}

@@ -52,6 +52,7 @@ def quiet(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     return lines(folder / "job")
 
 
+@pytest.mark.more
 def test_every_step_that_is_due_has_its_lines(quiet: list[dict[str, Any]]) -> None:
     assert [line["step"] for line in quiet if "loss" in line] == list(range(1, STEPS + 1)), "a short run: every step"
     rates = [line["training"]["lr"] for line in quiet if "training" in line]
@@ -61,6 +62,7 @@ def test_every_step_that_is_due_has_its_lines(quiet: list[dict[str, Any]]) -> No
     assert set(evaluations[0]["evaluation"]) == {"evalLoss", "accuracy"}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("at", [12, 14])
 def test_after_a_restart_from_the_volume_the_file_is_that_of_a_quiet_run(
     tmp_path: Path, quiet: list[dict[str, Any]], at: int

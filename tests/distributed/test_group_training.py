@@ -34,6 +34,7 @@ def weights(tmp_path: Path, name: str, step: int) -> dict[str, torch.Tensor]:
     return load_file(tmp_path / name / "checkpoints" / f"step-{step:08d}" / "model.safetensors")
 
 
+@pytest.mark.more
 def test_three_ranks_train_what_one_rank_trains_although_batches_do_not_divide(tmp_path: Path) -> None:
     """50 samples in batches of 16: the last one has 2, so that one of three ranks has nothing to do."""
     config = replace(TASK, args=(*PLAIN, "--steps=20"))
@@ -85,6 +86,7 @@ def test_every_sample_counts_exactly_once_an_epoch_through_kills_and_other_world
     torch.testing.assert_close(weights(tmp_path, "job", 18)["seen"], expected_ledger(44, 8, 18), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.more
 def test_loader_processes_fetch_the_very_same_batches(tmp_path: Path) -> None:
     """Noise is drawn while fetching: in this process or in another, the numbers are those of (seed, step, rank)."""
     for name, loaders in (("here", 0), ("ahead", 2)):

@@ -45,6 +45,7 @@ def stacks(tmp_path: Path) -> str:
     return "".join(file.read_text() for file in sorted(logs.glob("stacks-*.txt")))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("fault", "function"),
     [("holds", "hold_the_interpreter"), ("loops", "loop_for_ever"), ("sleeps", "sleep_for_ever")],
@@ -66,6 +67,7 @@ async def test_the_rank_that_hangs_is_named_with_the_line_it_hangs_in(
     assert text.count("_engine_run_backward") == 2, "where the other two wait for it"
 
 
+@pytest.mark.more
 async def test_a_stopped_rank_is_named_and_the_ranks_that_wait_for_it_are_not(start: Start, tmp_path: Path) -> None:
     agent = start("--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
@@ -78,6 +80,7 @@ async def test_a_stopped_rank_is_named_and_the_ranks_that_wait_for_it_are_not(st
     assert set(failure.traceback.splitlines()) <= set(stacks(tmp_path).splitlines())
 
 
+@pytest.mark.more
 async def test_a_rank_that_computes_where_others_wait_for_it_is_named(start: Start) -> None:
     """All three are in their backward pass; one of them is busy."""
     failure = await failure_of(start("--fault=backward", "--rank=2"))
@@ -89,18 +92,21 @@ SHARED = StrategyConfig(parallelism=Parallelism(tensor=2))
 """Two ranks compute each layer together."""
 
 
+@pytest.mark.more
 async def test_who_waits_in_its_forward_pass_for_a_rank_whose_storage_is_slow_is_left_alone(start: Start) -> None:
     agent = start("--fault=late", "--steps=60", processes=2, strategy=SHARED)
     await until(lambda: "leaving: " in agent.output, "the end", seconds=90)
     assert await agent.ended() == 0, agent.output
 
 
+@pytest.mark.more
 async def test_a_rank_that_computes_for_ever_in_a_pass_that_others_share_is_named(start: Start) -> None:
     failure = await failure_of(start("--fault=loops", processes=2, strategy=SHARED))
     assert failure.rank == 1 and "in loop_for_ever" in failure.message
     assert failure.stall is not None and failure.stall.busy
 
 
+@pytest.mark.more
 async def test_a_rank_whose_loader_is_stuck_is_named(start: Start) -> None:
     """Without a limit of the job's own that takes a minute: the storage of the data may be slow."""
     agent = start("--loaders=1", "--pause=0.01", timeout=3.0)
@@ -111,6 +117,7 @@ async def test_a_rank_whose_loader_is_stuck_is_named(start: Start) -> None:
     assert failure.rank == 2 and failure.stall is not None and failure.stall.phase is Phase.LOADING
 
 
+@pytest.mark.more
 async def test_a_loader_that_is_killed_is_the_failure_of_its_rank(start: Start) -> None:
     agent = start("--loaders=1", "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
@@ -128,6 +135,7 @@ async def test_a_loader_that_is_killed_is_the_failure_of_its_rank(start: Start) 
     assert any(way in failure.traceback for way in ways), agent.output
 
 
+@pytest.mark.more
 async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: Start) -> None:
     agent = start("--steps=400", "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
@@ -139,6 +147,7 @@ async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: Start) -> None
     assert await agent.ended() == 0, agent.output
 
 
+@pytest.mark.more
 async def test_after_a_hang_the_group_goes_on_from_the_memory_of_those_who_waited(start: Start, rig: Rig) -> None:
     agent = dial(start, rig, "--fault=loops")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
@@ -155,6 +164,7 @@ async def test_after_a_hang_the_group_goes_on_from_the_memory_of_those_who_waite
     assert await agent.ended() == 0, agent.output
 
 
+@pytest.mark.more
 async def test_where_the_ranks_of_other_pods_waited_for_the_one_that_hangs_is_kept_too(
     start: Start, rig: Rig, tmp_path: Path
 ) -> None:
@@ -172,6 +182,7 @@ async def test_where_the_ranks_of_other_pods_waited_for_the_one_that_hangs_is_ke
     await until(lambda: all("leaving: " in a.output for a in agents.values()), "the end", seconds=60)
 
 
+@pytest.mark.more
 async def test_a_group_whose_culprit_cannot_be_told_is_ended_by_the_operator_and_then_it_can(
     start: Start, rig: Rig
 ) -> None:
@@ -191,6 +202,7 @@ async def test_a_group_whose_culprit_cannot_be_told_is_ended_by_the_operator_and
     assert await agent.ended() == 0, agent.output
 
 
+@pytest.mark.more
 async def test_ranks_that_wait_for_each_other_are_shown_where_they_stood_and_go_on(
     start: Start, rig: Rig, tmp_path: Path
 ) -> None:

@@ -51,6 +51,7 @@ def large(folder: Path) -> dict[str, str]:
     return quiet(folder, interrupted(folder, "--width=40000"))
 
 
+@pytest.mark.more
 def test_the_giver_of_the_state_dies_in_the_middle_and_another_one_gives(tmp_path: Path) -> None:
     """What rank 1 has got so far is worth nothing; rank 2 still holds all."""
     with half_sent(tmp_path, WORLD) as (ranks, _, _):
@@ -62,6 +63,7 @@ def test_the_giver_of_the_state_dies_in_the_middle_and_another_one_gives(tmp_pat
     assert digests(tmp_path / "job", STEPS) == large(tmp_path)
 
 
+@pytest.mark.more
 def test_the_only_one_that_holds_the_state_dies_while_it_gives_it(tmp_path: Path) -> None:
     """Half a state is none: the volume is what is left."""
     with half_sent(tmp_path, 2) as (ranks, _, door):
@@ -75,6 +77,7 @@ def test_the_only_one_that_holds_the_state_dies_while_it_gives_it(tmp_path: Path
     assert [c.step for c in ranks.told.checkpoints] == [16, 24]
 
 
+@pytest.mark.more
 def test_the_taker_of_the_state_dies_in_the_middle_and_its_successor_takes_it(tmp_path: Path) -> None:
     with half_sent(tmp_path, WORLD) as (ranks, door, _):
         ranks.kill(1)
@@ -86,6 +89,7 @@ def test_the_taker_of_the_state_dies_in_the_middle_and_its_successor_takes_it(tm
     assert digests(tmp_path / "job", STEPS) == large(tmp_path)
 
 
+@pytest.mark.more
 def test_a_rank_that_was_cut_off_does_not_finish_its_backward_pass_and_no_bit_is_lost(tmp_path: Path) -> None:
     """Twice: the second time in the first step of a group, in which DDP notes the order of the gradients."""
     config = replace(TASK, args=(*TASK.args, "--width=40000"))
@@ -107,6 +111,7 @@ def test_a_rank_that_was_cut_off_does_not_finish_its_backward_pass_and_no_bit_is
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("ahead", "behind"), [(0, 1), *more((1, 0))])
 def test_a_death_between_exchange_and_update_leaves_one_rank_a_step_ahead(
     tmp_path: Path, ahead: int, behind: int
@@ -130,6 +135,7 @@ def test_a_death_between_exchange_and_update_leaves_one_rank_a_step_ahead(
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, interrupted(tmp_path))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("dead", [0, *more(1)])
 def test_a_rank_that_dies_between_exchange_and_update_leaves_the_others_a_step_ahead(tmp_path: Path, dead: int) -> None:
     door = Door(tmp_path, 13)

@@ -52,6 +52,7 @@ def stranger(behaviour: Callable[[socket.socket], None]) -> Iterator[int]:
         guest.close()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("behaviour", [says_nothing, hangs_up, talks_of_something_else])
 def test_a_port_that_another_program_has_is_said_and_the_next_group_meets_elsewhere(
     tmp_path: Path, behaviour: Callable[[socket.socket], None]

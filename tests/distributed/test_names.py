@@ -57,6 +57,7 @@ def becomes(name: Callable[[], str], expected: str) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.more
 def test_a_spare_is_called_so_until_it_is_given_a_place() -> None:
     with worker(**{contract.SPARE: "1"}) as (name, line):
         becomes(name, "spare")
@@ -65,6 +66,7 @@ def test_a_spare_is_called_so_until_it_is_given_a_place() -> None:
         becomes(name, "rank-3")
 
 
+@pytest.mark.more
 def test_an_executed_rank_is_called_by_its_number() -> None:
     with worker(**place(1, 2)) as (name, _):
         becomes(name, "rank-1")

@@ -17,6 +17,7 @@ from support.whole_agents import UID, Start, assignment, dial, rank_processes, s
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("fault", "blamed"), [("leaves", FailureClass.NETWORK), ("exits", FailureClass.CODE)])
 async def test_a_rank_that_ends_well_too_early_is_no_success_and_starts_again_with_the_others(
     start: Start, rig: Rig, fault: str, blamed: FailureClass
@@ -37,6 +38,7 @@ async def test_a_rank_that_ends_well_too_early_is_no_success_and_starts_again_wi
     assert await agent.ended() == 0, agent.output
 
 
+@pytest.mark.more
 async def test_a_rank_that_gets_a_twentieth_of_a_core_is_named_and_neither_hung_nor_ended(
     start: Start, rig: Rig
 ) -> None:

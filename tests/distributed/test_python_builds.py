@@ -32,6 +32,7 @@ with pathlib.Path(__file__).with_name("programs").open("a") as programs:
 """
 
 
+@pytest.mark.more
 async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> None:
     site = tmp_path / "site"
     site.mkdir()

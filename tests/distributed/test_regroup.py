@@ -82,6 +82,7 @@ def test_a_killed_rank_costs_no_step_and_no_bit(tmp_path: Path, victim: int, ext
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 def test_what_a_model_notes_for_batches_of_one_length_costs_nobody_its_state(tmp_path: Path) -> None:
     """The step before the death ended an epoch, with fewer samples; the ranks' parts of a batch differ, too."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
@@ -91,6 +92,7 @@ def test_what_a_model_notes_for_batches_of_one_length_costs_nobody_its_state(tmp
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 def test_a_rank_that_is_killed_between_two_parts_of_its_batch_costs_no_bit(tmp_path: Path) -> None:
     """The door is before a call of the loss, of which each step has two."""
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
@@ -100,6 +102,7 @@ def test_a_rank_that_is_killed_between_two_parts_of_its_batch_costs_no_bit(tmp_p
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 def test_survivors_say_who_they_are_victims_of_and_keep_their_process(tmp_path: Path) -> None:
     ranks, _ = stopped_at(tmp_path, at=15)
     with ranks:
@@ -113,6 +116,7 @@ def test_survivors_say_who_they_are_victims_of_and_keep_their_process(tmp_path: 
         assert [p.pid for p in ranks.processes][::2] == pids[::2] and ranks.processes[1].pid != pids[1]
 
 
+@pytest.mark.more
 def test_an_order_ends_the_wait_for_a_rank_that_is_stopped(tmp_path: Path) -> None:
     """No connection breaks when a process is stopped: the others would wait for half an hour."""
     ranks, _ = stopped_at(tmp_path, at=14)
@@ -126,6 +130,7 @@ def test_an_order_ends_the_wait_for_a_rank_that_is_stopped(tmp_path: Path) -> No
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path)
 
 
+@pytest.mark.more
 def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     """Also while the group is forming: the order for the third group overtakes the second one."""
     early, dying = Door(tmp_path, 3), Door(tmp_path, 14)
@@ -147,6 +152,7 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path)
 
 
+@pytest.mark.more
 def test_all_but_one_die(tmp_path: Path) -> None:
     ranks, _ = stopped_at(tmp_path, at=16)
     with ranks:
@@ -169,6 +175,7 @@ def test_a_rank_that_is_told_to_stop_while_it_holds_saves_what_it_has(tmp_path: 
     assert ranks.told.checkpoints[-1].step == 11
 
 
+@pytest.mark.more
 def test_those_whose_leader_has_died_save_what_they_have_when_they_are_told_to_stop(tmp_path: Path) -> None:
     """Nobody is left who has saved before."""
     config = replace(TASK, args=(*TASK.args, *PLAIN))
@@ -186,6 +193,7 @@ def test_those_whose_leader_has_died_save_what_they_have_when_they_are_told_to_s
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 def test_a_group_that_has_re_formed_saves_when_it_is_told_to_stop(tmp_path: Path) -> None:
     """Who has heard an order once goes on listening, and must not cut the group that has yet to save."""
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[9,15]", "--rank=0"))

@@ -49,6 +49,7 @@ def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> No
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, SAVING)
 
 
+@pytest.mark.more
 def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) -> None:
     """Rank 0 dies with its save of step 10 unfinished, and its writer with it; nothing is left of either."""
     before, dying = Door(tmp_path, 7), Door(tmp_path, 13)
@@ -70,6 +71,7 @@ def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) 
     assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, replace(SAVING, args=(*SAVING.args, "--norm=false")))
 
 
+@pytest.mark.more
 def test_who_lives_on_waits_for_no_disk_when_another_is_told_to_stop(tmp_path: Path) -> None:
     """A pod is drained: the last step is saved by the rank that stays, beside the next group."""
     before = Door(tmp_path, 7)

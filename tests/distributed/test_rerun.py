@@ -113,6 +113,7 @@ def test_local_runs_are_checked_on_every_start(job_dir: Path) -> None:
     assert from_command_line([*words, "--resume", "Always"], {}).run.checkpoint.resume == "Always"
 
 
+@pytest.mark.more
 async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path, tmp_path: Path, rig: Rig) -> None:
     record = json.loads((job_dir / "run.json").read_text()) | {"image": "", "image_digest": "sha256:aaaa"}
     (job_dir / "run.json").write_text(json.dumps(record))

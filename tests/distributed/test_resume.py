@@ -76,6 +76,7 @@ def test_sigterm_loses_not_one_step_and_resumes_bit_for_bit(tmp_path: Path, quie
     assert digests(tmp_path / "job", STEPS) == quiet
 
 
+@pytest.mark.more
 def test_a_stop_at_a_committed_step_does_not_save_it_again(tmp_path: Path) -> None:
     ranks = interrupt(tmp_path, signal.SIGTERM, at=8)
     assert [c.step for c in ranks.told.checkpoints] in ([5, 10], [5, 9])
@@ -95,12 +96,14 @@ def test_a_damaged_checkpoint_is_skipped_with_a_reason_and_the_one_before_it_ser
     assert digests(tmp_path / "job", STEPS) == quiet
 
 
+@pytest.mark.more
 def test_a_checkpoint_loads_into_another_world_size(tmp_path: Path) -> None:
     saved = interrupt(tmp_path, signal.SIGTERM, at=13).told.checkpoints[-1].step
     assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).told.restores[0].step == saved
     assert set(digests(tmp_path / "job", STEPS)) == {"structure.json", "model.safetensors", "optimizer.safetensors"}
 
 
+@pytest.mark.more
 def test_a_finished_job_applied_again_only_reports(tmp_path: Path) -> None:
     finish(tmp_path, tmp_path / "job")
     told = finish(tmp_path, tmp_path / "job", incarnation=2).told

@@ -51,6 +51,7 @@ def test_an_empty_volume_goes_on_from_the_second_tier_bit_for_bit(tmp_path: Path
     assert digests(tmp_path / "job", STEPS) == quiet
 
 
+@pytest.mark.more
 def test_a_store_that_fails_while_training_is_told_and_training_ends_well(tmp_path: Path) -> None:
     """A file stands where a folder should be; the volume has what is needed to start."""
     remote = tmp_path / "tier"
@@ -63,6 +64,7 @@ def test_a_store_that_fails_while_training_is_told_and_training_ends_well(tmp_pa
     assert told.checkpoints[-1].step == STEPS + 4
 
 
+@pytest.mark.more
 def test_nothing_starts_at_step_0_while_the_store_cannot_say_whether_it_holds_more(tmp_path: Path) -> None:
     (tmp_path / "tier").write_text("not a folder")
     told = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).told

@@ -22,6 +22,7 @@ def small(size: str) -> tuple[str, ...]:
     return ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size={size} shm /dev/shm && exec "$@"', "sh")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("size", "words"), [("4k", "raise spec.sharedMemory"), ("64k", "unable to allocate shared memory")]
 )

@@ -131,6 +131,7 @@ def at_the_doors(
         yield ranks, doors
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("fill", "words"),
     [
@@ -154,6 +155,7 @@ def test_training_goes_on_while_the_disk_is_full_and_saves_again_when_there_is_r
     assert sorted(p.name for p in (disk.path / "job" / "checkpoints").iterdir()) == ["step-00000020", "step-00000024"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_who_leads_next_while_nothing_can_be_saved_goes_on_with_the_state_of_the_others(
     tmp_path: Path, disk: SmallDisk, trouble: str

@@ -98,6 +98,7 @@ def steps_with_a_line(disk: HangingDisk) -> list[int]:
     return [line.step for line in lines if line.kind == "training"]
 
 
+@pytest.mark.more
 def test_training_goes_on_while_the_volume_hangs_and_saves_again_when_it_answers(
     tmp_path: Path, disk: HangingDisk
 ) -> None:
@@ -112,6 +113,7 @@ def test_training_goes_on_while_the_volume_hangs_and_saves_again_when_it_answers
     assert steps_with_a_line(disk) == list(range(1, 25)), "none is missing, none is there twice"
 
 
+@pytest.mark.more
 def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the_other_goes_on(
     tmp_path: Path, disk: HangingDisk
 ) -> None:
@@ -133,6 +135,7 @@ def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the
     assert steps_with_a_line(disk) == list(range(1, 25)), "also those that rank 0 died with before it had written them"
 
 
+@pytest.mark.more
 def test_a_recovery_does_not_wait_for_a_volume_that_hangs(tmp_path: Path, disk: HangingDisk) -> None:
     second = Door(tmp_path, at=9)
     with hanging(tmp_path, disk, 9) as ranks:

@@ -63,6 +63,7 @@ async def trained(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
     return agent.output, digests, said
 
 
+@pytest.mark.more
 async def test_weights_and_optimizer_are_bitwise_those_of_an_executed_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ class Storm:
         return [(self.chance.uniform(0, 0.004), packet) for _ in range(copies)]
 
 
+@pytest.mark.more
 def test_packets_that_are_lost_late_doubled_and_out_of_order_change_no_bit(tmp_path: Path, wire: Wire) -> None:
     wire.weather = storm = Storm()
     with Ranks(tmp_path / "logs", TASK, WORLD, job_dir=tmp_path / "job", wire=wire) as ranks:
@@ -56,6 +57,7 @@ def test_packets_that_are_lost_late_doubled_and_out_of_order_change_no_bit(tmp_p
 TO, FROM = ((0, 2), (1, 2)), ((2, 0), (2, 1))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("ways", [(*TO, *FROM), TO, FROM], ids=["both ways", "to it", "from it"])
 def test_a_rank_that_is_cut_off_is_left_behind(tmp_path: Path, wire: Wire, ways: tuple[tuple[int, int], ...]) -> None:
     """No connection ends, so nobody notices: the order does it. The others go on without it and lose no step."""
@@ -99,6 +101,7 @@ def test_a_cut_heals_and_the_leader_that_was_behind_it_comes_back_as_another_ran
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
 
+@pytest.mark.more
 def test_a_gradient_that_changes_on_its_way_is_seen_before_anything_is_saved(tmp_path: Path, wire: Wire) -> None:
     """Behind the checksum of TCP nothing looks at the bytes again, but the replicas are not the same any more."""
     wire.weather = noise = Noise(1)

@@ -32,6 +32,7 @@ def torchrun(*args: str, **env: str) -> str:
     return done.stdout
 
 
+@pytest.mark.more
 def test_digits_under_torchrun_print_progress_and_need_no_cluster(tmp_path: Path) -> None:
     task = (
         "-m",
@@ -49,6 +50,7 @@ def test_digits_under_torchrun_print_progress_and_need_no_cluster(tmp_path: Path
     assert sorted(p.name for p in (tmp_path / "checkpoints").iterdir()) == ["step-00000010", "step-00000015"]
 
 
+@pytest.mark.more
 def test_digits_are_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten of the sixty epochs: enough to know that it learns, not yet what the README promises."""
     config = RunConfig(
@@ -62,6 +64,7 @@ def test_digits_are_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert ranks.told.progress.total_steps == 150
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("entrypoint", "args", "chance"),
     [
@@ -83,6 +86,7 @@ def test_others_learn_within_seconds_more_than_chance_knows(
     assert ranks.told.progress.metrics["accuracy"] > 1.3 * chance
 
 
+@pytest.mark.more
 def test_the_plain_script_trains_and_goes_on_from_its_own_state(tmp_path: Path) -> None:
     script = str(ROOT / "examples" / "text" / "train.py")
     first = torchrun(script, "--steps", "12", "--save-every", "5", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))

@@ -36,6 +36,7 @@ def first_batch(task: Task) -> Batch:
     return next(training_batches(task, order, [order.share(0, 0, 1)], torch.device("cpu")))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", SMALL)
 def test_ten_steps_on_one_batch_lower_its_loss(name: str) -> None:
     task = build(name)

@@ -114,6 +114,7 @@ class UsedUp(Noisy):
         raise StopIteration
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_stream_that_is_used_up_does_not_look_like_the_end_of_training(workers: int) -> None:
     given = task(train_data=UsedUp(), num_loader_workers=workers)

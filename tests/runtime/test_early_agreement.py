@@ -78,6 +78,7 @@ def course(world: World, steps: int = 3) -> list[str]:
     return world.told
 
 
+@pytest.mark.more
 def test_a_step_that_is_short_is_asked_about_before_it_is_made_however_long_an_answer_takes() -> None:
     """The first one is not: how long a step takes is not known yet."""
     world = World(step_seconds=0.95 * EARLY_SECONDS, wait_seconds=EARLY_SECONDS)

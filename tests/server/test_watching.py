@@ -245,6 +245,7 @@ async def test_a_watch_on_whose_connection_no_byte_comes_is_found_by_comparing(r
     await proxy.stop()
 
 
+@pytest.mark.more
 async def test_a_namespace_that_was_deleted_ends_recovery_in_no_other(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

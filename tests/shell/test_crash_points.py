@@ -141,6 +141,7 @@ def test_the_undisturbed_life_is_what_we_think_it_is() -> None:
     assert verbs["update", "disttrainjobs"] <= 20
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("way", WAYS, ids=WAYS)
 def test_every_write_may_go_wrong(way: str) -> None:
     for number in range(len(undisturbed()[0].kube.writes)):
@@ -151,6 +152,7 @@ def test_every_write_may_go_wrong(way: str) -> None:
             raise AssertionError(f"write {number}, {world.kube.writes[number]}: {error}") from error
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("way", WAYS, ids=WAYS)
 def test_any_writes_may_go_wrong_together(way: str) -> None:
     chance = random.Random(way)

@@ -63,6 +63,7 @@ def python(tree: Path, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.more
 def test_a_strategy_takes_one_file_one_line_and_one_test(tmp_path: Path) -> None:
     follow_the_page(tmp_path)
     said = python(tmp_path, "pytest", "-q", "-p", "no:cacheprovider", "tests/strategies/test_one_message.py")

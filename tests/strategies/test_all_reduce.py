@@ -24,6 +24,7 @@ def ends_with(tmp_path: Path, name: str, strategy: StrategyConfig, world: int) -
     return weights(tmp_path, name, 12)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "strategy"),
     [
@@ -47,6 +48,7 @@ def test_clipping_clips(tmp_path: Path) -> None:
     assert any(not torch.equal(free[name], clipped[name]) for name in free)
 
 
+@pytest.mark.more
 def test_half_the_width_trains_in_parameters_of_full_width(tmp_path: Path) -> None:
     full = ends_with(tmp_path, "full", StrategyConfig(), 2)
     half = ends_with(tmp_path, "half", StrategyConfig(precision="bf16"), 2)

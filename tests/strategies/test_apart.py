@@ -51,6 +51,7 @@ def way(cut: str, method: str, **more: object) -> Way:
     return Way(4, strategy, *UNEVEN, per_worker=2)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", METHODS)
 def test_two_replicas_of_two_ranks_train_what_two_ranks_train(method: str) -> None:
     """Each with a whole model. Seven steps, which meet after 3, 6 and 7, and move weights by some 0.05. Where a gradient is next to nothing, Adam
@@ -69,6 +70,7 @@ def test_two_replicas_of_two_ranks_train_what_two_ranks_train(method: str) -> No
             )
 
 
+@pytest.mark.more
 def test_in_turns_each_replica_tells_what_it_has_learnt_and_in_the_last_one_all_do() -> None:
     """Every second step, three replicas: the first, the second, then all; and all at the end."""
     turns = Synchronization(method="roundRobin", every_steps=2)
@@ -99,6 +101,7 @@ def in_turns(way: Way, replicas: int, every: int) -> dict[str, torch.Tensor]:
     return group[0].named()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("cut", "call"), [("tensor", 7), ("shard", 7), *more(("pipeline", 7 * 4))])
 def test_a_death_between_two_meetings_costs_no_bit(tmp_path: Path, cut: str, call: int) -> None:
     """All go back to step 6, and the replica that has lost a rank is whole again. The loss is asked for once in a step, or in each microbatch
@@ -109,6 +112,7 @@ def test_a_death_between_two_meetings_costs_no_bit(tmp_path: Path, cut: str, cal
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("cut", "method"), [("tensor", "gossip"), ("shard", "asyncRing"), *more(("pipeline", "roundRobin"))]
 )
@@ -118,6 +122,7 @@ def test_what_was_under_way_between_replicas_ends_with_their_group(tmp_path: Pat
     loses_a_rank_and_goes_on(tmp_path, chosen, 7 * 4 if cut == "pipeline" else 7)
 
 
+@pytest.mark.more
 def test_a_replica_that_loses_a_rank_begins_at_the_common_model_and_the_other_one_loses_nothing(tmp_path: Path) -> None:
     """As single ranks do. The fragment that is not due after step 12 was exchanged after step 10. Plain SGD: moments would not be lost."""
     chosen = config("diLoCo", "--optimizer=sgd", every_steps=4, fragments=2)
@@ -139,6 +144,7 @@ def loses_a_rank_and_goes_on(folder: Path, chosen: RunConfig, call: int, step: i
     assert went_on(ranks) == [(0, "none"), (step, "survivor")]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("fragments", [1, *more(2)])
 def test_di_lo_co_goes_on_from_the_volume_with_its_outer_momentum(tmp_path: Path, fragments: int) -> None:
     """And with what each replica has not told. Plain SGD inside, which has no moments: then no bit differs."""
@@ -154,6 +160,7 @@ def test_di_lo_co_goes_on_from_the_volume_with_its_outer_momentum(tmp_path: Path
     assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("cut", "method"),
     [("shard", "diLoCo"), *more(("tensor", "diLoCo"), ("pipeline", "diLoCo"), ("tensor", "fragments"))],
@@ -181,6 +188,7 @@ def test_compressed_changes_that_say_nearly_all_train_the_same(cut: str, method:
             )
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("cut", ["pipeline", *more("tensor", "shard")])
 def test_compressed_averaging_of_a_cut_model_trains_what_that_of_whole_ones_trains(cut: str) -> None:
     """Changes are averaged, moments stay at home; the first step is synchronous."""
@@ -195,6 +203,7 @@ def row_of(model: dict[str, object]) -> torch.Tensor:
     return torch.cat([torch.tensor(value).flatten() for value in model.values()])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["allReduce", *more("diLoCo", "gossip")])
 def test_two_pipelines_of_workers_train_what_two_ranks_train(method: str) -> None:
     """`shard: hybrid`: each stage is cut over two ranks. What goes from one pipeline to the other is compressed, and loses nothing."""
@@ -206,6 +215,7 @@ def test_two_pipelines_of_workers_train_what_two_ranks_train(method: str) -> Non
     torch.testing.assert_close(row_of(found), row_of(expected), rtol=5e-4, atol=5e-4)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["asyncRing", "gossip", *more("roundRobin")])
 @pytest.mark.parametrize("cut", ["tensor", *more("shard", "pipeline")])
 def test_compressed_progress_that_says_nearly_all_trains_the_same(cut: str, method: str) -> None:
@@ -235,6 +245,7 @@ def test_compressed_progress_that_says_nearly_all_trains_the_same(cut: str, meth
     assert all(10 * away["topK"] < away[name] < 0.1 for name in ("part", "powerSGD"))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("compression", [Compression(), Compression(method="topK", ratio=0.2)])
 def test_the_ranks_of_a_replica_take_a_round_in_together(compression: Compression) -> None:
     """Though each of them hears of it at another time: else what both hold of the model would not stay alike."""
@@ -243,12 +254,14 @@ def test_the_ranks_of_a_replica_take_a_round_in_together(compression: Compressio
     assert found[0] != found[2], "between two meetings replicas differ"
 
 
+@pytest.mark.more
 def test_what_is_left_of_changes_survives_a_death(tmp_path: Path) -> None:
     """Of each part on the rank that holds it: the dead one's is lost."""
     chosen = replace(SPLIT, strategy=way("tensor", "diLoCo", compression=Compression(method="topK", ratio=0.1)).config)
     loses_a_rank_and_goes_on(tmp_path, chosen, 7)
 
 
+@pytest.mark.more
 def test_between_two_meetings_replicas_exchange_nothing() -> None:
     """Each rank has half of the weights, and one twin: their changes travel in each fourth step, their gradients would in every one."""
     width, every = 16384, 4

@@ -58,6 +58,7 @@ def holding(ranks: Ranks, *who: int) -> None:
         ranks.wait_for(lambda rank, body: isinstance(body, Holding))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("how", "world", "victim", "call"),
     [
@@ -95,6 +96,7 @@ def test_all_go_back_to_the_last_copies_and_no_bit_is_lost(
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("elastic", "held", "goes_on"), [(False, [7, 8], 6), (True, [7, 7], 7)])
 def test_stages_without_replicas_wait_for_each_other_only_if_their_group_may_grow(
     tmp_path: Path, elastic: bool, held: list[int], goes_on: int
@@ -113,6 +115,7 @@ def test_stages_without_replicas_wait_for_each_other_only_if_their_group_may_gro
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_a_part_that_a_replica_holds_costs_no_step(tmp_path: Path) -> None:
     """Cut inside a worker, whole between workers: a rank of the other worker has the dead one's part, as it was a moment ago."""
     config, env = cut(shard="hybrid"), {"LOCAL_WORLD_SIZE": "2"}
@@ -129,6 +132,7 @@ def test_a_part_that_a_replica_holds_costs_no_step(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("how", "world", "victim", "steps", "source"),
     [({"tensor": 2}, 8, 2, (7, 8), "survivor"), *more(({"shard": "hybrid"}, 8, 2, (7, 8), "survivor"), ({"shard": "hybrid"}, 4, 1, (6,), "buddy"))],
@@ -151,6 +155,7 @@ def test_a_death_in_a_grid_of_three_axes_costs_no_bit(
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_a_replica_fewer_is_no_reason_to_go_back_either(tmp_path: Path) -> None:
     """Two replicas of a pipeline become one."""
     config = piped(2, config=SPLIT)
@@ -165,6 +170,7 @@ def test_a_replica_fewer_is_no_reason_to_go_back_either(tmp_path: Path) -> None:
     assert went_on(ranks) == [(0, "none"), (8, "survivor")]
 
 
+@pytest.mark.more
 def test_ranks_that_move_up_trade_their_parts(tmp_path: Path) -> None:
     """The first of four dies, and the next two are ranks 0 and 1 now: each had the part that the other is to have."""
     config = piped(
@@ -184,6 +190,7 @@ def test_ranks_that_move_up_trade_their_parts(tmp_path: Path) -> None:
         torch.testing.assert_close(state(tmp_path, "job")[name], value, rtol=5e-4, atol=5e-5)
 
 
+@pytest.mark.more
 def test_ranks_that_share_layers_move_up_and_back_again(tmp_path: Path) -> None:
     """One replica of two is lost and comes back behind the other one, whose ranks have lived through it all in other places."""
     ranks, door = stopped(tmp_path, cut(tensor=2), 4, 7)
@@ -212,6 +219,7 @@ def test_copies_of_another_cut_are_of_no_use(tmp_path: Path) -> None:
     assert went_on(ranks) == [(0, "none"), (5, "volume")]
 
 
+@pytest.mark.more
 def test_a_rank_and_its_buddy_die_together(tmp_path: Path) -> None:
     """Its copy is gone with it: the volume is left."""
     config = cut(shard="full")
@@ -253,6 +261,7 @@ def test_a_second_death_before_new_copies_are_made(tmp_path: Path) -> None:
 ALONE = Synchronization(method="modelAveraging", every_steps=3)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("victims", "synchronization", "before"),
     [

@@ -36,6 +36,7 @@ def halved(run: RunConfig, method: str = "bf16") -> RunConfig:
     return replace(run, strategy=replace(run.strategy, compression=Compression(method=method, error_feedback=False)))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(("half", "tolerance"), [("bf16", 4e-3), *more(("fp16", 1e-3))])
 def test_the_model_becomes_nearly_what_it_is_without(tmp_path: Path, method: str, half: str, tolerance: float) -> None:
@@ -50,6 +51,7 @@ def test_the_model_becomes_nearly_what_it_is_without(tmp_path: Path, method: str
     torch.testing.assert_close(rounded, full, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.more
 def test_half_the_bytes_travel() -> None:
     def of(method: str, **more: Any) -> StrategyConfig:
         meeting = {"meet_every_steps": 12} if method == "asyncRing" else {}  # or some would still be on their way
@@ -72,6 +74,7 @@ def largest(change: torch.Tensor) -> torch.Tensor:
     return torch.zeros_like(change).index_copy_(0, kept, change[kept])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("parts", [2, *more(1)])
 def test_the_largest_changes_travel_and_the_rest_is_told_later(tmp_path: Path, parts: int) -> None:
     """With diLoCo; fragments have their own turns, and their own residuals."""
@@ -81,6 +84,7 @@ def test_the_largest_changes_travel_and_the_rest_is_told_later(tmp_path: Path, p
     torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.more
 def test_in_its_turn_a_rank_tells_the_largest_changes_and_keeps_the_rest(tmp_path: Path) -> None:
     """Samples differ from rank to rank, and so do weights."""
     run(tmp_path, "job", sparse(config("roundRobin", every_steps=2)))
@@ -88,6 +92,7 @@ def test_in_its_turn_a_rank_tells_the_largest_changes_and_keeps_the_rest(tmp_pat
     torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("every", [1, *more(2)])
 def test_the_largest_changes_go_round_the_ring_and_the_rest_does_before_a_meeting(tmp_path: Path, every: int) -> None:
     """The last batch of an epoch has 2 samples, so one of three ranks has none to tell of."""
@@ -104,11 +109,13 @@ def test_models_are_averaged_by_their_largest_changes(tmp_path: Path) -> None:
     torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.more
 def test_in_gossip_a_rank_gives_away_just_what_its_letter_says(tmp_path: Path) -> None:
     run(tmp_path, "job", sparse(config("gossip", meet_every_steps=6)))
     torch.testing.assert_close(weights(tmp_path, "job"), test_gossip.expected(3, 6, largest), rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.more
 def test_compressed_gossip_goes_on_from_its_last_meeting_with_the_same_bits(tmp_path: Path) -> None:
     """Plain SGD, so that the dead rank had nothing of its own. Survivor and successor must know where all have met."""
     chosen = sparse(config("gossip", "--optimizer=sgd", meet_every_steps=4))
@@ -122,6 +129,7 @@ def test_compressed_gossip_goes_on_from_its_last_meeting_with_the_same_bits(tmp_
 NEARLY_ALL: dict[str, dict[str, Any]] = {"powerSGD": {"rank": 24}, "topK": {"ratio": 1.0}, "bf16": {}, "fp16": {}}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["roundRobin", "asyncRing", *more("gossip")])
 def test_with_the_rest_kept_what_says_nearly_all_trains_the_same(tmp_path: Path, method: str) -> None:
     plain = config(method, every_steps=4)
@@ -150,6 +158,7 @@ def sparse(run: RunConfig) -> RunConfig:
     return replace(run, strategy=replace(run.strategy, compression=Compression(method="topK", ratio=RATIO)))
 
 
+@pytest.mark.more
 def test_what_was_not_told_yet_is_in_the_checkpoint(tmp_path: Path) -> None:
     chosen = sparse(config("diLoCo", save=4, every_steps=4, fragments=2))
     run(tmp_path, "quiet", chosen)
@@ -162,6 +171,7 @@ def test_what_was_not_told_yet_is_in_the_checkpoint(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_a_rank_that_missed_the_end_of_an_exchange_remembers_what_it_has_told() -> None:
     """All others had its message, or they would not have got so far. Step 5 ends with an exchange."""
     rare = Synchronization(method="diLoCo", every_steps=2)

@@ -69,6 +69,7 @@ def test_the_kernel_sends_the_bytes_of_the_formula() -> None:
         assert sum(by_rank[method] for by_rank in sent) / 3 == pytest.approx(formula, rel=0.02), method
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("world", [3, *more(2, 4)])
 def test_what_keeps_nearly_all_trains_what_one_rank_trains(world: int) -> None:
     """Rank and ratio so large that nothing is left out. 44 samples in batches of 8: the last one has 4 for three ranks.
@@ -100,6 +101,7 @@ def test_replicas_stay_equal_bit_for_bit_with_accumulation_clipping_and_half_pre
     assert all(map(math.isfinite, (weight for weights in first.values() for weight in weights)))
 
 
+@pytest.mark.more
 def test_with_error_feedback_a_coarse_message_trains_and_without_it_trains_worse() -> None:
     """After the same steps, the distance to what uncompressed gradients lead to."""
     coarse = {"powerSGD": {}, "sign": {}, "topK": {"ratio": 0.05}}
@@ -121,6 +123,7 @@ def test_a_step_that_is_broken_off_has_used_up_no_residual() -> None:
             assert found == expected, method
 
 
+@pytest.mark.more
 def test_a_rank_that_is_given_its_peers_step_keeps_the_residual_that_it_had_in_it() -> None:
     for by_method in together(3, each, {m: compressed(m) for m in ALL}, one_behind, 5, 9):
         for expected, found in by_method.values():
@@ -143,6 +146,7 @@ def job(method: str, steps: int, *args: str, every: int = 100, feedback: bool = 
     )
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", chosen(ALL, "powerSGD", "topK"))
 def test_killed_and_restored_from_the_volume_equals_never_killed_bit_for_bit(tmp_path: Path, method: str) -> None:
     """Each rank's residual is in the checkpoint."""
@@ -169,6 +173,7 @@ def test_without_error_feedback_a_killed_rank_costs_no_step_and_no_bit(tmp_path:
     assert digests(tmp_path / "job", 24) == quiet(tmp_path, config)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", chosen(ALL, "powerSGD"))
 def test_a_dead_ranks_replacement_begins_with_no_residual_and_training_ends_nearly_the_same(
     tmp_path: Path, method: str

@@ -71,6 +71,7 @@ def expected(
     return common
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "every", "parts", "rate", "momentum", "accumulate"),
     [(2, 6, 3, 0.7, 0.9, 1), (4, 6, 3, 0.7, 0.9, 3), *more((3, 6, 1, 0.7, 0.9, 1), (3, 4, 2, 1.0, 0.0, 1))],
@@ -85,6 +86,7 @@ def test_it_is_the_formula(
     )
 
 
+@pytest.mark.more
 def test_a_killed_rank_takes_along_what_it_has_learnt_in_fragments_that_were_not_due_and_nothing_else(
     tmp_path: Path,
 ) -> None:

@@ -46,6 +46,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Ten
     return state(folder, "one"), dict(told.progress.metrics), told.of(Progress)[0].loss
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "shard", "accumulate", "recomputed"),
     [
@@ -89,6 +90,7 @@ def test_without_copies_a_killed_rank_costs_the_steps_since_the_checkpoint_and_n
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_a_save_under_way_is_waited_for_because_all_start_from_it(tmp_path: Path) -> None:
     """The disk takes its time over step 6; rank 1 dies two steps later."""
     saved, stuck, dying = Door(tmp_path, 3), Door(tmp_path, 4), Door(tmp_path, 6)
@@ -109,6 +111,8 @@ def test_a_save_under_way_is_waited_for_because_all_start_from_it(tmp_path: Path
         os.kill(writer, signal.SIGSTOP)
         stuck.open()
         dying.arrive()
+        while not list((tmp_path / "job" / "checkpoints").glob(".writing-*/written_1*")):
+            time.sleep(0.01)  # rank 1 must have written its shard of step 6 before it dies
         ranks.kill(1)
         ranks.regroup(incarnation=2)
         time.sleep(3)  # only if the new group forms before the disk is done is there anything to wait for
@@ -121,6 +125,7 @@ def test_a_save_under_way_is_waited_for_because_all_start_from_it(tmp_path: Path
     assert [(c.step, c.incarnation) for c in ranks.told.checkpoints] == [(3, 1), (6, 1), (9, 2), (12, 2)]
 
 
+@pytest.mark.more
 def test_a_checkpoint_does_not_know_over_how_many_ranks_it_was_cut(
     tmp_path: Path, alone: tuple[dict[str, torch.Tensor], dict[str, float], float]
 ) -> None:
@@ -139,6 +144,7 @@ def test_a_checkpoint_does_not_know_over_how_many_ranks_it_was_cut(
         torch.testing.assert_close(found[name], value, rtol=5e-4, atol=5e-5, msg=lambda m, n=name: f"{n}: {m}")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("world", [2, 3])
 def test_each_rank_holds_its_part_of_parameters_gradients_and_moments(world: int) -> None:
     """P b × (2 + moments) / N, and where rows do not divide, one row more of each tensor at most. SGD with momentum has one moment."""
@@ -157,6 +163,7 @@ def test_hybrid_needs_workers_with_several_ranks(tmp_path: Path) -> None:
         assert ranks.told.says("set processesPerWorker to 2 or more")
 
 
+@pytest.mark.more
 def test_weights_that_are_used_narrow_travel_narrow() -> None:
     """Gathered twice and scattered once, the last in full width: 2 where it was 3. And what is trained is what one process trains."""
     half = StrategyConfig(parallelism=Parallelism(shard="full"), precision="bf16")

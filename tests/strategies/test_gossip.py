@@ -91,6 +91,7 @@ def test_it_is_the_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     assert [line["training"]["replicaDistance"] for line in lines if "training" in line][-1] == distance
 
 
+@pytest.mark.more
 def test_replicas_are_the_further_apart_the_rarer_they_talk(tmp_path: Path) -> None:
     def distance(every: int) -> float:
         told = run(tmp_path, f"every-{every}", config("gossip", every_steps=every, meet_every_steps=STEPS)).told

@@ -44,6 +44,7 @@ def buckets(meet: Meet, config: StrategyConfig) -> tuple[int, int]:
     return count, hash(run.done().weights.numpy().tobytes())
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("more", [{}, {"accumulate": 2}, {"compression": Compression(method="bf16")}])
 def test_a_static_graph_changes_no_bit(more: dict[str, Any]) -> None:
     configs = {"plain": StrategyConfig(**more), "static": static(**more)}
@@ -58,6 +59,7 @@ def test_a_step_that_is_broken_off_or_finished_by_others_only_is_no_harm_to_a_st
             assert weights == expected
 
 
+@pytest.mark.more
 def test_with_a_static_graph_a_killed_rank_costs_no_step_and_no_bit(tmp_path: Path) -> None:
     """DDP moves to the new group with what it has learnt; the replacement learns it in its rehearsal, which passes the door twice."""
     config = replace(TASK, strategy=static())

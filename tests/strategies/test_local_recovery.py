@@ -50,6 +50,7 @@ def killed_at_13(folder: Path, chosen: RunConfig) -> Ranks:
     return ranks
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("method", "other"),
     [("modelAveraging", {}), ("asyncRing", {}), *more(("diLoCo", {"fragments": 1}), ("gossip", {}))],
@@ -67,6 +68,7 @@ def test_a_killed_rank_costs_no_bit_if_it_has_nothing_of_its_own(
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["roundRobin", "diLoCo", "gossip"])
 @pytest.mark.parametrize("world", [WORLD, *more(2)])
 def test_what_only_the_dead_rank_had_is_lost_and_training_goes_on(tmp_path: Path, method: str, world: int) -> None:
@@ -80,6 +82,7 @@ def test_what_only_the_dead_rank_had_is_lost_and_training_goes_on(tmp_path: Path
     assert ranks.told.progress.metrics["accuracy"] > 0.6
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", chosen(METHODS, "diLoCo", "asyncRing"))
 def test_killed_and_restored_from_the_volume_equals_never_killed_bit_for_bit(tmp_path: Path, method: str) -> None:
     """Each rank's own moments, replica and counts are in the checkpoint."""
@@ -94,6 +97,7 @@ def test_killed_and_restored_from_the_volume_equals_never_killed_bit_for_bit(tmp
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", chosen(METHODS, "roundRobin", "gossip"))
 def test_a_checkpoint_loads_into_another_world_size(tmp_path: Path, method: str) -> None:
     """Told to stop at 13: the group hears it at one of its next meetings, and two ranks go on, then four."""
@@ -117,6 +121,7 @@ def test_a_checkpoint_loads_into_another_world_size(tmp_path: Path, method: str)
         met = end
 
 
+@pytest.mark.more
 def test_a_checkpoint_of_another_method_is_refused_where_it_lacks_something(tmp_path: Path) -> None:
     run(tmp_path, "job", config("allReduce"))
     with Ranks(tmp_path / "logs", of("diLoCo"), 2, job_dir=tmp_path / "job", incarnation=2) as ranks:

@@ -46,6 +46,7 @@ CHOSEN = [
 ]  # fmt: skip
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "way",
     [CHOSEN[0], *CHOSEN[2:4], CHOSEN[7], *SAMPLE[::2], *more(CHOSEN[1], *CHOSEN[4:7], *CHOSEN[8:], *SAMPLE[1::2])],

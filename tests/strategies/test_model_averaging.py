@@ -42,6 +42,7 @@ def averaged(world: int, every: int, synchronous: int = 0, optimizer: str = "ada
     return group.parameters(0)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), (4, 4, 0, 3), *more((3, 4, 0, 1))]
 )
@@ -54,6 +55,7 @@ def test_it_is_the_weighted_mean_of_models_and_moments(
     torch.testing.assert_close(weights(tmp_path, "job"), averaged(world, every, synchronous), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_averaging_momentum_sgd_in_every_step_is_all_reduce(tmp_path: Path, accumulate: int) -> None:
     for method, chosen in (("allReduce", {}), ("modelAveraging", {"every_steps": 1})):
@@ -63,6 +65,7 @@ def test_averaging_momentum_sgd_in_every_step_is_all_reduce(tmp_path: Path, accu
     )
 
 
+@pytest.mark.more
 def test_batch_statistics_are_averaged_too(tmp_path: Path) -> None:
     """Evaluated alike by a group and by one rank that goes on from its checkpoint."""
     norm = config("modelAveraging", "--norm=true", "--samples=48", every_steps=4)

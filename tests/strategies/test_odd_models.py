@@ -52,6 +52,7 @@ from support.odd_stories import (
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
+@pytest.mark.more
 def test_two_ranks_with_odd_parameters() -> None:
     one, other = together(2, of_two)
     assert one["left out"] == other["left out"] == [2.0, 2.0, 3.0, None], "zeros are added where one pass left it out"
@@ -66,6 +67,7 @@ def test_two_ranks_with_odd_parameters() -> None:
     assert one["normalised"] == 2, "each replica has two samples, though each rank has one"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("make", "way"),
     [
@@ -144,6 +146,7 @@ def test_what_a_tokenizer_gives_is_moved_and_cut_although_it_is_no_dict() -> Non
     assert cut(given, 0, 2, 4).ids.shape == (2, 2) and given.ids.shape == (4, 2)
 
 
+@pytest.mark.more
 def test_ranks_of_a_replica_stay_alike_when_one_of_them_was_replaced(tmp_path: Path) -> None:
     """The new one has the moments of another replica."""
     found = together(4, replaced, way("tensor", "diLoCo"), tmp_path)
@@ -237,6 +240,7 @@ def test_what_the_optimizer_does_not_train_has_no_gradient_that_could_count() ->
     assert [p.requires_grad for p in strategy.model.parameters()][-2:] == [False, True]
 
 
+@pytest.mark.more
 def test_a_compiled_model_is_saved_under_its_own_names() -> None:
     plain, compiled = (
         make_strategy(StrategyConfig(), replace(pooled(), model=m), torch.device("cpu"))
@@ -247,6 +251,7 @@ def test_a_compiled_model_is_saved_under_its_own_names() -> None:
     assert compiled.fingerprint() == plain.fingerprint()
 
 
+@pytest.mark.more
 def test_a_compiled_model_that_is_cut_is_saved_under_its_own_names() -> None:
     found, _ = together(2, trained, {"cut": SHARD}, compiled)
     assert set(found["cut"]) == set(Pooled().state_dict())
@@ -291,6 +296,7 @@ def test_who_leaves_out_a_layer_that_the_others_wait_for_is_told_so(uses: list[b
             strategy.step(batch)
 
 
+@pytest.mark.more
 def test_what_is_left_to_send_of_a_layer_waits_until_a_pass_uses_it() -> None:
     """The optimizer passes over it, whatever was sent."""
     found = []

@@ -57,6 +57,7 @@ def test_a_rank_that_is_alone_serves_itself() -> None:
     assert found["served"] == found["plain"]
 
 
+@pytest.mark.more
 def test_the_kernel_sends_the_bytes_of_the_formula() -> None:
     """Whatever the number of servers: 2 (W-1) · 4N in all per step, and at a meeting the momentum, (W-1) · 4N."""
     width, ranks = 16384, 3
@@ -68,6 +69,7 @@ def test_the_kernel_sends_the_bytes_of_the_formula() -> None:
         assert sum(by_rank) == pytest.approx(formula, rel=0.02)
 
 
+@pytest.mark.more
 def test_gradients_of_half_the_width_are_a_quarter_of_the_bytes_less_and_train_the_same_within_the_rounding() -> None:
     width = 16384
     task = {"width": width, "batch_size": 8, "samples": 48, "steps": 2 * MEETING}
@@ -81,6 +83,7 @@ def test_gradients_of_half_the_width_are_a_quarter_of_the_bytes_less_and_train_t
         torch.testing.assert_close(rounded, full, rtol=4e-3, atol=4e-3)
 
 
+@pytest.mark.more
 def test_a_slow_rank_makes_the_others_train_with_older_parameters_and_never_older_than_the_bound() -> None:
     """All at their own pace, until the bound holds the quick ones; at the meeting all are together again."""
     for bound in (1, 3):
@@ -91,6 +94,7 @@ def test_a_slow_rank_makes_the_others_train_with_older_parameters_and_never_olde
         assert told[0][2]["stalenessMax"] == bound and 0 < told[0][2]["stalenessMean"] <= bound
 
 
+@pytest.mark.more
 def test_synchronous_servers_never_use_old_parameters() -> None:
     assert all(set(ages) == {0} for ages, *_ in together(3, stale, served(2, 0), MEETING))
 
@@ -103,6 +107,7 @@ TASK = RunConfig(
 )
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("victim", [0, 2, *more(1)])
 def test_whoever_dies_a_server_too_the_group_goes_on_from_the_last_meeting_and_changes_no_bit(
     tmp_path: Path, victim: int
@@ -124,6 +129,7 @@ def quiet_digests(folder: Path) -> dict[str, str]:
     return digests(folder / "quiet", 24)
 
 
+@pytest.mark.more
 def test_an_asynchronous_server_is_replaced_in_the_middle_of_a_leg(tmp_path: Path) -> None:
     config = replace(TASK, strategy=served(1, 2))
     ranks, _ = stopped_at(tmp_path, at=20, rank=0, config=config)
@@ -140,6 +146,7 @@ def test_an_asynchronous_server_is_replaced_in_the_middle_of_a_leg(tmp_path: Pat
     assert last["lr"] == pytest.approx(0), "the servers' cosine, not that of an optimizer that never steps"
 
 
+@pytest.mark.more
 def test_a_checkpoint_of_three_servers_goes_on_with_one(tmp_path: Path) -> None:
     def run(name: str, world: int, strategy: StrategyConfig) -> Ranks:
         args = ("--steps=24", "--norm=false", "--dropout=0", "--noise=0")
@@ -225,6 +232,7 @@ NEARLY_ALL = {
 }
 
 
+@pytest.mark.more
 def test_gradients_that_say_nearly_all_train_the_same() -> None:
     """With error feedback; each server gets letters of its own part."""
     configs = {"full": served(2), **{name: served(2, compression=c) for name, c in NEARLY_ALL.items()}}
@@ -234,6 +242,7 @@ def test_gradients_that_say_nearly_all_train_the_same() -> None:
         torch.testing.assert_close(torch.tensor(found[name]), torch.tensor(found["full"]), rtol=near, atol=near)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["topK", *more("sign", "powerSGD")])
 def test_what_was_left_to_send_at_the_last_meeting_is_sent_after_a_death(tmp_path: Path, method: str) -> None:
     """All but the dead rank's: and that one dies before it has left anything, as it has no samples."""
@@ -247,6 +256,7 @@ def test_what_was_left_to_send_at_the_last_meeting_is_sent_after_a_death(tmp_pat
     assert ranks.told.restores[-1] == Restore(step=MEETING, source="survivor")
 
 
+@pytest.mark.more
 def test_letters_left_to_send_are_in_the_checkpoint(tmp_path: Path) -> None:
     config = replace(
         TASK,
@@ -265,6 +275,7 @@ def test_letters_left_to_send_are_in_the_checkpoint(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", 24) == quiet
 
 
+@pytest.mark.more
 def test_with_loss_scaling_servers_train_what_all_reduce_trains() -> None:
     """In fp16, whose three digits are added up in another order; clipped by the true norm."""
     configs = {
@@ -277,6 +288,7 @@ def test_with_loss_scaling_servers_train_what_all_reduce_trains() -> None:
     torch.testing.assert_close(torch.tensor(found[0]["servers"]), torch.tensor(found[0]["plain"]), rtol=5e-3, atol=5e-3)
 
 
+@pytest.mark.more
 def test_a_step_that_overflows_on_one_rank_is_taken_by_no_server_and_at_a_meeting_all_scale_alike() -> None:
     for compression in (Compression(), Compression(method="sign")):
         told = together(3, one_overflows, served(2, precision="fp16", compression=compression))

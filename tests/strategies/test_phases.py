@@ -35,6 +35,7 @@ def test_on_a_gpu_a_stage_may_wait_for_another_one_anywhere() -> None:
     assert forward_phase(gpu, shared=False) is forward_phase(cpu, shared=True) is Phase.SYNCHRONISING
 
 
+@pytest.mark.more
 def test_ranks_that_compute_a_layer_together_never_say_that_they_wait_for_nobody() -> None:
     """Or who waits on the way for one whose data is late would be ended as hung."""
     ways = {

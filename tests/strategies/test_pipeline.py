@@ -64,6 +64,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Ten
     return state(folder, "one"), dict(told.progress.metrics), told.of(Progress)[0].loss
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "stages", "schedule", "shard"),
     [
@@ -100,6 +101,7 @@ def test_every_schedule_trains_what_one_process_trains(
     assert told.of(Progress)[0].loss == pytest.approx(loss, rel=1e-4)
 
 
+@pytest.mark.more
 def test_both_halves_of_a_backward_pass_compute_layers_again_without_another_bit(tmp_path: Path) -> None:
     config = piped(2, "zeroBubble", config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))
     run(tmp_path, "kept", config, 2)
@@ -107,6 +109,7 @@ def test_both_halves_of_a_backward_pass_compute_layers_again_without_another_bit
     assert digests(tmp_path / "again", STEPS) == digests(tmp_path / "kept", STEPS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("victim", [3, *more(0)])
 def test_a_killed_stage_of_two_replicas_costs_no_step_and_no_bit(tmp_path: Path, victim: int) -> None:
     """The other replica has its layers. Also when rank 0 dies, whose successor would cut elsewhere. With dropout and recomputation."""
@@ -127,6 +130,7 @@ def test_a_killed_stage_of_two_replicas_costs_no_step_and_no_bit(tmp_path: Path,
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_without_a_checkpoint_or_copies_survivors_begin_again_at_the_very_beginning(tmp_path: Path) -> None:
     """What they have trained is no part of it."""
     config = piped(2, config=replace(TASK, buddy_every_steps=0))
@@ -144,6 +148,7 @@ def test_without_a_checkpoint_or_copies_survivors_begin_again_at_the_very_beginn
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_a_checkpoint_goes_from_one_cut_into_another_and_into_no_cut_at_all(
     tmp_path: Path, alone: tuple[dict[str, torch.Tensor], dict[str, float], float]
 ) -> None:

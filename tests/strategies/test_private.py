@@ -145,6 +145,7 @@ def test_any_number_of_ranks_trains_what_the_formula_says_sample_by_sample(
     assert len(measured) == STEPS and measured[-1]["epsilon"] == told.progress.metrics["epsilon"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "chosen",
     [
@@ -166,6 +167,7 @@ def test_whatever_else_is_chosen_the_sum_is_the_same(tmp_path: Path, chosen: dic
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
 
+@pytest.mark.more
 def test_steps_that_servers_run_again_after_a_death_are_the_same_releases(tmp_path: Path) -> None:
     """All go back to the meeting after step 16."""
     strategy = StrategyConfig(privacy=PRIVACY, synchronization=Synchronization(method="parameterServer"))
@@ -379,6 +381,7 @@ def test_a_death_in_the_middle_changes_neither_the_model_nor_what_is_spent(tmp_p
     assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
 
+@pytest.mark.more
 def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less_than_before(tmp_path: Path) -> None:
     door = Door(tmp_path, 8)
     config = replace(TASK, args=(*PLAIN, f"--doors={tmp_path}", "--at=[8]"))
@@ -446,6 +449,7 @@ def test_a_number_of_ranks_that_comes_back_to_other_weights_draws_anew(tmp_path:
     assert len(spent(job)) == 3
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("said", "counts", "doubted"), [(None, 0.1 / SAMPLES, False), (0.5, 0.5, True)])
 def test_delta_follows_from_the_data_and_one_that_promises_nothing_is_told(
     tmp_path: Path, said: float | None, counts: float, doubted: bool
@@ -513,6 +517,7 @@ def test_nor_can_one_that_went_on_without_privacy_in_between(tmp_path: Path) -> 
     assert "trained for 10 steps without strategy.privacy" in ranks.told.failure(0).message
 
 
+@pytest.mark.more
 def test_who_was_in_the_data_can_be_told_from_a_plain_model_and_not_from_a_private_one(tmp_path: Path) -> None:
     """Yeom et al. 2018: guess that a sample was trained on when its loss is below the average. Labels are coin flips, so a model
     can know those of its samples only by heart. The advantage of the guess is the rate of hits minus that of false alarms: 0.5 for

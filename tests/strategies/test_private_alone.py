@@ -105,6 +105,7 @@ def test_each_rank_clips_and_covers_its_own_samples_and_epsilon_is_that_of_all_r
     assert told.progress.loss is None
 
 
+@pytest.mark.more
 def test_a_death_between_two_meetings_changes_neither_the_model_nor_what_is_spent(tmp_path: Path) -> None:
     """All go back to step 5, and steps 6 to 8 are the same releases again."""
     door = Door(tmp_path, 8)
@@ -124,6 +125,7 @@ def test_a_death_between_two_meetings_changes_neither_the_model_nor_what_is_spen
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
 
 
+@pytest.mark.more
 def test_it_ends_at_the_last_meeting_that_the_target_pays_for(tmp_path: Path) -> None:
     """Eight steps would be within it, but replicas that are apart are no model."""
     target = (opacus_says(8) + opacus_says(9)) / 2

@@ -68,6 +68,7 @@ def test_two_workers_of_two_ranks_train_what_two_ranks_train(tmp_path: Path, nam
     assert told.progress.loss is None
 
 
+@pytest.mark.more
 def test_a_worker_of_a_cut_model_dies_and_the_exchange_is_the_same_release(tmp_path: Path) -> None:
     """All go back to the last meeting, after step 12. In `hybrid` each rank has its own part of the data."""
     door = Door(tmp_path, 13)

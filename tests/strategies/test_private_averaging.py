@@ -150,6 +150,7 @@ def test_nothing_that_noise_does_not_cover_is_in_a_checkpoint(trained: Path) -> 
     assert "rank_" not in text
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["diLoCo", *more("modelAveraging")])
 def test_a_death_between_two_exchanges_changes_neither_the_model_nor_what_is_spent(tmp_path: Path, method: str) -> None:
     """The round that was broken off is run again by all, with the same data and the same noise: one release."""
@@ -171,6 +172,7 @@ def test_a_death_between_two_exchanges_changes_neither_the_model_nor_what_is_spe
     assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
 
 
+@pytest.mark.more
 def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less_than_before(tmp_path: Path) -> None:
     """Saved after 8 steps, killed behind the exchange after 12: what was told is counted, whoever forgot it, and once."""
     door, chosen = Door(tmp_path, 15), with_door(config(save=8), tmp_path, 15)

@@ -66,6 +66,7 @@ def trained(folder: Path, job_dir: Path, config: RunConfig, world: int) -> Ranks
         return ranks
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("entrypoint", ["build", "build_sequences"])
 @pytest.mark.parametrize(
     "name",
@@ -100,6 +101,7 @@ BESIDE = {
 }
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("recomputed", [True, *more(False)])
 @pytest.mark.parametrize("name", chosen(BESIDE, "sequence", "zero bubble"))
 def test_each_layer_is_heard_once_and_whole_however_it_is_computed(tmp_path: Path, name: str, recomputed: bool) -> None:
@@ -116,6 +118,7 @@ def test_each_layer_is_heard_once_and_whole_however_it_is_computed(tmp_path: Pat
         torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", ["tensor", "pipeline and shard", *more("shard", "hybrid", "pipeline and tensor")])
 def test_every_value_gets_noise_of_the_promised_size_and_its_own(tmp_path: Path, name: str) -> None:
     """Samples are clipped to next to nothing, and there is one plain step: what is left is noise."""
@@ -131,6 +134,7 @@ def test_every_value_gets_noise_of_the_promised_size_and_its_own(tmp_path: Path,
     assert abs(float(noise.mean())) < 0.1 / math.sqrt(len(noise))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("by", ["row", *more("column")])
 def test_words_are_counted_once_however_an_embedding_is_cut(tmp_path: Path, by: str) -> None:
     config = replace(
@@ -226,6 +230,7 @@ def a_death_costs_nothing(tmp_path: Path, config: RunConfig, at: int, back_to: i
     assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
 
+@pytest.mark.more
 def test_epsilon_is_what_opacus_says_and_a_death_costs_neither_a_bit_nor_a_release(tmp_path: Path) -> None:
     """Two replicas of two ranks; one dies before step 8, and the step is run again with the same sample and the same noise."""
     a_death_costs_nothing(tmp_path, cut("tensor", PRIVACY), at=7, back_to=7)

@@ -36,6 +36,7 @@ def cut(name: str, privacy: Privacy) -> RunConfig:
     return replace(PARTS, strategy=replace(whole.CONFIG.strategy, privacy=privacy, parallelism=CUTS[name]))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["tensor", *more("pipeline", "shard")])
 def test_two_replicas_of_two_ranks_train_what_the_formula_says(tmp_path: Path, name: str) -> None:
     """Samples are clipped by the norm of their whole gradient; replicas meet after steps 5, 10 and 12."""

@@ -30,6 +30,7 @@ def served(cut: str, privacy: Privacy, staleness: int = 0) -> RunConfig:
     return replace(PARTS, strategy=StrategyConfig(privacy=privacy, parallelism=CUTS[cut], synchronization=servers))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("cut", chosen(CUTS, "shard"))
 def test_two_replicas_of_two_ranks_train_what_the_formula_says(tmp_path: Path, cut: str) -> None:
     trained(tmp_path, volume(tmp_path, "job"), served(cut, SILENT), 4)
@@ -38,6 +39,7 @@ def test_two_replicas_of_two_ranks_train_what_the_formula_says(tmp_path: Path, c
         torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 
+@pytest.mark.more
 def test_the_noise_has_the_promised_size(tmp_path: Path) -> None:
     """One plain step in which samples are clipped to next to nothing, with noise and without."""
     found = []

@@ -31,6 +31,7 @@ def test_inputs_by_name_are_looked_at_for_the_random_state_that_is_kept(monkeypa
     assert any(leaf is given for leaf in tree_leaves(seen))
 
 
+@pytest.mark.more
 def test_a_deep_model_with_large_activations_trains_in_less_than_a_third_of_the_memory() -> None:
     """Twelve blocks of 17 MB each: kept, they are there at once; recomputed, one after the other."""
     (kept, _), (recomputed, _) = (

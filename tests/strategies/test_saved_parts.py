@@ -55,6 +55,7 @@ def test_every_rank_writes_its_part_and_the_result_is_whole(tmp_path: Path) -> N
     }
 
 
+@pytest.mark.more
 def test_replicas_write_nothing_twice(tmp_path: Path) -> None:
     run(tmp_path, "job", beside(cut(tensor=2)), 4)
     assert {name.partition(".")[0] for name in files_of(tmp_path / "job", 5)} == {
@@ -62,6 +63,7 @@ def test_replicas_write_nothing_twice(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.more
 def test_training_goes_on_while_a_part_is_written_and_its_rank_takes_only_that_checkpoint_along(tmp_path: Path) -> None:
     """Rank 1's disk hangs in the save of step 5. The others' parts lie there when it dies in step 8."""
     config = beside(cut(shard="full"))
@@ -85,11 +87,13 @@ def test_training_goes_on_while_a_part_is_written_and_its_rank_takes_only_that_c
     assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_the_best_evaluation_waits_for_a_part_that_is_still_written(tmp_path: Path) -> None:
     found = together(2, best_while_a_part_is_written, str(tmp_path / "job"))
     assert found == [(True, (2, 1))] * 2
 
 
+@pytest.mark.more
 def test_another_cut_goes_on_from_the_parts(tmp_path: Path) -> None:
     """Three ranks with a third each wrote them, and may have died before anybody committed; two stages of a pipeline read them."""
     ranks, door = stopped(tmp_path, beside(cut(shard="full")), 3, 7)

@@ -42,6 +42,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Ten
     return state(folder, "one"), dict(told.progress.metrics)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "config"),
     [
@@ -91,6 +92,7 @@ def test_a_death_costs_no_bit(tmp_path: Path) -> None:
     assert digests(tmp_path / "job", 12) == digests(tmp_path / "quiet", 12)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("entrypoint", "args", "says"),
     [

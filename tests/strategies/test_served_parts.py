@@ -64,6 +64,7 @@ def is_the_formula(found: dict[str, Any], of: Way) -> None:
         torch.testing.assert_close(torch.tensor(found[name]), value, rtol=1e-4, atol=2e-5, msg=lambda m: f"{of}: {m}")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("cut", CUTS)
 def test_two_replicas_train_what_one_process_trains_whose_parameters_are_as_late(cut: str) -> None:
     """The last batch of an epoch leaves a replica no sample. Clipped by the norm of the whole gradient, which is on all servers together."""
@@ -77,6 +78,7 @@ def test_two_replicas_train_what_one_process_trains_whose_parameters_are_as_late
         is_the_formula(found[name], one)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("grid", chosen(GRIDS, "one replica"))
 def test_so_do_other_grids(grid: str) -> None:
     world, per_worker, cut = GRIDS[grid]
@@ -84,6 +86,7 @@ def test_so_do_other_grids(grid: str) -> None:
     is_the_formula(together(world, trained, one)[0], one)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("cut", chosen(CUTS, "tensor"))
 def test_compressed_or_scaled_gradients_train_nearly_the_same(cut: str) -> None:
     how = {
@@ -100,6 +103,7 @@ def test_compressed_or_scaled_gradients_train_nearly_the_same(cut: str) -> None:
     assert all(0 < away[name] < 4e-3 for name in ("bf16", "fp16"))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["parameterServer", "fragments"])
 def test_what_a_sharded_stage_has_gathered_for_an_evaluation_is_not_taken_for_its_part(method: str) -> None:
     one = replace(way(replace(STAGES, shard="hybrid"), 1), steps=5)
@@ -108,6 +112,7 @@ def test_what_a_sharded_stage_has_gathered_for_an_evaluation_is_not_taken_for_it
     assert together(4, trained_and_evaluated, one)[0] == together(4, trained, one)[0]
 
 
+@pytest.mark.more
 def test_what_neighbours_hold_alike_stays_alike() -> None:
     """Between two meetings, whenever updates arrive, and whatever compression leaves out of what they do not hold alike."""
     how = (Compression(), Compression(method="topK", ratio=0.1), Compression(method="sign"))
@@ -116,6 +121,7 @@ def test_what_neighbours_hold_alike_stays_alike() -> None:
     assert all(found == first for found in others)
 
 
+@pytest.mark.more
 def test_each_part_sends_the_bytes_of_the_formula() -> None:
     """2 (D-1) · 4n a step and (D-1) · 4n of momentum at a meeting, over D ranks with n parameters each; an all-reduce sends the first."""
     width = 16384
@@ -132,6 +138,7 @@ def job(cut: Parallelism, **rest: Any) -> RunConfig:
     return replace(found, strategy=replace(found.strategy, parallelism=cut, **rest))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("cut", "call"), [("tensor", 18), *more(("shard", 18), ("pipeline", 32))])
 def test_a_server_dies_with_updates_under_way_and_no_bit_is_lost(tmp_path: Path, cut: str, call: int) -> None:
     """Its twin has heard its moments at the meeting."""
@@ -141,6 +148,7 @@ def test_a_server_dies_with_updates_under_way_and_no_bit_is_lost(tmp_path: Path,
     assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("world", "cut"), [(4, CUTS["tensor"]), *more((3, CUTS["shard"]))], ids=["tensor", "a rank without a piece"]
 )
@@ -157,6 +165,7 @@ def test_it_goes_on_from_the_volume_with_what_was_left_to_send(tmp_path: Path, w
     assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
 
 
+@pytest.mark.more
 def test_neighbours_drop_what_was_left_to_send_when_one_of_them_has_lost_it(tmp_path: Path) -> None:
     """Or they would say different things of the last layer, which both hold, from then on."""
     loses_a_rank_and_goes_on(tmp_path, job(CUTS["tensor"], compression=Compression(method="sign")), 18, step=MEETING)

@@ -40,6 +40,7 @@ def halved(method: str, parallelism: Parallelism, **more: object) -> StrategyCon
     return StrategyConfig(parallelism=parallelism, compression=compression, **more)  # type: ignore[arg-type]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", chosen(TOLERANCE, "fp16"))
 def test_it_trains_what_one_process_trains_within_the_rounding(method: str) -> None:
     """SGD, whose steps grow with the gradients; weights move by a tenth or more. With clipping and uneven last batches."""
@@ -57,6 +58,7 @@ WHOLE = {"powerSGD": {"rank": 24}, "topK": {"ratio": 1.0}, "fp16": {}, "bf16": {
 """Nothing is left out, but for the rounding."""
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["pipeline", "hybrid", *more("tensor")])
 def test_with_error_feedback_what_keeps_nearly_all_trains_what_one_process_trains(name: str) -> None:
     ways = {
@@ -76,6 +78,7 @@ def test_with_error_feedback_what_keeps_nearly_all_trains_what_one_process_train
             )
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("name", "method"), [("tensor", "powerSGD"), ("hybrid", "topK"), *more(("pipeline", "topK"), ("tensor", "sign"))]
 )
@@ -102,6 +105,7 @@ def test_what_is_left_to_send_survives_a_death_and_a_restore(tmp_path: Path, nam
     assert digests(tmp_path / "again", STEPS) == digests(tmp_path / "quiet", STEPS)
 
 
+@pytest.mark.more
 def test_what_ranks_share_stays_the_same_on_all_of_them() -> None:
     """Each rank of a replica compresses by itself, and would leave out another part of a norm or a bias that both have."""
     strategy = StrategyConfig(parallelism=CUTS["tensor"], compression=Compression(method="topK", ratio=0.1))
@@ -119,6 +123,7 @@ def shared(meet: Meet, way: Way) -> dict[str, list[float]]:
     return found
 
 
+@pytest.mark.more
 def test_half_the_bytes_of_the_gradients_are_saved() -> None:
     """Of 4 ranks each has half of the parameters, and another one the same half; sharded, all are scattered over the 4, where the
     last layer's 2 rows are filled up to 4. What else travels stays."""
@@ -133,6 +138,7 @@ def test_half_the_bytes_of_the_gradients_are_saved() -> None:
         assert found == pytest.approx(expected, rel=0.02), name
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["pipeline", "tensor"])
 def test_what_no_message_can_hold_leaves_the_step_out_on_all_ranks(name: str) -> None:
     """Also on those that hold another part of the model, where all gradients are small."""

@@ -41,6 +41,7 @@ WAYS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", chosen(WAYS, "clipped", "shard and tensor", "zero bubble"))
 def test_it_trains_what_one_process_trains_with_fp16(name: str) -> None:
     """Gradients are scaled once, and are their true size when they are clipped and when the step is taken: a plain SGD step
@@ -54,6 +55,7 @@ def test_it_trains_what_one_process_trains_with_fp16(name: str) -> None:
         torch.testing.assert_close(torch.tensor(found[weight]), torch.tensor(value), rtol=2e-3, atol=2e-3)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["pipeline", "shard", *more("tensor", "pipeline and tensor")])
 def test_an_overflow_in_one_part_leaves_the_step_out_on_all_ranks_and_the_scale_goes_with_the_state(name: str) -> None:
     way = WAYS[name]
@@ -80,6 +82,7 @@ def test_the_scale_grows_again_as_it_does_where_a_rank_has_the_whole_model() -> 
     assert ours.scale == 2.0**16
 
 
+@pytest.mark.more
 def test_a_checkpoint_holds_the_scale(tmp_path: Path) -> None:
     """With the number of quiet steps behind it: forgotten, the last checkpoint would count two and not twelve."""
     config = replace(TASK, strategy=WAYS["shard"].config)

@@ -69,6 +69,7 @@ def learnt(methods: Sequence[str], seeds: Sequence[int], epochs: int) -> dict[st
     return {name: fmean(found) for name, (found, _) in told.items()}
 
 
+@pytest.mark.more
 def test_one_seed_of_each_is_within_the_spread_of_synchronous_training() -> None:
     reference, found = synchronous(SHORT), learnt(list(METHODS), SEEDS[:1], SHORT)
     assert min(found.values()) >= min(reference), (found, reference)

@@ -41,6 +41,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Ten
     return state(folder, "one"), dict(told.progress.metrics)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "config"),
     [
@@ -64,6 +65,7 @@ def test_it_trains_what_one_process_trains(
     assert told.progress.metrics["evalLoss"] == pytest.approx(metrics["evalLoss"], rel=1e-4)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("by", ["row", *more("column")])
 def test_an_embedding_is_cut_by_words_or_by_features(tmp_path: Path, by: str) -> None:
     config = replace(TASK, entrypoint="support.split_tasks:build_words", args=(*TASK.args, f"--by={by}", "--sgd=0.5"))

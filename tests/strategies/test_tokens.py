@@ -84,6 +84,7 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
     return nn.functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), ignore_index=PADDING)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "ways"), [(1, IN_PARTS), (2, IN_PARTS | IN_PAIRS), (3, ANYWHERE), (4, IN_PAIRS_OF_REPLICAS)]
 )
@@ -99,6 +100,7 @@ def test_sequences_of_unequal_length_train_what_one_process_trains(world: int, w
             assert rank[name][1] == pytest.approx({"evalLoss": loss, "accuracy": accuracy}, rel=1e-4), name
 
 
+@pytest.mark.more
 def test_where_nothing_counts_nothing_is_learnt() -> None:
     """Also by models that are averaged by what they have counted, which is nothing."""
     ways = ANYWHERE | IN_PAIRS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
@@ -130,6 +132,7 @@ def losses(job: Path) -> dict[int, float]:
     return {line["step"]: line["loss"] for line in lines if "loss" in line}
 
 
+@pytest.mark.more
 def test_a_rank_that_dies_before_it_has_said_what_it_has_costs_no_bit(tmp_path: Path) -> None:
     """The others wait for nothing but its number."""
     ranks, _ = stopped_at(tmp_path, at=13, config=TASK)

@@ -13,6 +13,7 @@ from benchmarks.corruption import KINDS, run
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", KINDS)
 def test_of_two_thousand_damaged_checkpoints_none_is_accepted_and_none_stops_the_search(
     tmp_path: Path, kind: str

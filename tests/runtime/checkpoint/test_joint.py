@@ -96,6 +96,7 @@ def test_a_note_that_was_tampered_with_commits_nothing_that_would_be_loaded(shel
     assert found.verified.manifest.step == 10
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("note", [b"", b"[]", b"{", b'{"files": [{"no": 1}]}', b'{"files": 3}', bytes(range(156, 256))])
 def test_a_note_that_is_none_counts_as_missing(shelf: Shelf, saver_of: MakeSaver, note: bytes) -> None:
     write_half(saver_of(shelf), shelf, 0)

@@ -121,6 +121,7 @@ def test_a_bucket_that_is_not_there_is_named(shelf: Shelf, s3: str, mirrors: lis
     assert "s3://nowhere/prefix" in event.message
 
 
+@pytest.mark.more
 def test_a_store_that_is_away_is_said_and_tried_again(
     shelf: Shelf, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,6 +107,7 @@ def good(volume: Volume) -> list[int]:
     return found
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("fault", ["kill", "power"])
 def test_a_writer_may_die_at_any_call_of_a_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     """SIGKILL, or the power goes and takes along what was not flushed: contents and renames. Afterwards the old checkpoint is
@@ -142,6 +143,7 @@ def part_of(request: SaveRequest, name: str, part: int) -> SaveRequest:
     return replace(request, joint=Joint(name, part), snapshot=Snapshot(files))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("fault", ["kill", "power"])
 @pytest.mark.parametrize("who", ["writes a part", "commits"])
 def test_a_writer_may_die_at_any_call_of_a_checkpoint_in_parts(
@@ -177,6 +179,7 @@ def test_a_writer_may_die_at_any_call_of_a_checkpoint_in_parts(
     assert len(outcomes) > FEWEST_OF_PARTS
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("fault", ["kill", "power", str(errno.EIO)])
 def test_a_step_that_is_saved_again_is_never_without_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
