@@ -53,6 +53,7 @@ def test_a_rank_and_a_pod_are_hit_and_the_table_says_what_the_job_does(cluster: 
     cluster.kubectl("delete", "dtj", "drilled", "--wait=false")
 
 
+@pytest.mark.more
 @pytest.mark.disruptive
 def test_every_other_fault_is_made_noticed_and_recovered_from(cluster: Cluster) -> None:
     """On a volume of the job's own, of which the API says as much as it has: else a full disk would be everybody's."""

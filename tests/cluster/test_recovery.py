@@ -69,6 +69,7 @@ def test_the_operator_dies_while_a_worker_is_being_replaced(cluster: Cluster, sy
     assert train.status["recovery"]["count"] == 1, "charged once, by whichever operator"
 
 
+@pytest.mark.more
 @pytest.mark.disruptive
 def test_training_goes_on_while_there_is_no_operator(cluster: Cluster, system: Cluster) -> None:
     train = digits(cluster, "alone", steps=STEPS_WITHOUT_OPERATOR)

@@ -54,6 +54,7 @@ def uids(cluster: Cluster) -> dict[str, str]:
     return {j["metadata"]["name"]: j["metadata"]["uid"] for j in cluster.list("dtj")}
 
 
+@pytest.mark.more
 @pytest.mark.disruptive
 def test_a_search_outlives_its_tuner_and_the_operator_and_names_the_best_trial(
     cluster: Cluster, system: Cluster, tmp_path: Path

@@ -28,6 +28,7 @@ async def leader(stage: Stage) -> Member:
     return await stage.player.until(found)
 
 
+@pytest.mark.more
 async def test_an_etcd_whose_leader_dies_and_comes_back_costs_a_job_nothing_but_time(stage: Stage) -> None:
     operator = stage.operator()
     agents = await stage.running("mnist")

@@ -82,6 +82,7 @@ def is_late(pair: Pair, incarnation: int) -> bool:
     return incarnation_at(pair.behind) < incarnation
 
 
+@pytest.mark.more
 async def test_a_server_that_is_behind_costs_a_job_no_pod_and_no_second_charge(
     pair: Pair, stage: Stage, late: None
 ) -> None:

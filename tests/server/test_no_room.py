@@ -88,6 +88,7 @@ async def scheduled(stage: Stage, name: str) -> Agent:
     return stage.agents[-1]
 
 
+@pytest.mark.more
 async def test_an_operator_that_reaches_its_memory_limit_is_killed_and_the_next_one_goes_on(stage: Stage) -> None:
     first = stage.operator()
     agents = await stage.running("mnist")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from disttrain_contract.messages import AgentState, Report
 from disttrain_operator.shell.kinds import Raw
 from support.own_apiserver import ApiServer
 from support.real_stage import Stage
@@ -33,6 +34,7 @@ async def test_an_api_server_that_is_silent_for_a_moment_costs_that_moment(stage
     assert (await stage.player.job("mnist"))["status"]["attempts"] == 1
 
 
+@pytest.mark.more
 async def test_an_api_server_that_is_away_ends_the_operator_and_no_training(stage: Stage) -> None:
     first = stage.operator()
     agents = await stage.running("mnist")
@@ -55,6 +57,7 @@ async def test_an_api_server_that_is_away_ends_the_operator_and_no_training(stag
     await stage.formed("mnist", agents, incarnation=2)
 
 
+@pytest.mark.more
 async def test_an_etcd_that_hangs_and_one_that_starts_again_cost_a_job_nothing_but_time(stage: Stage) -> None:
     stage.operator()
     agents = await stage.running("mnist")
@@ -92,6 +95,7 @@ def copied(server: ApiServer, copy: Path) -> None:
     server.ready()
 
 
+@pytest.mark.more
 async def test_a_job_gets_out_of_an_etcd_that_was_restored_from_an_old_copy(stage: Stage, tmp_path: Path) -> None:
     stage.operator()
     agents = await stage.running("mnist")
@@ -104,5 +108,8 @@ async def test_a_job_gets_out_of_an_etcd_that_was_restored_from_an_old_copy(stag
     job = await stage.player.until(lambda: stage.player.job("mnist"))
     assert job["status"]["incarnation"] == 1
     await stage.led()
+    for agent in agents:  # the next group forms only after the ranks of the old one have exited
+        await stage.player.until(lambda a=agent: a.told and a.told.incarnation == 3)
+        agent.say(Report(incarnation=2, state=AgentState.IDLE))
     await stage.formed("mnist", agents, incarnation=3)
     assert "StatusPutBack" in stage.server.kubectl("get", "events", "-n", "team")

@@ -22,6 +22,7 @@ CONFLICTS = 'api_requests_total{code="409",resource="disttrainjobs",verb="update
 REJECTED = 'api_requests_total{code="429",resource="pods",verb="create"}'
 
 
+@pytest.mark.more
 async def test_a_writer_that_never_rests_cannot_stop_a_job(stage: Stage) -> None:
     operator = stage.operator()
     await stage.submit("mnist")

@@ -82,6 +82,7 @@ async def test_the_table_says_what_people_want_to_know(stage: Stage) -> None:
     assert table[1].split()[:3] == ["mnist", "Running", "2/2"]
 
 
+@pytest.mark.more
 async def test_a_kill_of_the_operator_changes_nothing_for_a_job_that_goes_on(stage: Stage) -> None:
     first = stage.operator()
     agents = await stage.running("mnist")
@@ -215,6 +216,7 @@ async def test_a_token_of_no_pod_is_shown_the_door(stage: Stage) -> None:
     await stage.player.until(lambda: 401 in impostor.refused)
 
 
+@pytest.mark.more
 async def test_the_operator_waits_for_its_crd_and_then_begins(stage: Stage) -> None:
     crd = own_apiserver.REPOSITORY / "crds"
     stage.server.kubectl("delete", "-f", str(crd), "--wait=true")

@@ -29,6 +29,7 @@ def without(rights: list[dict[str, Any]], resource: str, verb: str) -> list[dict
     return found
 
 
+@pytest.mark.more
 async def test_a_right_that_is_taken_away_is_a_condition_and_all_goes_on_when_it_is_back(stage: Stage) -> None:
     operator, rights = stage.operator(), own_apiserver.rights()
     agents = await stage.running("mnist")
@@ -55,6 +56,7 @@ async def refused(stage: Stage) -> dict[str, Any] | None:
     return ready if ready["reason"] == "PodRefused" else None
 
 
+@pytest.mark.more
 async def test_without_the_right_to_its_lease_the_operator_ends_and_training_goes_on(stage: Stage) -> None:
     first = stage.operator()
     agents = await stage.running("mnist")
@@ -71,6 +73,7 @@ async def test_without_the_right_to_its_lease_the_operator_ends_and_training_goe
     assert all(a.told is not None and a.told.stop is None for a in agents)
 
 
+@pytest.mark.more
 async def test_a_second_version_of_the_crd_changes_nothing_for_a_running_job(stage: Stage) -> None:
     operator = stage.operator()
     agents = await stage.running("mnist")
@@ -89,6 +92,7 @@ async def test_a_second_version_of_the_crd_changes_nothing_for_a_running_job(sta
         stage.server.apply(crd)
 
 
+@pytest.mark.more
 async def test_a_crd_that_is_deleted_takes_its_jobs_and_a_new_one_is_worked_with(stage: Stage) -> None:
     stage.operator()
     await stage.running("mnist")
