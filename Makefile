@@ -4,6 +4,8 @@ NODES ?= 1
 TRIALS ?= 20
 # Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
+# Training jobs on the cluster keep a core each busy.
+CLUSTER_JOBS ?= 2
 # The cases to run in each layer. `make test-all` selects all of them.
 CASES ?= not more
 # Further pytest options, such as --durations=20.
@@ -57,7 +59,7 @@ demo: .venv/.demo-ready ## start a cluster, install the operator, train a model 
 	@$(PY) -m dev.demo
 
 .PHONY: test
-test: check test-local test-cluster ## every layer from pure functions to real containers, about 15 minutes
+test: check test-local test-cluster ## every layer from pure functions to real containers
 	$(STEP) "all layers passed"
 
 .PHONY: test-all
@@ -115,7 +117,7 @@ test-cluster: setup install ## real API servers, kubelets, containers and volume
 	$(STEP) "tests with their own API servers, and tests that disrupt the cluster"
 	@$(PYTEST) --dist loadgroup -m '(server and not cluster or disruptive) and ($(CASES))' $(CLUSTER_TESTS)
 	$(STEP) "tests on the cluster"
-	@$(PYTEST) --maxschedchunk 1 -m 'cluster and not disruptive and ($(CASES))' $(CLUSTER_TESTS)
+	@$(PYTEST) -n $(CLUSTER_JOBS) --maxschedchunk 1 -m 'cluster and not disruptive and ($(CASES))' $(CLUSTER_TESTS)
 
 .PHONY: test-release
 test-release: ## the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster

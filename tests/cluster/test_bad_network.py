@@ -36,6 +36,7 @@ def worsen() -> Iterator[Callable[[Job, int], Detour]]:
         detour.close()
 
 
+@pytest.mark.more
 def test_a_worker_whose_packets_are_late_and_lost_is_not_taken_for_dead(
     cluster: Cluster, worsen: Callable[[Job, int], Detour]
 ) -> None:

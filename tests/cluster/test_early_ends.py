@@ -38,6 +38,7 @@ def test_a_job_that_gains_nothing_more_ends_and_its_best_model_stays(cluster: Cl
     assert (steps, evaluated) == ([20, 60], [20, 40, 60]) and board_bytes > 0
 
 
+@pytest.mark.more
 def test_a_private_job_ends_before_it_spends_more_than_it_may(cluster: Cluster) -> None:
     privacy = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5, "targetEpsilon": 3}
     volume = {"volume": {"size": "64Mi"}}

@@ -62,6 +62,7 @@ def test_a_kubelet_that_stops_costs_no_pod_and_a_rank_that_dies_meanwhile_is_rep
     cluster.kubectl("delete", "dtj", "unwatched", "--wait=false")
 
 
+@pytest.mark.more
 def test_a_pod_that_uses_more_disk_than_it_may_is_replaced_and_charged(cluster: Cluster) -> None:
     """The kubelet evicts it, as it does when the node lacks room; but this one has brought it about itself."""
     little = {"limits": {"ephemeral-storage": "64Mi"}}

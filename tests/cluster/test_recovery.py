@@ -49,6 +49,7 @@ def test_a_pod_is_killed_in_the_middle(cluster: Cluster) -> None:
     assert after["podkill-0"] == before["podkill-0"] and after["podkill-1"] != before["podkill-1"]
 
 
+@pytest.mark.more
 def test_a_rank_is_killed_and_its_pod_stays(cluster: Cluster) -> None:
     train = digits(cluster, "rankkill")
     before = made(train)
@@ -80,6 +81,7 @@ def test_training_goes_on_while_there_is_no_operator(cluster: Cluster, system: C
     assert train.status["incarnation"] == 1 and train.status.get("recovery", {}).get("count", 0) == 0
 
 
+@pytest.mark.more
 def test_a_flipped_bit_in_the_newest_checkpoint_is_found_and_an_older_one_is_used(cluster: Cluster) -> None:
     train = digits(cluster, "bitflip")
     train.wait_checkpoint(10)  # the first one is told at once, and the ranks save another one when they are stopped
@@ -125,6 +127,7 @@ def run_on_volume(cluster: Cluster, claim: str, script: str) -> None:
     cluster.kubectl("delete", "pod", "meddler", "--wait=false")
 
 
+@pytest.mark.more
 def test_a_disk_that_fills_up_while_saving_is_a_condition_and_training_goes_on(cluster: Cluster) -> None:
     volume = {"size": "24Mi", "storageClassName": "disttrain-sized"}
     cluster.apply(job("diskfull", args=["--epochs", "4000"], checkpoint={"volume": volume, "everySteps": 10}))
@@ -145,6 +148,7 @@ def test_a_disk_that_fills_up_while_saving_is_a_condition_and_training_goes_on(c
     cluster.kubectl("delete", "dtj", "diskfull", "--wait=false")
 
 
+@pytest.mark.more
 def test_a_volume_that_turns_out_to_be_read_only_stops_the_job_before_it_trains_unprotected(cluster: Cluster) -> None:
     volume = {"size": "16Mi", "storageClassName": "disttrain-read-only"}
     cluster.apply(

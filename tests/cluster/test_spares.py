@@ -45,6 +45,7 @@ def test_a_standby_takes_the_place_of_a_deleted_pod_and_another_one_is_made_behi
     cluster.kubectl("delete", "dtj", "spared", "--wait=false")
 
 
+@pytest.mark.more
 def test_an_elastic_job_goes_on_smaller_while_there_is_no_room_and_grows_when_there_is(cluster: Cluster) -> None:
     train = digits(cluster, "elastic", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3})
     train.wait_checkpoint(10)
@@ -90,6 +91,7 @@ def test_where_two_workers_hold_a_model_a_whole_replica_goes_and_comes_back(clus
     cluster.kubectl("delete", "dtj", "staged", "--wait=false")
 
 
+@pytest.mark.more
 def test_an_evicted_pod_gets_the_time_to_save_and_nothing_is_lost_or_charged(cluster: Cluster) -> None:
     train = digits(cluster, "evicted", workers=2)
     train.wait_checkpoint(10)

@@ -219,11 +219,8 @@ CASES = {
     ),
 }  # fmt: skip
 
-ALWAYS = (
-    "all-reduce", "power-sgd", "parameter-server-late", "diloco", "round-robin", "async-ring", "gossip", "private",
-    "speech", "fsdp-full", "zero-bubble", "transformer-pipeline-data", "diloco-tensor", "private-fsdp", "model-averaging",
-)  # fmt: skip
-"""One of each kind; `make test-all` trains in the other ways, too."""
+ALWAYS = ("all-reduce", "diloco", "private", "fsdp-full", "zero-bubble")
+"""The cases that `make test` runs."""
 
 
 def train(cluster: Cluster, name: str, case: Case) -> Wire:
