@@ -8,6 +8,8 @@ JOBS ?= 3
 CLUSTER_JOBS ?= 2
 # The cases to run in each layer. `make test-all` selects all of them.
 CASES ?= not more
+# The torch versions that `make test-all` tests in addition to the one in uv.lock.
+TORCH_VERSIONS ?= 2.14 2.16
 # Further pytest options, such as --durations=20.
 PYTEST_OPTIONS ?=
 # The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
@@ -63,9 +65,9 @@ test: check test-local test-cluster ## every layer from pure functions to real c
 	$(STEP) "all layers passed"
 
 .PHONY: test-all
-test-all: ## every case, plus Kubernetes 1.37, the CUDA image and the newest torch: about two hours
+test-all: ## every case, plus Kubernetes 1.37, the CUDA image and other torch versions: about two hours
 	@$(MAKE) --no-print-directory test CASES='more or not more'
-	@$(MAKE) --no-print-directory accuracy test-torch-latest test-release
+	@$(MAKE) --no-print-directory accuracy test-torch-versions test-release
 
 .PHONY: check
 check: setup ## format, lint, types, import contracts
@@ -98,14 +100,16 @@ explore-meshes: setup ## other grids of ranks, 10 times as many: a quarter of an
 test-torch: setup ## real gloo processes
 	@$(PYTEST) -m 'torch and not accuracy and ($(CASES))'
 
-.PHONY: test-torch-latest
-test-torch-latest: .venv/bin/uv ## recovery and the main strategies on the newest supported torch, in a second environment
-	$(STEP) "tests with torch 2.16"
-	@.venv/bin/uv venv --quiet --allow-existing --python $(PY) .venv/torch-latest
-	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/torch-latest/requirements.txt
-	@.venv/bin/uv pip install --quiet --python .venv/torch-latest --requirements .venv/torch-latest/requirements.txt 'torch==2.16.*'
-	@.venv/torch-latest/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/distributed/test_regroup.py \
-		$(patsubst %,tests/strategies/test_%.py,all_reduce fsdp tensor pipeline gossip)
+.PHONY: test-torch-versions
+test-torch-versions: .venv/bin/uv ## recovery and the main strategies on the oldest and newest supported torch
+	@.venv/bin/uv venv --quiet --allow-existing --python $(PY) .venv/other-torch
+	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other-torch/requirements.txt
+	@for version in $(TORCH_VERSIONS); do \
+		echo "torch $$version" && \
+		.venv/bin/uv pip install --quiet --python .venv/other-torch --requirements .venv/other-torch/requirements.txt "torch==$$version.*" && \
+		.venv/other-torch/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/strategies \
+			tests/distributed/test_regroup.py tests/distributed/test_timeouts.py || exit 1; \
+	done
 
 .PHONY: accuracy
 accuracy: setup ## asynchronous strategies beside the spread of five synchronous seeds; part of `make test-all`

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -39,6 +39,8 @@ class Turn:
     halves: bool = True
     """Whether a schedule may go backward to the inputs first, and to the weights later."""
     microbatch: int = 0
+    inputs_require_grad: dict[int, bool] = field(default_factory=dict)
+    """By microbatch. torch records this too, but under a private name that differs between versions."""
 
 
 class Chunk(nn.ModuleList):
@@ -54,6 +56,7 @@ class Chunk(nn.ModuleList):
     @override
     def forward(self, *values: Tensor) -> Any:
         turn = self.turn
+        turn.inputs_require_grad[turn.microbatch] = any(isinstance(v, Tensor) and v.requires_grad for v in values)
         value: Any = turn.feed[turn.microbatch] if not self.first_layer else values[0] if len(values) == 1 else values
         luck = key(turn.luck, turn.microbatch)
         with self.precision.forward():
@@ -109,13 +112,11 @@ class Stage(PipelineStage):
     @override
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, full_backward: bool = True, **kwargs: Any) -> Any:
         """torch finds the second half of a backward pass on the way to the inputs: where none of them needs a gradient, there is only one half."""
-        self._chunk.turn.microbatch = bwd_chunk_id
-        if not full_backward and not self.is_first:
-            given = self._forward_chunk_states[bwd_chunk_id].input_values
-            wanted = any(isinstance(value, Tensor) and value.requires_grad for value in given)
-            if not (wanted and self._chunk.turn.halves):
-                self._in_one_go.add(bwd_chunk_id)
-                full_backward = True
+        turn = self._chunk.turn
+        turn.microbatch = bwd_chunk_id
+        if not (full_backward or self.is_first or (turn.inputs_require_grad[bwd_chunk_id] and turn.halves)):
+            self._in_one_go.add(bwd_chunk_id)
+            full_backward = True
         return self._within(
             Phase.BACKWARD,
             super().backward_one_chunk,
