@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from support.cluster import Cluster, job, python
+from support.cluster import SLOW_HANG_DETECTION, Cluster, job, python
 
 pytestmark = pytest.mark.cluster
 
@@ -47,7 +47,9 @@ def test_ranks_see_what_torchrun_would_have_set(cluster: Cluster) -> None:
 def test_suspend_saves_and_resume_goes_on_from_there(cluster: Cluster) -> None:
     steps_long_enough_to_be_met = ["--epochs", "100"]  # 1,500 steps: a pass of the operator may take seconds
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 100000}
-    cluster.apply(job("pause", workers=2, args=steps_long_enough_to_be_met, checkpoint=checkpoint))
+    cluster.apply(
+        job("pause", workers=2, args=steps_long_enough_to_be_met, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
+    )
     pause = cluster.job("pause")
     pause.wait("Running")
     pause.wait_logs(0, "[rank 0] step ")  # the first one is printed at once; the status has the next ones seconds later

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.cluster import Cluster, Job, job
+from support.cluster import SLOW_HANG_DETECTION, Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -22,7 +22,8 @@ CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 50}
 
 def digits(cluster: Cluster, name: str, workers: int = 2, steps: int = STEPS) -> Job:
     """The demo's job, shorter."""
-    cluster.apply(job(name, workers=workers, args=["--epochs", str(steps // STEPS_PER_EPOCH)], checkpoint=CHECKPOINT))
+    args = ["--epochs", str(steps // STEPS_PER_EPOCH)]
+    cluster.apply(job(name, workers=workers, args=args, checkpoint=CHECKPOINT, recovery=SLOW_HANG_DETECTION))
     return cluster.job(name)
 
 

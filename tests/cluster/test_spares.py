@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from support.cluster import Cluster, Job, job
+from support.cluster import SLOW_HANG_DETECTION, Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -16,6 +16,7 @@ EPOCHS = 100_000
 
 
 def digits(cluster: Cluster, name: str, workers: int, epochs: int = EPOCHS, **spec: object) -> Job:
+    spec.setdefault("recovery", SLOW_HANG_DETECTION)
     cluster.apply(job(name, workers=workers, args=["--epochs", str(epochs)], checkpoint=CHECKPOINT, **spec))
     return cluster.job(name)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from support.cases import chosen
-from support.cluster import Cluster, Wire, job
+from support.cluster import SLOW_HANG_DETECTION, Cluster, Wire, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -228,7 +228,7 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
     cluster.apply(
         job(
             name, entrypoint=case.learning.entrypoint, args=case.learning.args, strategy=case.strategy,
-            workers=case.workers, processesPerWorker=case.processes,
+            workers=case.workers, processesPerWorker=case.processes, recovery=SLOW_HANG_DETECTION,
             checkpoint={"volume": {"size": "64Mi"}, "everySteps": SAVED_EVERY},
         )
     )  # fmt: skip

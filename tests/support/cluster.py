@@ -35,6 +35,9 @@ API_PATHS = {
     "resourcequota": "/api/v1/namespaces/{namespace}/resourcequotas",
     "service": "/api/v1/namespaces/{namespace}/services",
 }
+SLOW_HANG_DETECTION = {"hangTimeoutSeconds": 30}
+"""A `spec.recovery` for tests that count recoveries. Jobs of parallel tests can starve each other for longer than the
+default limit of 1.8 s, which would add a recovery. A real deadlock is still detected and still fails the test."""
 STANDING = """
 import os, time
 from pathlib import Path
