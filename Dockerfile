@@ -61,19 +61,21 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*"
 
 # conda-forge's torch needs conda-forge's Python, so a conda environment replaces the empty virtual environment.
+# To save time, apt runs in the background, and packages that training does not import are not compiled. The trainer replaces numpy.
 FROM installer AS torch-cpu
 COPY dev/conda.py dev/locks/torch-cpu.json /tmp/conda/
 COPY --from=requirements /tmp/conda.txt /tmp/conda/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && export DEBIAN_FRONTEND=noninteractive \
- && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends g++ > /dev/null \
  && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
+ && { (apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ > /dev/null) & apt=$!; } \
  && rm -rf /opt/venv \
  && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv \
  && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth" \
- && python -m compileall -q -j 0 -x '/(tests?|lib2to3|idlelib)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+ && python -m compileall -q -j 0 -x '/(tests?|testing/_internal|idlelib|numpy|networkx|setuptools|scikit_build_core)/' \
+      "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+ && wait $apt \
  && rm -rf /tmp/conda /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
 
 FROM torch-${TORCH_VARIANT} AS torch

@@ -72,6 +72,7 @@ def main() -> None:
         metavar=("SECONDS", "GB"),
         help=f"use these figures, measured on this machine for {BASELINE}, instead of running it again",
     )
+    parser.add_argument("--demo-only", action="store_true", help="do not measure `make test`")
     options = parser.parse_args()
     commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
     details = {"n": 1, "commit": commit, "command": "make bench-setup"}
@@ -100,6 +101,8 @@ def main() -> None:
             note="`make test` adds 6 GB for torch with its CUDA libraries.",
             **details,
         )
+        if options.demo_only:
+            return
         first, second = clone.time_make("test"), clone.time_make("test")
         record_target(
             "test_minutes",

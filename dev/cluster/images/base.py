@@ -9,8 +9,12 @@ from dev.cluster.progress import step
 
 # The same settings as Debian's slim images: no documentation or translations, and no fsync for each unpacked file.
 EXCLUDED = ("/usr/share/doc/*", "/usr/share/man/*", "/usr/share/info/*", "/usr/share/locale/*")
+# A hook applies them at the end. As --dpkgopt they would send every package through a slow filter.
+_SLIM = "; ".join(
+    f'rm -rf "$1"{pattern}; echo "path-exclude={pattern}" >> "$1"/etc/dpkg/dpkg.cfg.d/slim' for pattern in EXCLUDED
+)
 OPTIONS = (
-    *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED),
+    f"--customize-hook={_SLIM}",
     "--dpkgopt=force-unsafe-io",
     '--aptopt=Acquire::Languages "none"',
 )
