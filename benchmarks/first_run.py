@@ -47,6 +47,7 @@ def make_clone(commit: str) -> Iterator[Clone]:
     """Clone a commit. On exit, stop its cluster and delete it."""
     # /var/tmp is on a disk that can hold container images, and the path is short enough for Unix sockets.
     clone = Clone(Path(tempfile.mkdtemp(prefix="dt-", dir="/var/tmp")))
+    clone.folder.chmod(0o755)  # some tests run code as another user
     subprocess.run(["git", "clone", "--quiet", "--no-checkout", REPOSITORY, clone.folder / "repo"], check=True)
     subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone.folder / "repo", check=True)
     try:

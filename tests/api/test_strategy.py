@@ -224,7 +224,7 @@ def verdict(row: str, column: str) -> str:
 
 def table() -> dict[str, dict[str, str]]:
     """Row → column → mark, as the page shows it."""
-    lines = DOCS.read_text().split("**What goes together**")[1].strip().splitlines()
+    lines = DOCS.read_text().split("**What goes together**")[1].split("\n## ")[0].strip().splitlines()
     rows = [[c.strip().replace("`", "") for c in line.strip("|").split("|")] for line in lines if line.startswith("|")]
     (_, *columns), _, *body = rows
     return {name: dict(zip(columns, marks, strict=True)) for name, *marks in body}

@@ -17,6 +17,7 @@ MODULES = [
     "disttrain_runtime.strategies.private",
     "disttrain_runtime.strategies.private_parts",
     "torch._dynamo",
+    "attrs",  # jsonargparse imports it on first use
     "safetensors.torch",
     "tensorboardX",
     # A rank imports the test module that defines its function, and therefore these.
