@@ -219,7 +219,7 @@ CASES = {
     ),
 }  # fmt: skip
 
-ALWAYS = ("all-reduce", "diloco", "private", "fsdp-full", "zero-bubble")
+ALWAYS = ("all-reduce", "diloco", "private", "fsdp-full", "one-forward-one-backward")
 """The cases that `make test` runs."""
 
 
