@@ -13,7 +13,7 @@ TORCH_VERSIONS ?= 2.14 2.16
 # Further pytest options, such as --durations=20.
 PYTEST_OPTIONS ?=
 # The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
-CLUSTER_TESTS := tests/cluster tests/server tests/cli tests/dev tests/helm
+CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/unit/cli tests/unit/dev tests/unit/helm
 PY := .venv/bin/python
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
@@ -94,7 +94,7 @@ explore: setup ## property tests with new random examples, 30 times as many: not
 .PHONY: explore-meshes
 explore-meshes: setup ## other grids of ranks, 10 times as many: a quarter of an hour, not part of `make test` (SEED=…)
 	$(STEP) "meshes drawn from a seed"
-	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/strategies/test_meshes.py
+	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_meshes.py
 
 .PHONY: test-torch
 test-torch: setup ## real gloo processes
@@ -107,8 +107,8 @@ test-torch-versions: .venv/bin/uv ## recovery and the main strategies on the old
 	@for version in $(TORCH_VERSIONS); do \
 		echo "torch $$version" && \
 		.venv/bin/uv pip install --quiet --python .venv/other-torch --requirements .venv/other-torch/requirements.txt "torch==$$version.*" && \
-		.venv/other-torch/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/strategies \
-			tests/distributed/test_regroup.py tests/distributed/test_timeouts.py || exit 1; \
+		.venv/other-torch/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/integration/gloo/strategies \
+			tests/integration/gloo/recovery/test_regroup.py tests/integration/gloo/recovery/test_timeouts.py || exit 1; \
 	done
 
 .PHONY: accuracy

@@ -29,7 +29,6 @@ import torch
 
 from disttrain_runtime.checkpoint.buffers import Buffers
 from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.joint import name_of
 from disttrain_runtime.checkpoint.manifest import (
     Expectation,
     FileEntry,
@@ -40,6 +39,7 @@ from disttrain_runtime.checkpoint.manifest import (
     encode,
 )
 from disttrain_runtime.checkpoint.restore import newest
+from disttrain_runtime.checkpoint.sharded import name_of
 from disttrain_runtime.checkpoint.slices import Slice
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import Facts, unite, write, write_own

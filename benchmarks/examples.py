@@ -98,7 +98,7 @@ def measure(name: str) -> dict[str, Any]:
 def expected(spec: dict[str, Any]) -> tuple[int, int]:
     """Parameters of the task's model, and the bytes that all ranks together send in a step, by the formulas of docs/strategies."""
     sys.path.insert(0, str(ROOT / "examples"))
-    from disttrain_runtime.entrypoint import build_task
+    from disttrain_runtime.trainer.entrypoint import build_task
 
     task = build_task(spec["entrypoint"], tuple(spec["args"]))
     parameters = sum(p.numel() for p in task.model.parameters())
@@ -111,8 +111,8 @@ def activations(task: Task) -> int:
     """Bytes of what passes through one cut of the model for a batch: of the widest, where they differ."""
     import torch
 
-    from disttrain_runtime.pipeline.boundaries import boundaries, without_memory
     from disttrain_runtime.strategies.blocks import chain_of
+    from disttrain_runtime.strategies.parallel.pipeline.boundaries import boundaries, without_memory
 
     layers = without_memory([layer for _, layer in chain_of(task.model)])
     inputs = torch.stack([task.train_data[0][0]] * task.batch_size)

@@ -43,8 +43,8 @@ def train(entrypoint: str) -> dict[str, float]:
     import torch
     from torch.utils.data import default_collate
 
-    from disttrain_runtime.entrypoint import build_task
     from disttrain_runtime.task import call
+    from disttrain_runtime.trainer.entrypoint import build_task
 
     task = build_task(entrypoint, [])
     optimizer = task.optimizer(task.model.parameters())

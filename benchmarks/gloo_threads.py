@@ -19,8 +19,8 @@ from benchmarks.strategies.ratio import ratio
 from benchmarks.strategies.rows import named
 from benchmarks.strategies.stories import default_threads, make_bare
 from disttrain_runtime.config import Place
-from disttrain_runtime.gloo_threads import patient_threads
-from disttrain_runtime.rendezvous import form_group
+from disttrain_runtime.distributed.rendezvous import form_group
+from disttrain_runtime.system.gloo_threads import patient_threads
 
 CASES = (("allReduce", 2), ("allReduce", 3), ("fsdp", 2), ("tensor", 2), ("pipeline 1f1b", 2))
 """Rows of `bench-strategies`, and ranks."""

@@ -79,7 +79,7 @@ def build(folder: str, arm: str, megabytes: int, blocks: int) -> Any:
     import torch
     from torch import Tensor, nn
 
-    from disttrain_runtime.strategies.all_reduce import AllReduce
+    from disttrain_runtime.strategies.sync.all_reduce import AllReduce
     from disttrain_runtime.task import Task
 
     if arm == "bare":
@@ -119,7 +119,7 @@ def start(arm: str, rank: int, port: int, folder: Path, megabytes: int, blocks: 
     }  # fmt: skip
     fds: list[int] = []
     if arm == "able":
-        from disttrain_runtime.pulse import PAGE
+        from disttrain_runtime.recovery.heartbeat import PAGE
 
         page = folder / f"pulse-{rank}"
         page.write_bytes(bytes(PAGE))

@@ -23,7 +23,7 @@ from dev.cluster.progress import say, step
 from benchmarks import report
 from disttrain.api.status import DrillResult
 from disttrain.sdk import Client, errors
-from disttrain.sdk.course import OF_A_POD, Order
+from disttrain.sdk.drill.state import OF_A_POD, Order
 from disttrain_contract.drill import OF_A_RANK, Fault
 
 NAMESPACE = "bench-storm"

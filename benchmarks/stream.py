@@ -25,7 +25,7 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "operator"), str(ROOT / "trainer_image")]
 
-from tests.channel.rig import Certificates, make_certificates  # noqa: E402
+from tests.support.harness.agent_server import Certificates, make_certificates  # noqa: E402
 
 from disttrain_contract.env import RunConfig, WorkerEnv  # noqa: E402
 from disttrain_contract.messages import (  # noqa: E402
@@ -36,7 +36,7 @@ from disttrain_contract.messages import (  # noqa: E402
     Report,
     encode,
 )
-from disttrain_operator.channel import AgentHub, PodIdentity, StreamServer  # noqa: E402
+from disttrain_operator.agent_server import AgentHub, PodIdentity, StreamServer  # noqa: E402
 
 PING = bytes([0x89, 0x80, 0, 0, 0, 0])
 """An empty, masked ping frame."""

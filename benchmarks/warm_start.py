@@ -20,10 +20,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from disttrain_contract.env import REPORT_FD
+from disttrain_runtime.agent.forkserver.client import Warm
 from disttrain_runtime.agent.launch import PRELOAD, RankSpec
 from disttrain_runtime.agent.rank_process import Listener, RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
-from disttrain_runtime.agent.warm import Warm
 
 ME = "benchmarks.warm_start"
 MIB = 2**20

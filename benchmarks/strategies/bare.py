@@ -21,7 +21,7 @@ from typing_extensions import override
 from benchmarks.strategies import bare_hooks
 from benchmarks.strategies.bare_ddp import Ddp
 from benchmarks.strategies.bare_loop import Bare
-from disttrain_runtime.groups import begun
+from disttrain_runtime.distributed.group import begun
 
 
 class Fp16(Ddp):

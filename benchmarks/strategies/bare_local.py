@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from benchmarks.strategies.bare import Local
-from disttrain_runtime.strategies.di_lo_co import fragments
+from disttrain_runtime.strategies.sync.diloco import fragments
 
 
 class Fragments(Local):

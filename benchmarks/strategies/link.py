@@ -27,14 +27,14 @@ from benchmarks.strategies.report import BARE, arrival, arrived, middle
 from benchmarks.strategies.theory import Link
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import Place
-from disttrain_runtime.data import training_batches
-from disttrain_runtime.evaluate import evaluate
-from disttrain_runtime.generators import reseed
-from disttrain_runtime.randomness import Stream
-from disttrain_runtime.rendezvous import form_group
-from disttrain_runtime.sampler import SampleOrder
+from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.strategies.strategy import Seat
 from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.data import training_batches
+from disttrain_runtime.trainer.evaluate import evaluate
+from disttrain_runtime.trainer.generators import reseed
+from disttrain_runtime.trainer.rng import Stream
+from disttrain_runtime.trainer.sampler import SampleOrder
 
 RANKS = 4
 TARGET = 0.95

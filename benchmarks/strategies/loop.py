@@ -13,17 +13,17 @@ from benchmarks.strategies.crew import SCRATCH
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import Identity, Place, WorkerConfig
-from disttrain_runtime.connections import Connections
-from disttrain_runtime.data import Batch
-from disttrain_runtime.generators import reseed
-from disttrain_runtime.groups import Group
-from disttrain_runtime.pulse import Pulse
-from disttrain_runtime.randomness import Stream
-from disttrain_runtime.rendezvous import device_of, form_group
-from disttrain_runtime.reporting import Reporter
+from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.rendezvous import device_of, form_group
+from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.recovery.heartbeat import Pulse
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task import Task
-from disttrain_runtime.train import Training
+from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.generators import reseed
+from disttrain_runtime.trainer.loop import Training
+from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.worker import make_deterministic
 
 _numbers = count()

@@ -19,9 +19,9 @@ from benchmarks.strategies.loops import LOOPS
 from benchmarks.strategies.rows import BLOCK, Row, named
 from benchmarks.strategies.workload import BATCH, MODELS
 from disttrain_runtime.config import Place
-from disttrain_runtime.connections import Connections
-from disttrain_runtime.groups import leave_group
-from disttrain_runtime.rendezvous import form_group
+from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.group import leave_group
+from disttrain_runtime.distributed.rendezvous import form_group
 
 COUNTED = 2 * BLOCK
 """Steps whose bytes are counted; they begin after one BLOCK."""

@@ -10,11 +10,11 @@ import signal
 import socket
 import sys
 
+from disttrain_operator.kube import cluster, logs
+from disttrain_operator.kube.clock import SteadyClock
+from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings, SettingsError
-from disttrain_operator.shell import cluster, logs
-from disttrain_operator.shell.clock import SteadyClock
-from disttrain_operator.shell.metrics import Metrics
 
 log = logging.getLogger("disttrain_operator")
 

@@ -11,9 +11,9 @@ from typing import Any
 import kopf
 
 from disttrain_contract import labels
-from disttrain_operator.shell.cache import Cache, Key
-from disttrain_operator.shell.cluster import Credentials
-from disttrain_operator.shell.kinds import JOBS, PODS, Kind
+from disttrain_operator.kube.cache import Cache, Key
+from disttrain_operator.kube.cluster import Credentials
+from disttrain_operator.kube.kinds import JOBS, PODS, Kind
 
 log = logging.getLogger(__name__)
 

@@ -9,23 +9,23 @@ from collections.abc import Callable
 from datetime import datetime
 
 from disttrain_operator import handlers, kopf_settings
-from disttrain_operator.channel import AgentHub, PodIdentity, StreamServer
-from disttrain_operator.core import marks
+from disttrain_operator.agent_server import AgentHub, PodIdentity, StreamServer
+from disttrain_operator.core import node_health as marks
+from disttrain_operator.kube import logs
+from disttrain_operator.kube.apply import Applier
+from disttrain_operator.kube.cache import Cache, Key
+from disttrain_operator.kube.cluster import Cluster
+from disttrain_operator.kube.health import HealthServer
+from disttrain_operator.kube.leader import Leader
+from disttrain_operator.kube.lookups import Lookups
+from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.recorder import Recorder
+from disttrain_operator.kube.resync import Resync
+from disttrain_operator.kube.tls import Certificates
+from disttrain_operator.kube.tokens import authenticator
 from disttrain_operator.manifests.pod import Stream
 from disttrain_operator.reconciler import Reconciler
 from disttrain_operator.settings import Settings
-from disttrain_operator.shell import logs
-from disttrain_operator.shell.apply import Applier
-from disttrain_operator.shell.cache import Cache, Key
-from disttrain_operator.shell.cluster import Cluster
-from disttrain_operator.shell.health import HealthServer
-from disttrain_operator.shell.leader import Leader
-from disttrain_operator.shell.lookups import Lookups
-from disttrain_operator.shell.metrics import Metrics
-from disttrain_operator.shell.recorder import Recorder
-from disttrain_operator.shell.resync import Resync
-from disttrain_operator.shell.tls import Certificates
-from disttrain_operator.shell.tokens import authenticator
 from disttrain_operator.workqueue import Handled, WorkQueue
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
 from disttrain_contract import labels
-from disttrain_operator.channel.hub import Heard
+from disttrain_operator.agent_server.hub import Heard
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
 from disttrain_operator.core.admission import OUR_NAME, as_granted
 from disttrain_operator.core.conditions import Type, is_true
@@ -22,18 +22,18 @@ from disttrain_operator.core.group import seats
 from disttrain_operator.core.model import AgentView, Job, Pod, World
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
+from disttrain_operator.kube import logs, observe_agent
+from disttrain_operator.kube.apply import Applier, Postponed, Problem
+from disttrain_operator.kube.cache import Cache, Key, SeenJob
+from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Refused
+from disttrain_operator.kube.kinds import JOBS, Api, Raw
+from disttrain_operator.kube.lookups import Children, Lookups
+from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.pod_timers import Sights
+from disttrain_operator.kube.rate_limit import Allowance
+from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.shell import logs, observe_agent
-from disttrain_operator.shell.allowance import Allowance
-from disttrain_operator.shell.apply import Applier, Postponed, Problem
-from disttrain_operator.shell.cache import Cache, Key, SeenJob
-from disttrain_operator.shell.errors import ClusterError, Conflict, NotFound, Refused
-from disttrain_operator.shell.kinds import JOBS, Api, Raw
-from disttrain_operator.shell.lookups import Children, Lookups
-from disttrain_operator.shell.metrics import Metrics
-from disttrain_operator.shell.recorder import Recorder
-from disttrain_operator.shell.sights import Sights
 from disttrain_operator.workqueue import backoff
 
 AT_ONCE = 0.0

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from disttrain_operator.shell.errors import ClusterError
+from disttrain_operator.kube.errors import ClusterError
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from disttrain_contract.strategy import CUTS, METHODS  # noqa: E402
 MODULES = [
     "disttrain_runtime.worker",
     *(home.partition(":")[0] for home in (*METHODS.values(), *CUTS.values())),
-    "disttrain_runtime.strategies.private",
-    "disttrain_runtime.strategies.private_parts",
+    "disttrain_runtime.strategies.privacy.private",
+    "disttrain_runtime.strategies.privacy.private_parts",
     "torch._dynamo",
     "attrs",  # jsonargparse imports it on first use
     "safetensors.torch",
@@ -23,11 +23,11 @@ MODULES = [
     # A rank imports the test module that defines its function, and therefore these.
     "pytest",
     "hypothesis.strategies",
-    "support.gloo_group",
-    "support.gloo_tasks",
-    "support.local_tasks",
-    "support.split_tasks",
-    "support.strategy_stories",
+    "support.harness.gloo_group",
+    "support.tasks.basic",
+    "support.tasks.local_sgd",
+    "support.tasks.parallel",
+    "support.scenarios.strategies",
 ]
 for name in MODULES:
     importlib.import_module(name)

@@ -7,8 +7,8 @@ import signal
 from dataclasses import asdict, dataclass
 from enum import IntEnum, StrEnum
 
-MODULE = "disttrain_runtime.drill"
-"""Executed in a worker's container: `python -m disttrain_runtime.drill kill-rank --rank 3`. It prints one line when
+MODULE = "disttrain_runtime.agent.fault_injection"
+"""Executed in a worker's container: `python -m disttrain_runtime.agent.fault_injection kill-rank --rank 3`. It prints one line when
 the fault is made."""
 AFTER = " after step "
 """Stands in that line between the rank and its last finished step, when the rank notes its steps."""

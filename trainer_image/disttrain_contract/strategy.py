@@ -9,26 +9,26 @@ from typing import Any
 
 ALL_REDUCE = "allReduce"
 METHODS: Mapping[str, str] = MappingProxyType({
-    ALL_REDUCE: "disttrain_runtime.strategies.all_reduce:AllReduce",
-    "parameterServer": "disttrain_runtime.strategies.parameter_server:ParameterServer",
-    "modelAveraging": "disttrain_runtime.strategies.model_averaging:ModelAveraging",
-    "diLoCo": "disttrain_runtime.strategies.di_lo_co:DiLoCo",
-    "asyncRing": "disttrain_runtime.strategies.async_ring:AsyncRing",
-    "roundRobin": "disttrain_runtime.strategies.round_robin:RoundRobin",
-    "gossip": "disttrain_runtime.strategies.gossip:Gossip",
+    ALL_REDUCE: "disttrain_runtime.strategies.sync.all_reduce:AllReduce",
+    "parameterServer": "disttrain_runtime.strategies.sync.parameter_server.synchronizer:ParameterServer",
+    "modelAveraging": "disttrain_runtime.strategies.sync.model_averaging:ModelAveraging",
+    "diLoCo": "disttrain_runtime.strategies.sync.diloco:DiLoCo",
+    "asyncRing": "disttrain_runtime.strategies.sync.async_ring:AsyncRing",
+    "roundRobin": "disttrain_runtime.strategies.sync.round_robin:RoundRobin",
+    "gossip": "disttrain_runtime.strategies.sync.gossip:Gossip",
 })  # fmt: skip
 """`spec.strategy.synchronization.method` → module:class. The one place where a method is named: the API's schema and the ranks read it here."""
 CUTS = {
-    "Pipeline": "disttrain_runtime.strategies.pipeline:Pipeline",
-    "Shard": "disttrain_runtime.strategies.fsdp:FullyShard",
-    "Tensor": "disttrain_runtime.strategies.tensor:TensorParallel",
+    "Pipeline": "disttrain_runtime.strategies.parallel.pipeline.plan:Pipeline",
+    "Shard": "disttrain_runtime.strategies.parallel.fsdp:FullyShard",
+    "Tensor": "disttrain_runtime.strategies.parallel.tensor:TensorParallel",
 }
 """Where ranks have no whole model, the way it is cut → module:class."""
-APART = "disttrain_runtime.strategies.apart:{}Apart"
+APART = "disttrain_runtime.strategies.sync.local_sgd_sharded:{}Apart"
 """The same for replicas of several ranks that train alone."""
-SERVED = "disttrain_runtime.strategies.served_parts:{}Served"
+SERVED = "disttrain_runtime.strategies.sync.parameter_server.sharded:{}Served"
 """And for those that give their gradients to parameter servers."""
-PRIVATE = "disttrain_runtime.strategies.private{}"
+PRIVATE = "disttrain_runtime.strategies.privacy.private{}"
 """With noise: behind it _module:Class."""
 NONE = "none"
 SAMPLE, WORKER = "sample", "worker"

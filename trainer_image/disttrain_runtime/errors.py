@@ -9,7 +9,7 @@ from typing import ClassVar
 from disttrain_contract.exits import Exit
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
-from disttrain_runtime.outages import from_outside
+from disttrain_runtime.recovery.outages import from_outside
 
 FAILED = 1
 """What Python itself exits with after an uncaught exception."""

@@ -22,20 +22,20 @@ from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.kernel import name_self
 from disttrain_runtime.config import WorkerConfig, from_command_line, from_env
-from disttrain_runtime.connections import Connections
-from disttrain_runtime.entrypoint import build_task
+from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.group import break_group, leave_group, was_broken_off
+from disttrain_runtime.distributed.rendezvous import device_of, form_group
 from disttrain_runtime.errors import PeerGoneError, Verdict, WorkerError, is_victim, judge
-from disttrain_runtime.generators import reseed
-from disttrain_runtime.groups import break_group, leave_group, was_broken_off
-from disttrain_runtime.orders import Orders, can_hear
-from disttrain_runtime.pulse import Pulse, watch_compiler
-from disttrain_runtime.randomness import Stream
-from disttrain_runtime.rendezvous import device_of, form_group
-from disttrain_runtime.reporting import Reporter, print_line
-from disttrain_runtime.reverse_lookups import end_reverse_lookups
+from disttrain_runtime.metrics.reporting import Reporter, print_line
+from disttrain_runtime.recovery.control import Orders, can_hear
+from disttrain_runtime.recovery.heartbeat import Pulse, watch_compiler
+from disttrain_runtime.recovery.state_transfer import NOTHING
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.survivors import NOTHING
-from disttrain_runtime.train import Training
+from disttrain_runtime.system.reverse_lookups import end_reverse_lookups
+from disttrain_runtime.trainer.entrypoint import build_task
+from disttrain_runtime.trainer.generators import reseed
+from disttrain_runtime.trainer.loop import Training
+from disttrain_runtime.trainer.rng import Stream
 
 
 class Worker:

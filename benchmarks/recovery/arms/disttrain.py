@@ -15,8 +15,8 @@ from typing import Any
 from benchmarks.recovery.arms.arm import RANKS, THREADS, Run, source_path
 from benchmarks.recovery.arms.server import NAMESPACE, api_server, delete_pod, kubelet, missing
 
-from support.operator_process import OperatorProcess
-from support.own_apiserver import ApiServer
+from support.harness.apiserver import ApiServer
+from support.harness.operator_process import OperatorProcess
 
 JOB = "bench"
 STEPS = 10**6

@@ -18,9 +18,9 @@ from benchmarks.recovery.arms.arm import RANKS, Run, end
 from benchmarks.recovery.arms.kubelet import COMPLETION_INDEX, address
 from benchmarks.recovery.arms.server import NAMESPACE, api_server, delete_pod, kubelet, missing
 from dev.cluster.paths import current_paths
+from tests.support.harness.agent_server import make_certificates
 
-from channel.rig import make_certificates
-from support.own_apiserver import ApiServer, free_ports
+from support.harness.apiserver import ApiServer, free_ports
 
 JOBSET = Path.home() / ".cache" / "disttrain-bench" / "bin" / "jobset"
 JOBSET_CRD = "config/components/crd/bases/jobset.x-k8s.io_jobsets.yaml"

@@ -11,8 +11,8 @@ from dev.access import REPOSITORY
 
 sys.path.insert(0, str(REPOSITORY / "tests"))  # as tests/conftest.py does
 
-from support import own_apiserver
-from support.own_apiserver import ApiServer
+from support.harness import apiserver as own_apiserver
+from support.harness.apiserver import ApiServer
 
 NAMESPACE = "team"
 

@@ -94,7 +94,7 @@ def delete(
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """Delete a job and its pods; its checkpoints stay."""
-    from disttrain.cli.advice import describe_resume_condition
+    from disttrain.cli.render.advice import describe_resume_condition
     from disttrain.sdk.client import claim_name
 
     client = session.client(kubeconfig, context, namespace)

@@ -78,8 +78,8 @@ def _grid(*columns: str) -> Table:
 def _heading(console: Console, job: Job, now: datetime) -> None:
     from rich.text import Text
 
-    from disttrain.cli import words
-    from disttrain.cli.palette import state_style
+    from disttrain.cli.render import units as words
+    from disttrain.cli.render.palette import state_style
 
     console.print(Text.assemble((job.name, "bold"), "  ", (job.state, f"bold {state_style(job.state)}")))
     since = f"submitted {words.age(job.created, now)} ago"
@@ -87,7 +87,7 @@ def _heading(console: Console, job: Job, now: datetime) -> None:
 
 
 def _facts(console: Console, job: Job, now: datetime, claim: Mapping[str, Any] | None) -> None:
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
     from disttrain.sdk.visible import visible
 
     counts = job.status.workers
@@ -125,7 +125,7 @@ def what_runs(spec: Mapping[str, Any]) -> str:
 
 
 def _checkpoint(job: Job, now: datetime) -> str:
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
     from disttrain.sdk.job import parse_time
 
     kept = job.status.checkpoint
@@ -162,7 +162,7 @@ def _budget(job: Job) -> str:
 def _recovery(console: Console, job: Job, now: datetime) -> None:
     from rich.text import Text
 
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
     from disttrain.sdk.job import parse_time
 
     last = job.status.recovery.last if job.status.recovery is not None else None
@@ -211,9 +211,9 @@ def _drills(console: Console, job: Job) -> None:
 
 def _against_nodes(job: Job) -> str:
     """`node-1 (2 failures: Hang, Signal)` of this job, and where those of all jobs are, if these are among them."""
-    from disttrain.cli import words
     from disttrain.cli.nodes import failures
-    from disttrain_operator.core.marks import FOR_ALL
+    from disttrain.cli.render import units as words
+    from disttrain_operator.core.node_health import FOR_ALL
 
     found: dict[str, list[str]] = {}
     for failure in failures(job):
@@ -227,7 +227,7 @@ def _against_nodes(job: Job) -> str:
 
 
 def _conditions(console: Console, job: Job, now: datetime) -> None:
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
     from disttrain.sdk.job import parse_time
 
     if not job.status.conditions:
@@ -240,7 +240,7 @@ def _conditions(console: Console, job: Job, now: datetime) -> None:
 
 
 def _workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: datetime) -> None:
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
 
     if not workers:
         return
@@ -263,7 +263,7 @@ def _workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: 
 def _events(console: Console, events: Sequence[Happening] | None, now: datetime) -> None:
     from rich.text import Text
 
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
 
     if not events:
         return
@@ -280,7 +280,7 @@ def _events(console: Console, events: Sequence[Happening] | None, now: datetime)
 def _next(console: Console, job: Job) -> None:
     from rich.text import Text
 
-    from disttrain.cli import advice
+    from disttrain.cli.render import advice
 
     _title(console, "Next")
     for sentence in advice.for_job(job, session.prog()):

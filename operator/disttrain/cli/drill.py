@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import DrillResult
-    from disttrain.sdk.course import Order
+    from disttrain.sdk.drill.state import Order
 
 MAX_CAUSE = 80
 """A cause may be a page; the table is not the place for it."""
@@ -81,7 +81,7 @@ def drill(
 
     A drill is a real failure: it is counted and charged like one. Exit code 0 when the job recovered, 1 when not in time.
     """
-    from disttrain.sdk.course import Order
+    from disttrain.sdk.drill.state import Order
 
     order = Order(
         fault=fault, rank=rank, worker=worker, at_step=at_step, repeat=repeat, timeout=timeout, seconds=seconds,
@@ -146,7 +146,7 @@ def medians(results: Sequence[DrillResult]) -> str:
 
 
 def _cells(result: DrillResult) -> tuple[str, ...]:
-    from disttrain.cli.words import NONE
+    from disttrain.cli.render.units import NONE
 
     cause = " ".join((result.cause or "").split())
     recovered = _seconds(result.recover_seconds) if result.recovered else "no"
@@ -168,14 +168,14 @@ def _cells(result: DrillResult) -> tuple[str, ...]:
 
 
 def _seconds(value: float | None) -> str:
-    from disttrain.cli.words import NONE
+    from disttrain.cli.render.units import NONE
 
     return NONE if value is None else f"{value:.2f} s"
 
 
 def _check(order: Order) -> None:
     """What cannot be meant, before anybody is asked."""
-    from disttrain.sdk.course import OF_A_POD
+    from disttrain.sdk.drill.state import OF_A_POD
     from disttrain.sdk.errors import BadInput
     from disttrain_contract.drill import OF_A_RANK
 

@@ -13,12 +13,12 @@ def explain(filename: options.File, namespace: options.Namespace = None) -> int:
     """
     from rich.text import Text
 
-    from disttrain.cli import sentences
     from disttrain.cli.describe import what_runs
+    from disttrain.cli.render import explanation as sentences
     from disttrain.sdk import check, manifest
     from disttrain.sdk.errors import Invalid
     from disttrain.sdk.job import Job
-    from disttrain_operator.shell import observe
+    from disttrain_operator.kube import observe
 
     raw = manifest.checked(manifest.read(filename), namespace or "default")
     if wrong := check.check(raw):

@@ -11,9 +11,11 @@ import time
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from disttrain.cli import advice, session, words
-from disttrain.cli.narrator import Narrator, Said
-from disttrain.cli.palette import TONES, state_style
+from disttrain.cli import session
+from disttrain.cli.render import advice
+from disttrain.cli.render import units as words
+from disttrain.cli.render.palette import TONES, state_style
+from disttrain.cli.render.progress_log import Narrator, Said
 from disttrain.sdk.job import Job, parse_time
 from disttrain.sdk.updates import JobSeen, Tick, Update
 

@@ -156,8 +156,8 @@ def table(jobs: Iterable[Job], now: datetime, wide: bool, namespaces: bool, note
 def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> Iterator[Any]:
     from rich.text import Text
 
-    from disttrain.cli import words
-    from disttrain.cli.palette import state_style
+    from disttrain.cli.render import units as words
+    from disttrain.cli.render.palette import state_style
     from disttrain.sdk.visible import visible
 
     at, recovery = job.status.progress, job.status.recovery

@@ -69,7 +69,7 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
     """Print lines; how many of them came from ranks and agents."""
     from rich.text import Text
 
-    from disttrain.cli.palette import rank_style
+    from disttrain.cli.render.palette import rank_style
 
     printed = 0
     for line in lines:
@@ -87,7 +87,7 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
 def _errors(client: Client, name: str, ranks: frozenset[int] | None, console: Console) -> int:
     from rich.text import Text
 
-    from disttrain.cli.palette import rank_style
+    from disttrain.cli.render.palette import rank_style
     from disttrain.sdk import log_lines
 
     job = client.get(name)

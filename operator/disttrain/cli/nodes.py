@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.sdk import Client, Job
-    from disttrain_operator.core.marks import Mark
     from disttrain_operator.core.model import NodeFailure
+    from disttrain_operator.core.node_health import Mark
 
 MAX_JOBS = 3
 """Named in a row."""
@@ -32,7 +32,7 @@ def nodes(
     Added up from the jobs of all namespaces that you may list. What the
     operator trusts by its own settings, it does not avoid (trustedNodes).
     """
-    from disttrain_operator.core import marks
+    from disttrain_operator.core import node_health as marks
 
     client, now = session.client(kubeconfig, context, namespace), session.now()
     jobs = _jobs(client)
@@ -71,7 +71,7 @@ def _table(found: list[Mark], jobs: Sequence[Job], now: datetime) -> Table:
     from rich.table import Table
     from rich.text import Text
 
-    from disttrain.cli import words
+    from disttrain.cli.render import units as words
 
     table = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
     for column in ("NODE", "MARK", "NEW PODS", "FAILURES", "LAST", "OF JOBS"):

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk import errors, logs, paths, updates
-from disttrain.sdk.course import Order
-from disttrain.sdk.drill import Drill
-from disttrain.sdk.faults import Faults
+from disttrain.sdk.drill.faults import Faults
+from disttrain.sdk.drill.runner import Drill
+from disttrain.sdk.drill.state import Order
 from disttrain.sdk.job import Happening, Job, Worker
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport

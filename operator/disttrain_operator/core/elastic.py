@@ -8,7 +8,9 @@ from datetime import datetime, timedelta
 from math import inf
 
 from disttrain_contract.messages import AgentState
-from disttrain_operator.core import conditions, group, narrate, progress, seating, timing
+from disttrain_operator.core import conditions, group, progress, timing
+from disttrain_operator.core import membership as seating
+from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import Type
 from disttrain_operator.core.model import Pod, Status, World

@@ -13,8 +13,8 @@ from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.stall import ADVICE, Stall, everybody_waits, suspicion
 from disttrain_operator.core import graceful_stop, group
 from disttrain_operator.core.conditions import Type, is_true
-from disttrain_operator.core.marks import SUSPICIOUS
 from disttrain_operator.core.model import Exit, Job, Pod, Spec, Verdict, World
+from disttrain_operator.core.node_health import SUSPICIOUS
 
 LOST_SECONDS = 7.0
 """A pod whose group has failed or waits for it, and whose stream has been silent for this long is lost: lease (6 s) plus a

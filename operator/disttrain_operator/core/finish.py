@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import fire_drill, group, narrate, progress, timing
+from disttrain_operator.core import drill as fire_drill
+from disttrain_operator.core import group, progress, timing
+from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import Type, drop, find, is_true
 from disttrain_operator.core.model import CleanPodPolicy, Pod, Status, World

@@ -9,7 +9,8 @@ from math import gcd
 
 from disttrain_contract import topology
 from disttrain_contract.messages import AgentState, Assignment, Membership
-from disttrain_operator.core import marks, timing
+from disttrain_operator.core import node_health as marks
+from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import Type, find, is_true
 from disttrain_operator.core.model import Job, Pod, Status, World

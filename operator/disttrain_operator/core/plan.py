@@ -13,21 +13,21 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import VICTIM_SECONDS
 from disttrain_operator.core import (
     admission,
-    ahead,
     conditions,
     elastic,
     failure,
     finish,
-    fire_drill,
     goodput,
     graceful_stop,
     group,
-    narrate,
     progress,
     restart,
     standby,
     timing,
 )
+from disttrain_operator.core import drill as fire_drill
+from disttrain_operator.core import etcd_rollback as ahead
+from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Action, CreateClaim, CreateService, Plan
 from disttrain_operator.core.conditions import Type
 from disttrain_operator.core.failure import Found

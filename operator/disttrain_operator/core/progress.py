@@ -16,7 +16,8 @@ from disttrain_contract.messages import (
     Report,
     Restore,
 )
-from disttrain_operator.core import budget, fire_drill, group
+from disttrain_operator.core import budget, group
+from disttrain_operator.core import drill as fire_drill
 from disttrain_operator.core.goodput import Bucket
 from disttrain_operator.core.model import Recovery, Status, WorkerCounts, World
 

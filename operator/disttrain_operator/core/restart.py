@@ -7,20 +7,11 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core import (
-    budget,
-    failure,
-    finish,
-    fire_drill,
-    goodput,
-    graceful_stop,
-    group,
-    marks,
-    narrate,
-    progress,
-    seating,
-    timing,
-)
+from disttrain_operator.core import budget, failure, finish, goodput, graceful_stop, group, progress, timing
+from disttrain_operator.core import drill as fire_drill
+from disttrain_operator.core import membership as seating
+from disttrain_operator.core import node_health as marks
+from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import Type
 from disttrain_operator.core.failure import Found

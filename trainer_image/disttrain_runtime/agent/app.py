@@ -31,11 +31,11 @@ from disttrain_contract.messages import (
     Report,
 )
 from disttrain_contract.topology import master_port
-from disttrain_runtime.agent import decide as d
-from disttrain_runtime.agent import hang
+from disttrain_runtime.agent import state_machine as d
 from disttrain_runtime.agent.cgroup import memory_group
 from disttrain_runtime.agent.devices import processes_per_worker, visible_gpus
 from disttrain_runtime.agent.diagnose import Death, cannot_start, diagnose
+from disttrain_runtime.agent.forkserver.client import Warm
 from disttrain_runtime.agent.launch import (
     SCRIPT_PRELOAD,
     SPARE,
@@ -50,12 +50,12 @@ from disttrain_runtime.agent.launch import (
 from disttrain_runtime.agent.oom import OomKills
 from disttrain_runtime.agent.output import Output
 from disttrain_runtime.agent.rank_process import Listener, RankProcess
+from disttrain_runtime.agent.reports import Told, present
 from disttrain_runtime.agent.spares import Spares
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_last_words
-from disttrain_runtime.agent.told import Told, present
-from disttrain_runtime.agent.warm import Warm
-from disttrain_runtime.agent.watch import Alarm, Watch
+from disttrain_runtime.agent.watchdog import detection as hang
+from disttrain_runtime.agent.watchdog.monitor import Alarm, Watch
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.run_record import build_record
 
@@ -261,7 +261,7 @@ class App:
 
     def _break(self, drill: Strike, incarnation: int) -> None:
         """On a thread of its own."""
-        from disttrain_runtime.drill import carry_out  # hardly any agent needs it
+        from disttrain_runtime.agent.fault_injection import carry_out  # hardly any agent needs it
 
         def say(line: str) -> None:
             self._loop.call_soon_threadsafe(self._output.say, f"fire drill: {line}")

@@ -13,8 +13,8 @@ from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.last_traceback import LastTraceback, find, without_progress_bars
 from disttrain_runtime.agent.torchrun import NETWORK, first_death
 from disttrain_runtime.errors import FAILED
-from disttrain_runtime.outages import from_outside, is_read_only_by_choice
-from disttrain_runtime.pulse import LAST_STACK_SIGNAL
+from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL
+from disttrain_runtime.recovery.outages import from_outside, is_read_only_by_choice
 
 _MEMORY = re.compile(
     r"^(MemoryError\b|torch\.(cuda\.)?OutOfMemoryError\b|.*DefaultCPUAllocator: can't allocate memory)"

@@ -14,13 +14,13 @@ from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_contract.torchrun import is_torchrun, torchrun_env, with_place
-from disttrain_runtime.script import can_run, parse
+from disttrain_runtime.agent.forkserver.script import can_run, parse
 
 WORKER_MODULE = "disttrain_runtime.worker"
 PRELOAD = (WORKER_MODULE, "torch._dynamo")
 """What a task's ranks find imported. The first optimizer step imports torch._dynamo anyway, used or not: half as long
 again as torch itself."""
-SCRIPT_MODULE = "disttrain_runtime.script"
+SCRIPT_MODULE = "disttrain_runtime.agent.forkserver.script"
 SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", "torch._dynamo")
 """The same for a program that is not ours. Of torch only what is the same whoever imports it, and when."""
 SPARE = -1

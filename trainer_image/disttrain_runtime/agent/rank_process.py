@@ -13,13 +13,14 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_contract.messages import Order, RankBody, RankEvent, encode_order
-from disttrain_runtime.agent import kernel, main_thread, process_tree
-from disttrain_runtime.agent.board import Board
+from disttrain_runtime.agent import kernel, process_tree
 from disttrain_runtime.agent.execute import Ends, Launch
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.lines import LineBuffer, Tail
 from disttrain_runtime.agent.pipe import RankPipe
-from disttrain_runtime.pulse import Beat
+from disttrain_runtime.agent.watchdog import main_thread
+from disttrain_runtime.agent.watchdog.heartbeat_page import Board
+from disttrain_runtime.recovery.heartbeat import Beat
 
 _CHUNK = 64 * 1024
 _LAST_WORDS = 1024 * 1024

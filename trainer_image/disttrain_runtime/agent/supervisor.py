@@ -12,9 +12,9 @@ from pathlib import Path
 from disttrain_contract.messages import Order
 from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.execute import execute
+from disttrain_runtime.agent.forkserver.client import Warm
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import Listener, RankProcess
-from disttrain_runtime.agent.warm import Warm
 
 
 class Supervisor:

@@ -11,7 +11,7 @@ import os
 import weakref
 from contextlib import suppress
 
-from disttrain_runtime import syscalls
+from disttrain_runtime.system import syscalls
 
 
 class Block:

@@ -12,8 +12,6 @@ from typing import Any
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint.fence import Fence, Holder
 from disttrain_runtime.checkpoint.manifest import Expectation, RejectedError, UnreadableError
-from disttrain_runtime.checkpoint.mirror_main import FENCED, RUN_CHANGED
-from disttrain_runtime.checkpoint.mirror_request import MirrorAnswer
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -21,12 +19,14 @@ from disttrain_runtime.checkpoint.previous_run import (
     write_record,
 )
 from disttrain_runtime.checkpoint.read_back import mark
+from disttrain_runtime.checkpoint.remote.mirror_main import FENCED, RUN_CHANGED
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorAnswer
 from disttrain_runtime.checkpoint.restore import Found, assemble, newest, verify
 from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import explain
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import FencedError, ForeignCheckpointError, RunChangedError, StorageError
-from disttrain_runtime.groups import Group
 
 Fetch = Callable[[Collection[str]], MirrorAnswer]
 """Brings the newest good copy of the second tier to the volume; these were fetched before, and were of no use."""

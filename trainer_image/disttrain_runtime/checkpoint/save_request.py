@@ -15,8 +15,8 @@ from typing import Any
 
 from disttrain_runtime.checkpoint.block import Block
 from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.joint import Joint
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
+from disttrain_runtime.checkpoint.sharded import Joint
 from disttrain_runtime.checkpoint.snapshot import File, Snapshot
 from disttrain_runtime.checkpoint.writer import Facts
 

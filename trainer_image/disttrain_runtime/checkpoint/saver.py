@@ -19,15 +19,15 @@ from torch import Tensor
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint.buffers import Buffers, Capture, ChangedError
 from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.joint import Joint
 from disttrain_runtime.checkpoint.save_request import SaveRequest
+from disttrain_runtime.checkpoint.sharded import Joint
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import Facts
 from disttrain_runtime.checkpoint.writer_main import FENCED
 from disttrain_runtime.checkpoint.writer_process import WriterDiedError, WriterProcess
 from disttrain_runtime.errors import FencedError
-from disttrain_runtime.scribe import Scribe
+from disttrain_runtime.system.background_writer import Scribe
 
 Event = Checkpoint | CheckpointProblem
 SILENT_SECONDS = 600.0

@@ -15,7 +15,6 @@ from disttrain_contract.messages import Checkpoint
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.durable import sync_directory, write_file
 from disttrain_runtime.checkpoint.fence import Fence
-from disttrain_runtime.checkpoint.joint import PartError, collect, forget, parts_of, vouch, write_part
 from disttrain_runtime.checkpoint.manifest import (
     FileEntry,
     Fingerprint,
@@ -27,6 +26,7 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.read_back import ReadBack, was_read
 from disttrain_runtime.checkpoint.retention import to_delete
+from disttrain_runtime.checkpoint.sharded import PartError, collect, forget, parts_of, vouch, write_part
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError

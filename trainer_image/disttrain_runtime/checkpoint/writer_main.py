@@ -16,10 +16,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RankEvent, encode_rank_message
 from disttrain_runtime.agent import kernel
 from disttrain_runtime.checkpoint.fence import WRITING, Fence, locked
-from disttrain_runtime.checkpoint.joint import PartError, refuse
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBack
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
+from disttrain_runtime.checkpoint.sharded import PartError, refuse
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import Committed, explain, reason, retire, told, unite, write, write_own
 from disttrain_runtime.errors import FencedError

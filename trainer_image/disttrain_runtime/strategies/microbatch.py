@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain_runtime.data import Batch, with_items
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.sampler import split
+from disttrain_runtime.trainer.data import Batch, with_items
+from disttrain_runtime.trainer.sampler import split
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,17 +15,17 @@ from typing_extensions import override
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
-from disttrain_runtime.data import Batch
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.groups import Group
-from disttrain_runtime.guard import require_finite
-from disttrain_runtime.precision import Precision
+from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.batch_norm import Norms
 from disttrain_runtime.strategies.blocks import blocks_of, recompute
 from disttrain_runtime.strategies.microbatch import Microbatch, microbatches
 from disttrain_runtime.strategies.optimizers import follow_arguments, optimizer_of
+from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task, call, nothing
+from disttrain_runtime.trainer.data import Batch
 
 _SHAPES = 8
 """So many are given time for it. With padding by batch nearly every step has a new one, and is a step like any other to who looks for hangs."""

@@ -15,9 +15,9 @@ from disttrain_contract.messages import Ending
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.data import Batch
-from disttrain_runtime.groups import Group
-from disttrain_runtime.sampler import SampleOrder, Share
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.sampler import SampleOrder, Share
 
 OWN = "rank_"
 """Begins the top-level keys, one for each rank, of state that only that rank has."""

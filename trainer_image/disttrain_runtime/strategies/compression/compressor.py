@@ -27,7 +27,7 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_contract import strategy as contract
-from disttrain_runtime.groups import start_telling
+from disttrain_runtime.distributed.group import start_telling
 
 RESIDUAL = "residual"
 

@@ -22,8 +22,8 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_contract import strategy as contract
-from disttrain_runtime.precision import DTYPES
 from disttrain_runtime.strategies.compression.compressor import Bucket, Compressor, Piece
+from disttrain_runtime.strategies.precision import DTYPES
 
 
 @dataclass(frozen=True, slots=True)

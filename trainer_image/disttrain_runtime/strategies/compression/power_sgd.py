@@ -32,7 +32,7 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_contract import strategy as contract
-from disttrain_runtime.groups import add_up
+from disttrain_runtime.distributed.group import add_up
 from disttrain_runtime.strategies.compression.compressor import Bucket, Compressor, Piece
 
 DEFAULT_RANK = 1

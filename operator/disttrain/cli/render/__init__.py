@@ -1,0 +1,1 @@
+"""Text that the CLI prints."""

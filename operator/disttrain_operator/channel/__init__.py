@@ -1,7 +1,0 @@
-"""The operator's end of the agents' streams: who is connected, what they report, what they are told."""
-
-from disttrain_operator.channel.authentication import PodIdentity
-from disttrain_operator.channel.hub import AgentHub, Heard
-from disttrain_operator.channel.server import StreamServer
-
-__all__ = ["AgentHub", "Heard", "PodIdentity", "StreamServer"]

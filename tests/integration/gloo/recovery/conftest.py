@@ -1,0 +1,48 @@
+"""Whole agents with three ranks each, and a hub that stands for the operator."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from tests.support.harness.agent_process import AgentProcess
+from tests.support.harness.agent_server import Rig, make_certificates
+
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.strategy import StrategyConfig
+from support.harness.agents import Start
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """An agent; without a URL no operator has to tell it what to do."""
+    agents: list[AgentProcess] = []
+
+    def begin(
+        *args: str, url: str = "", ca: str = "", timeout: float | None = None, processes: int = 3, worker: str = "a",
+        strategy: StrategyConfig | None = None,
+    ) -> AgentProcess:  # fmt: skip
+        run = RunConfig(
+            entrypoint="support.tasks.faulty:build", args=args, processes_per_worker=processes, grace_seconds=6.0,
+            checkpoint=CheckpointConfig(every_steps=10_000), hang_timeout_seconds=timeout, strategy=strategy or StrategyConfig(),
+        )  # fmt: skip
+        folder = tmp_path / worker
+        folder.mkdir()
+        agent = AgentProcess(folder, run, url, ca, volume=tmp_path / "volume")
+        agent.token(f"token-of-{worker}")
+        agents.append(agent.change(worker_index=ord(worker) - ord("a")).start())
+        return agents[-1]
+
+    yield begin
+    for agent in agents:
+        agent.cleanup()
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    """Stands for the operator."""
+    rig = Rig(make_certificates(tmp_path))
+    await rig.start()
+    yield rig
+    await rig.stop()

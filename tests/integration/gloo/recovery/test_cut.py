@@ -1,0 +1,54 @@
+"""Real gloo exchanges, cut at any moment: each of them ends, on every rank (docs/decisions/0018)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+import torch.distributed as dist
+
+from disttrain_runtime.distributed import abort as connections
+from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.group import Group, begun, leave_group
+from support.harness.gloo_group import together
+
+pytestmark = pytest.mark.torch
+GROUPS = 20
+"""Connections that were shut down both ways at once lost an exchange in every fifth."""
+
+
+def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
+    """How many exchanges never ended."""
+    connections.LINGER_SECONDS = 1.0  # a peer that gets no CPU time for this long may lose an exchange
+    works: list[dist.Work] = []
+    for number in range(GROUPS):
+        group, own = meet()
+        group.barrier()
+        if group.rank == 1:
+            threading.Timer(0.1 + number / 1000, own.cut).start()
+        own.settle()
+        buckets = [torch.zeros(size) for size in (300_000, 1_000_000, 1_000_000)]
+        with suppress(RuntimeError):
+            while True:
+                works += [begun(dist.all_reduce(bucket, async_op=True)) for bucket in buckets]
+                for work in works[-len(buckets) :]:
+                    work.wait()
+        own.cut()
+        leave_group()
+    meet()
+    end = time.monotonic() + 10
+    while (lost := sum(not work.is_completed() for work in works)) and time.monotonic() < end:
+        time.sleep(0.05)
+    return lost
+
+
+@pytest.mark.more
+def test_no_exchange_is_left_waiting() -> None:
+    assert together(3, cut_again_and_again) == [0, 0, 0]

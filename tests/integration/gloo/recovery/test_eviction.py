@@ -1,0 +1,127 @@
+"""An eviction with the real planner, real agents and gloo ranks. The test plays the API server and the kubelet."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tests.support.harness.agent_process import AgentProcess, alive, until
+from tests.support.harness.agent_server import Rig, pod
+
+from disttrain_contract.env import RunConfig
+from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
+from disttrain_operator.core.model import Exit, Pod
+from disttrain_operator.kube import observe_agent
+from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
+from support.cases import more
+from support.harness.gloo_ranks import free_port
+from support.worlds import a_job, a_pod, ask
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+
+TRAIN = f"""
+import os, pathlib, signal, sys, time, torch, torch.distributed as dist
+requests = []
+signal.signal(signal.SIGTERM, lambda *_: requests.append(1))
+saved = pathlib.Path(os.environ["DISTTRAIN_JOB_DIR"], "step")
+step = int(saved.read_text()) if saved.exists() else 0  # before the rendezvous, so a rank that starts early shows
+dist.init_process_group("gloo")
+print("starts at step", step, flush=True)
+stop = torch.tensor(0)
+while not stop:
+    time.sleep(0.02)
+    step += 1
+    stop = torch.tensor(len(requests))
+    dist.all_reduce(stop)
+if dist.get_rank() != 0:
+    os._exit(int(sys.argv[1]))
+time.sleep({ABANDON_SECONDS + 1.5})  # a save that takes longer than ranks get after a crash
+saved.write_text(str(step))
+"""
+
+
+class LocalJob:
+    """A job of two workers whose pods are local agent processes."""
+
+    def __init__(self, rig: Rig, folder: Path, run: RunConfig, standby: int) -> None:
+        self.job = a_job(workers=2, standby=standby, tells_steps=False)
+        self.agents: dict[str, AgentProcess] = {}
+        self._rig, self._folder, self._run = rig, folder, run
+        self._pods: dict[str, Pod] = {}
+        self._ports: dict[int, int] = defaultdict(free_port)
+
+    async def reconcile_until(self, done: Callable[[], object], what: str) -> None:
+        await until(lambda: self._reconcile() or done(), what, seconds=100)
+
+    def evict(self, index: int) -> None:
+        name = next(name for name, found in self._pods.items() if found.index == index)
+        self._pods[name] = replace(self._pods[name], deleting=True)
+        self.agents[name].signal(signal.SIGTERM)
+
+    def list_start_steps(self) -> list[int]:
+        output = "".join(agent.output for agent in self.agents.values())
+        return sorted(int(step) for step in re.findall(r"starts at step (\d+)", output))
+
+    def _reconcile(self) -> None:
+        answer = ask(self.job, *map(self._observe, self._pods))
+        self.job = replace(self.job, status=answer.status)
+        self._pods = {name: p for name, p in self._pods.items() if p.uid not in answer.status.replacing}
+        for action in answer.actions:
+            match action:
+                case CreatePod(index, incarnation):
+                    self._create_pod(index, incarnation)
+                case DeletePod(uid=uid):  # its ranks finished with the previous incarnation
+                    self._pods = {name: found for name, found in self._pods.items() if found.uid != uid}
+                case Assign(uid, assignment):
+                    if (members := assignment.membership) is not None:
+                        members = replace(members, master_port=self._ports[members.incarnation])
+                    self._rig.hub.assign(uid, replace(assignment, membership=members))
+
+    def _create_pod(self, index: int, incarnation: int) -> None:
+        name = f"pod-{len(self.agents)}"
+        (self._folder / name).mkdir()
+        url, ca = f"wss://localhost:{self._rig.port}", self._rig.certificates.ca
+        agent = AgentProcess(self._folder / name, self._run, url, ca, volume=self._folder / "volume")
+        agent.token(f"token-of-{name}")
+        self.agents[name] = agent.change(worker_index=index, workers=2).start()
+        self._pods[name] = a_pod(index, uid=pod(name).uid, incarnation=incarnation, ip="127.0.0.1")
+
+    def _observe(self, name: str) -> Pod:
+        found, agent = self._pods[name], self.agents[name]
+        if alive(agent.pid):
+            return replace(found, agent=observe_agent.agent(self._rig.view(name)))
+        return replace(found, exit=Exit(exit_code=143, reason="Error", report=agent.last_words))
+
+
+@pytest.mark.parametrize(
+    ("launcher", "processes", "exit_code", "standby"),
+    [("", 1, 0, 1), *more(("", 1, 0, 0), ("", 2, 143, 0), ("torch.distributed.run", 1, 0, 0))],
+)
+async def test_eviction_keeps_save_in_other_pod(
+    rig: Rig, tmp_path: Path, launcher: str, processes: int, exit_code: int, standby: int
+) -> None:
+    (tmp_path / "train.py").write_text(TRAIN)
+    command = (sys.executable, *(("-m", launcher) if launcher else ()), str(tmp_path / "train.py"), str(exit_code))
+    job = LocalJob(rig, tmp_path, RunConfig(command=command, processes_per_worker=processes, grace_seconds=60), standby)
+    ranks = 2 * processes
+    try:
+        await job.reconcile_until(lambda: len(job.list_start_steps()) == ranks, "the first incarnation")
+        job.evict(1)
+        await job.reconcile_until(lambda: len(job.list_start_steps()) == 2 * ranks, "the second incarnation")
+        saved = int((tmp_path / "volume/mnist/step").read_text())
+        assert saved > 0 and job.list_start_steps() == [0] * ranks + [saved] * ranks
+        assert (job.job.status.incarnation, job.job.status.attempts) == (2, 0)
+    finally:
+        running = [agent for agent in job.agents.values() if alive(agent.pid)]
+        if launcher:  # its workers would survive SIGKILL to the agent
+            for agent in running:
+                agent.signal(signal.SIGTERM)
+            await until(lambda: not any(alive(agent.pid) for agent in running), "the agents to exit", seconds=70)
+        for agent in job.agents.values():
+            agent.cleanup()

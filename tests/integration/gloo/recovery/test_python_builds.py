@@ -1,0 +1,63 @@
+"""Tests the runtime on a Python that was built against an old C library, such as conda-forge's."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.support.harness.agent_server import Rig
+
+from disttrain_contract.drill import Fault
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.strategy import Parallelism, StrategyConfig
+from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.model import PlannedDrill
+from support.harness.planner_loop import PlannerLoop
+
+pytestmark = pytest.mark.torch
+
+SITECUSTOMIZE = """
+import fcntl, os, pathlib, signal, sys
+
+MISSING = (
+    "memfd_create", "MFD_", "pidfd_", "PIDFD_", "P_PIDFD", "F_ADD_SEALS", "F_GET_SEALS", "F_SEAL_", "copy_file_range",
+    "getrandom", "GRND_", "RWF_", "setns",
+)
+for module in (os, signal, fcntl):
+    for name in [name for name in vars(module) if name.startswith(MISSING)]:
+        delattr(module, name)
+with pathlib.Path(__file__).with_name("programs").open("a") as programs:
+    print(sys.orig_argv, file=programs)
+"""
+
+
+@pytest.mark.more
+async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    # Without buddy copies, the shard of the killed rank can only come from a checkpoint.
+    run = RunConfig(
+        entrypoint="support.tasks.parallel:build",
+        args=("--steps=1000000", "--blocks=1"),
+        processes_per_worker=2,
+        strategy=StrategyConfig(parallelism=Parallelism(shard="full")),
+        checkpoint=CheckpointConfig(every_steps=10),
+        buddy_every_steps=0,
+    )
+    with closing(PlannerLoop(rig, tmp_path, run, PlannedDrill(fault=Fault.KILL_RANK, rank=1, at_step=0))) as loop:
+        loop.may_drill = False
+        loop.start(
+            before=f"import os, runpy; runpy.run_path({str(site / 'sitecustomize.py')!r})\n"
+            f"os.environ['PYTHONPATH'] = {str(site)!r} + ':' + os.environ['PYTHONPATH']\n"
+        )
+        await loop.run_until(lambda s: s.checkpoint)
+        loop.may_drill = True
+        status = await loop.run_until(lambda s: any(d.recovered or d.injected is False for d in s.drills))
+    (drill,) = status.drills
+    assert (drill.injected, drill.recovered, drill.source) == (True, True, "volume")
+    assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
+    assert find(status.conditions, Type.FAST_RESTART) is None and "executed" not in loop.agents[0].output
+    programs = (site / "programs").read_text()
+    assert "disttrain_runtime.agent.forkserver.server" in programs

@@ -1,0 +1,171 @@
+"""Operations wait for a late peer for longer than the connect timeout, and connecting still gives up quickly."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain_contract.env import RunConfig
+from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Synchronization
+from disttrain_runtime.distributed import rendezvous
+from disttrain_runtime.distributed.group import leave_group
+from disttrain_runtime.distributed.mesh import STAGE, Mesh
+from disttrain_runtime.distributed.process_group import init_default_group
+from disttrain_runtime.errors import PeerGoneError, is_victim
+from disttrain_runtime.recovery.state_transfer import give, take
+from disttrain_runtime.task import Task
+from support.cases import chosen
+from support.harness.gloo_group import together
+from support.harness.gloo_ranks import Ranks
+from support.scenarios.strategies import Meet
+from support.tasks import parallel as split_tasks
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+CONNECT = timedelta(seconds=1)
+DELAY_SECONDS = 1.5
+"""Longer than `CONNECT`. The delay is the input of these tests, so it cannot be replaced by waiting for a condition."""
+STRATEGIES = {method: StrategyConfig(synchronization=Synchronization(method=method)) for method in METHODS} | {
+    schedule: StrategyConfig(parallelism=Parallelism(stages=2, schedule=schedule, microbatches=2))
+    for schedule in ("gpipe", "1f1b", "interleaved1f1b", "zeroBubble")
+}
+
+
+def build_slow_task(delay: float, shorten_connect: bool = True) -> Task:
+    """Build a task in which the last rank that computes the loss is `delay` seconds late once."""
+    if shorten_connect:
+        rendezvous.CONNECT = CONNECT
+    task, calls = split_tasks.build(steps=6), 0
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        nonlocal calls
+        calls += 1
+        if calls == 4 and (os.environ["RANK"] == "1" or os.environ.get("ANY_RANK_IS_LATE")):
+            time.sleep(delay)
+            print("was late")
+        return task.loss(outputs, targets)
+
+    return replace(task, loss=loss)
+
+
+def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
+    config = RunConfig(entrypoint=f"{__name__}:build_slow_task", args=args, strategy=STRATEGIES[name])
+    env = {} if name in METHODS else {"ANY_RANK_IS_LATE": "1"}  # Only one stage of a pipeline computes the loss.
+    with Ranks(logs, config, 2, env=env) as ranks:
+        codes, output = ranks.ended(), ranks.output(0) + ranks.output(1)
+    assert codes == [0, 0], output
+    assert "was late" in output and ranks.told.progress.step == 6
+
+
+@pytest.mark.parametrize("name", chosen(STRATEGIES, "gossip", "1f1b"))
+def test_training_waits_for_late_rank(tmp_path: Path, name: str) -> None:
+    train_with_late_rank(tmp_path, name, "--delay", str(DELAY_SECONDS))
+
+
+@pytest.mark.more
+def test_gossip_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
+    train_with_late_rank(tmp_path, "gossip", "--delay", "13", "--shorten-connect", "false")
+
+
+def transfer_from_late_rank(meet: Meet) -> list[float]:
+    """Wait for rank 0 on every kind of group at once, in both directions."""
+    rendezvous.CONNECT = CONNECT
+    group, _ = meet()
+    channel, stages = group.beside(), Mesh(group, 2, 1).ranks(STAGE)
+    values = torch.full((3,), float(group.rank))
+
+    def transfer_state() -> None:
+        if group.leads:
+            give({"model": {"weight": torch.tensor([7.0])}}, group, 1)
+        else:
+            values[0] = take(group, 0)["model"]["weight"][0]
+
+    def exchange(over: dist.ProcessGroup | None, index: int) -> Callable[[], object]:
+        operation: Any = dist.recv if group.leads else dist.send
+        return lambda: operation(values[index : index + 1], 1 - group.rank, over, tag=index)
+
+    if group.leads:
+        time.sleep(DELAY_SECONDS)
+    with ThreadPoolExecutor(3) as pool:
+        for future in [pool.submit(f) for f in (transfer_state, exchange(channel.channel, 1), exchange(stages, 2))]:
+            future.result()
+    return values.tolist()
+
+
+def test_state_transfer_and_subgroups_wait_for_late_rank() -> None:
+    assert together(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
+
+
+def reconnect_after_missing_peer(meet: Meet) -> tuple[str, list[int]]:
+    """Rank 1 reaches the store but never connects. It then joins the next group as a new process would."""
+    message = ""
+    with pytest.MonkeyPatch.context() as patch:
+
+        def connect(backend: str, store: dist.Store, rank: int, *args: Any, **kwargs: Any) -> None:
+            if rank == 1:
+                raise PeerGoneError("absent")
+            init_default_group(backend, store, rank, *args, **kwargs)
+
+        patch.setattr(rendezvous, "CONNECT", CONNECT)
+        patch.setattr(rendezvous, "init_default_group", connect)
+        try:
+            meet()
+        except PeerGoneError as error:
+            message = str(error)
+    leave_group()
+    group, _ = meet()
+    return message, group.gather(group.rank)
+
+
+def test_connect_gives_up_on_missing_peer_and_can_be_retried() -> None:
+    (message, ranks), _ = together(2, reconnect_after_missing_peer)
+    assert "did not connect to each other within 1 s" in message
+    assert ranks == [0, 1]
+
+
+def connect_late_to_cancelled_group(meet: Meet) -> tuple[bool, bool]:
+    store, timeout = dist.HashStore(), rendezvous.TIMEOUT
+    with pytest.raises(PeerGoneError, match="cancelled"):
+        init_default_group("gloo", store, 0, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: True)
+    (abandoned,) = (thread for thread in threading.enumerate() if thread.name == "gloo-connect")
+    init_default_group("gloo", store, 1, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: False)
+    abandoned.join()
+    rank = dist.get_rank()
+    leave_group()
+    meet()
+    return rank == 1, dist.distributed_c10d.ProcessGroupGloo is torch._C._distributed_c10d.ProcessGroupGloo
+
+
+def test_abandoned_connect_does_not_replace_next_group() -> None:
+    assert together(1, connect_late_to_cancelled_group) == [(True, True)]
+
+
+def use_group_after_timeout(meet: Meet) -> tuple[str, bool] | None:
+    group, _ = meet()
+    channel, result = group.beside(), None
+    if group.leads:
+        with pytest.raises(RuntimeError, match="Timed out"):
+            channel.start_receive(torch.zeros(1), 1).wait(timedelta(milliseconds=10))
+        with pytest.raises(RuntimeError) as raised:
+            channel.send(torch.zeros(1), 1)
+        result = str(raised.value), is_victim(raised.value)
+    return result
+
+
+def test_error_after_timeout_is_secondary_failure() -> None:
+    assert together(2, use_group_after_timeout)[0] == ("Application timeout caused pair closure", True)

@@ -1,0 +1,51 @@
+"""Whole agents with real ranks, and the hub that tells them what to do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.support.harness.agent_process import AgentProcess, children, until
+from tests.support.harness.agent_server import Rig, pod
+
+from disttrain_contract.messages import Assignment, Membership, Report
+from disttrain_contract.stall import Stall
+from support.command_lines import command_line
+from support.harness.gloo_ranks import free_port
+
+Start = Callable[..., AgentProcess]
+"""An agent, started; see `start` in tests/integration/gloo/recovery/conftest.py."""
+UID = pod("a").uid
+
+
+def rank_processes(agent: AgentProcess) -> list[int]:
+    """Their process numbers, in the order of their ranks: they were forked one after the other."""
+    return sorted(p for p in children(agent.pid) if b"warm_parent" not in command_line(p))
+
+
+def dial(start: Start, rig: Rig, *args: str, **more: Any) -> AgentProcess:
+    url = f"wss://localhost:{rig.port}"
+    return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **more)
+
+
+def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assignment:
+    """Every group meets at a port of its own."""
+    members = Membership(
+        incarnation=incarnation, workers=workers, processes_per_worker=processes, master_addr="127.0.0.1", master_port=free_port()
+    )  # fmt: skip
+    return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members)
+
+
+def said(rig: Rig, incarnation: int, worker: str = "a") -> Report | None:
+    report = rig.view(worker).report
+    return report if report is not None and report.incarnation == incarnation else None
+
+
+async def stall_of(rig: Rig) -> Stall:
+    """Of the first group: its agent sees that all wait, and blames nobody."""
+    await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
+    await until(lambda: (r := said(rig, 1)) and r.stall, "the stall", seconds=90)
+    report = said(rig, 1)
+    assert report is not None and report.failure is None
+    assert report.stall is not None and report.stall.waits
+    return report.stall

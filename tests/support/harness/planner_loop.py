@@ -1,0 +1,76 @@
+"""Runs the operator's planner against real agents, without Kubernetes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.support.harness.agent_process import AgentProcess, until
+from tests.support.harness.agent_server import Rig, pod
+
+from disttrain_contract.env import RunConfig
+from disttrain_operator.core.actions import Assign
+from disttrain_operator.core.model import PlannedDrill, Status, World
+from disttrain_operator.core.plan import plan
+from disttrain_operator.kube import observe_agent
+from support.harness.gloo_ranks import free_port
+from support.worlds import a_job, a_pod, starting
+
+
+class PlannerLoop:
+    """A job whose pods are local agents. Assignments are delivered; pods are never created or deleted."""
+
+    def __init__(self, rig: Rig, folder: Path, run: RunConfig, *drills: PlannedDrill, workers: int = 1) -> None:
+        self.job = a_job(workers=workers, status=starting(), drills=drills)
+        self.may_drill = True
+        self.agents: list[AgentProcess] = []
+        self._rig = rig
+        self._ports: dict[int, int] = defaultdict(free_port)
+        for index in range(workers):
+            (folder / str(index)).mkdir()
+            url = f"wss://localhost:{rig.port}"
+            agent = AgentProcess(folder / str(index), run, url, rig.certificates.ca, volume=folder / "volume")
+            agent.token(f"token-of-{index}")
+            self.agents.append(agent.change(worker_index=index, workers=workers))
+
+    @property
+    def status(self) -> Status:
+        return self.job.status
+
+    def start(self, before: str = "") -> None:
+        """Start the agents. Each runs the Python code `before` first."""
+        for agent in self.agents:
+            agent.start(before=before)
+
+    def close(self) -> None:
+        for agent in self.agents:
+            agent.cleanup()
+
+    async def run_until(self, done: Callable[[Status], object], seconds: float = 90.0) -> Status:
+        """Reconcile until the status satisfies `done`, and return that status."""
+        try:
+            await until(lambda: done(self._reconcile()), "the status", seconds)
+        except AssertionError as error:
+            logs = "\n".join(agent.output[-4000:] for agent in self.agents)
+            raise AssertionError(f"{error}\n{self.status}\n{logs}") from None
+        return self.status
+
+    def _reconcile(self) -> Status:
+        pods = tuple(
+            a_pod(index, uid=pod(str(index)).uid, ip="127.0.0.1", agent=observe_agent.agent(self._rig.view(str(index))))
+            for index in range(len(self.agents))
+        )
+        # At this speed the planner sends a fault as soon as it can, and the agent has to wait for the step.
+        world = World(job=self.job, pods=pods, service_exists=True, may_drill=self.may_drill, steps_per_second=1000.0)
+        decided = plan(world, datetime.now(UTC))  # noqa: TID251
+        self.job = replace(self.job, status=decided.status)
+        for action in decided.actions:
+            if isinstance(action, Assign):
+                assignment = action.assignment
+                if (members := assignment.membership) is not None:
+                    members = replace(members, master_port=self._ports[members.incarnation])
+                self._rig.hub.assign(action.pod_uid, replace(assignment, membership=members))
+        return self.status

@@ -1,0 +1,80 @@
+"""`submit --fresh`, and what `describe`, `explain` and `tune` do about reruns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from tests.support.fakes.api import JOBS, FakeApi
+from tests.unit.cli.conftest import Cli
+from tests.unit.sdk.conftest import condition, job
+
+from disttrain.sdk import Client
+from disttrain.sdk.tune.search import Search
+
+File = Callable[[dict[str, Any]], str]
+VOLUME = {"volume": {"size": "1Gi"}}
+
+
+def build_task(checkpoint: dict[str, Any] = VOLUME, **spec: Any) -> dict[str, Any]:
+    manifest = job(entrypoint="a:b", checkpoint=checkpoint, **spec)
+    del manifest["spec"]["command"]
+    return manifest
+
+
+def test_fresh_sets_never_and_later_submits_keep_it(cli: Cli, file: File) -> None:
+    assert cli("submit", "-f", file(build_task()), "--fresh").code == 0
+    assert Client.connect().get("mnist").spec["checkpoint"] == VOLUME | {"resume": "Never"}
+    assert cli("submit", "-f", file(build_task(suspend=True))).code == 0
+    spec = Client.connect().get("mnist").spec
+    assert (spec["suspend"], spec["checkpoint"].get("resume")) == (True, "Never")
+
+
+def test_fresh_is_refused_for_an_existing_job(cli: Cli, file: File) -> None:
+    assert cli("submit", "-f", file(build_task()), "--fresh").code == 0
+    again = cli("submit", "-f", file(build_task()), "--fresh")
+    assert again.code == 2 and "disttrain delete mnist -n ml --wait" in again.err
+
+
+def test_fresh_is_refused_for_a_command(cli: Cli, file: File) -> None:
+    done = cli("submit", "-f", file(job(checkpoint=VOLUME)), "--fresh")
+    assert done.code == 2 and "--fresh applies only to jobs with an entrypoint" in done.err
+    assert not Client.connect().list()
+
+
+@pytest.mark.parametrize(
+    ("policy", "effect"),
+    [("IfUnchanged", "but fails if"), ("Always", "even if the run has changed"), ("Never", "starts from step 0")],
+)
+def test_resume_is_explained_for_a_task_and_refused_for_a_command(
+    cli: Cli, file: File, policy: str, effect: str
+) -> None:
+    checkpoint = VOLUME | {"resume": policy}
+    assert effect in cli("explain", "-f", file(build_task(checkpoint))).out
+    refused = cli("explain", "-f", file(job(checkpoint=checkpoint)))
+    assert refused.code == 2 and "spec.checkpoint.resume applies only to jobs with an entrypoint" in refused.err
+
+
+def test_describe_shows_the_model_of_a_job_that_trained_zero_steps(api: FakeApi, cli: Cli) -> None:
+    path = "/checkpoints/mnist/checkpoints/step-00000060"
+    api.put(JOBS, build_task())
+    succeeded = [condition("Succeeded", "True", "NothingToTrain")]
+    api.status("mnist", state="Succeeded", conditions=succeeded, checkpoint={"foundStep": 60, "foundPath": path})
+    out = cli("describe", "mnist").out
+    assert "step 60, from an earlier job" in out and f"the trained model: claim mnist-checkpoints, {path}" in out
+
+
+def test_describe_shows_both_ways_forward(api: FakeApi, cli: Cli) -> None:
+    api.put(JOBS, build_task())
+    api.status("mnist", state="Failed", conditions=[condition("Failed", "True", "RunChanged")])
+    out = cli("describe", "mnist").out
+    assert "set spec.checkpoint.resume to Always" in out and "submit it again with --fresh" in out
+
+
+def test_trials_do_not_resume_an_earlier_search() -> None:
+    search = {"name": "s", "metric": "m", "mode": "min", "trials": 1, "parameters": {"lr": {"choices": [1, 2]}}}
+    trial = Search.model_validate(search | {"job": build_task()}).manifest(0, {"lr": 1}, "id")
+    assert trial["spec"]["checkpoint"] == VOLUME | {"resume": "Never"}
+    with pytest.raises(ValueError, match="resume: Always"):
+        Search.model_validate(search | {"job": build_task(VOLUME | {"resume": "Always"})})

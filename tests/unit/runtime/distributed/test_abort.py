@@ -1,0 +1,174 @@
+"""A group's connections are cut from another thread, while their owner may close them and open other things."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from disttrain_runtime.distributed import abort as connections
+from disttrain_runtime.distributed.abort import Connections
+
+Pair = tuple[socket.socket, socket.socket]
+
+
+def joined() -> Pair:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        one = socket.create_connection(server.getsockname())
+        other, _ = server.accept()
+    return one, other
+
+
+@pytest.fixture
+def before() -> Iterator[Pair]:
+    one, other = joined()
+    with one, other:
+        yield one, other
+
+
+def between_look_and_cut(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object]) -> None:
+    look = connections._sockets
+
+    def looked() -> dict[int, str]:
+        found = look()
+        happens()
+        return found
+
+    monkeypatch.setattr(connections, "_sockets", looked)
+
+
+def test_what_was_open_before_stays_and_what_came_after_is_cut(before: Pair) -> None:
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        group.cut()
+        assert other.recv(1) == b"", "a wait for it has an end"
+        before[0].send(b"x")
+        assert before[1].recv(1) == b"x"
+
+
+def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gloo tells nobody of a write that fails in its event loop, and whoever waits for that one waits for ever."""
+    timers: list[threading.Timer] = []
+    monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
+        group = Connections()
+        with server.accept()[0] as ours:
+            group.cut()
+            assert ours.recv(1) == b"", "our own wait ends at once"
+            ours.sendall(b"x")
+        for _ in range(3):  # though its owner has closed it
+            peer.sendall(b"an answer")
+        assert peer.recv(1) == b"x"
+        timers[0].run()
+        with suppress(ConnectionResetError):
+            assert peer.recv(1) == b""
+
+
+@pytest.mark.parametrize(
+    ("kind", "call", "error"), [(socket.socket, "dup", OSError), (threading.Timer, "start", RuntimeError)]
+)
+def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
+    kind: type, call: str, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as peer:
+        group = Connections()
+        with server.accept()[0]:
+            monkeypatch.setattr(kind, call, Mock(side_effect=error))
+            group.cut()
+            assert peer.recv(1) == b""
+
+
+def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        assert not group.lost()
+        group.settle()
+        for end in joined():
+            end.close()
+        assert not group.lost(), "that was the user's"
+        one.close()
+        assert group.lost()
+
+
+def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
+    group = Connections()
+    one, other = joined()
+    group.settle()
+    database, server = joined()
+    with one, other, database, server:
+        group.cut()
+        assert other.recv(1) == b""
+        database.send(b"x")
+        assert server.recv(1) == b"x"
+
+
+def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The fence of the checkpoints, taken by the thread that writes metrics: rank 0 waited for it for ever, for itself."""
+    group = Connections()
+    one, other = joined()
+    locked = os.open(tmp_path / "fence.lock", os.O_RDWR | os.O_CREAT)
+    fcntl.flock(locked, fcntl.LOCK_EX)
+    between_look_and_cut(monkeypatch, lambda: os.dup2(locked, one.fileno()))
+    group.cut()
+    assert group.sent() == 0
+    for fd in (locked, one.detach()):
+        os.close(fd)
+    other.close()
+    with (tmp_path / "fence.lock").open() as again:
+        fcntl.flock(again, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
+    before: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        between_look_and_cut(monkeypatch, lambda: os.dup2(before[0].fileno(), one.fileno()))
+        group.cut()
+        before[0].send(b"x")
+        assert before[1].recv(1) == b"x"
+
+
+def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> None:
+    """A group that is whole may still finish its step, or its last save."""
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        assert not group.at_rest(), "one look says nothing"
+        assert group.at_rest()
+        one.send(b"x")
+        assert not group.at_rest()
+        assert not group.at_rest(), "it lies there"
+        other.recv(1)
+        assert group.at_rest()
+
+
+def test_what_is_not_the_groups_may_move_while_it_rests() -> None:
+    group = Connections()
+    one, other = joined()
+    group.settle()
+    writer, answer = joined()
+    with one, other, writer, answer:
+        group.at_rest()
+        writer.send(b"nobody reads it yet")
+        assert group.at_rest()
+
+
+def test_connections_that_never_rest_are_cut_all_the_same() -> None:
+    group = Connections()
+    one, other = joined()
+    with one, other:
+        looks = [bool(one.send(b"x")) and group.at_rest() for _ in range(connections._LOOKS + 1)]
+    assert looks == [False] * connections._LOOKS + [True]

@@ -1,0 +1,133 @@
+"""A program that fails because something else is away is told from one that is wrong, by what the usual libraries say."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tarfile
+import urllib.error
+from collections.abc import Callable
+from email.message import Message
+from pathlib import Path
+
+import aiohttp
+import botocore.exceptions
+import pytest
+import requests
+import urllib3
+from s3fs.errors import translate_boto_error
+from torch._utils import ExceptionWrapper
+
+from disttrain_runtime.errors import judge
+from disttrain_runtime.recovery.outages import is_read_only_by_choice
+
+URL = "https://data.example.com/shard-500.tar"
+
+
+def answered(status: int, reason: str) -> Exception:
+    """By requests, as `raise_for_status` says it."""
+    answer = requests.Response()
+    answer.status_code, answer.reason, answer.url = status, reason, URL
+    with pytest.raises(requests.HTTPError) as caught:
+        answer.raise_for_status()
+    return caught.value
+
+
+def from_s3(code: str, words: str) -> botocore.exceptions.ClientError:
+    return botocore.exceptions.ClientError({"Error": {"Code": code, "Message": words}}, "GetObject")
+
+
+def wrapped(cause: Exception) -> Exception:
+    error = RuntimeError("sample 12 could not be read")
+    error.__cause__ = cause
+    return error
+
+
+AWAY: dict[str, Exception] = {
+    "refused": ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"),
+    "reset": ConnectionResetError("the user's own download"),
+    "timed out": TimeoutError(),
+    "resolver": urllib.error.URLError(OSError(-3, "Temporary failure in name resolution")),
+    "urllib 503": urllib.error.HTTPError(URL, 503, "Service Unavailable", Message(), None),
+    "requests": requests.ConnectionError("HTTPSConnectionPool(host='data.example.com', port=443)"),
+    "requests timeout": requests.exceptions.ReadTimeout("HTTPSConnectionPool(host='data.example.com', port=443)"),
+    "requests 502": answered(502, "Bad Gateway"),
+    "requests 429": answered(429, "Too Many Requests"),
+    "urllib3": urllib3.exceptions.ProtocolError("Connection broken"),
+    "botocore": botocore.exceptions.EndpointConnectionError(endpoint_url=URL),
+    "botocore 503": from_s3("503", "Service Unavailable"),
+    "botocore slow down": from_s3("SlowDown", "Please reduce your request rate."),
+    "s3fs slow down": translate_boto_error(from_s3("SlowDown", "Please reduce your request rate.")),
+    "s3fs internal": translate_boto_error(from_s3("InternalError", "We encountered an internal error.")),
+    "aiohttp": aiohttp.ServerDisconnectedError(),
+    "aiohttp payload": aiohttp.ClientPayloadError("Response payload is not completed"),
+    "wrapped": wrapped(ConnectionAbortedError("gone")),
+}
+OWN: dict[str, Exception] = {
+    "key": KeyError("timeout"),
+    "shapes": RuntimeError("mat1 and mat2 shapes cannot be multiplied (500x3 and 503x4)"),
+    "widths": RuntimeError(
+        "The size of tensor a (512) must match the size of tensor b (256) at non-singleton dimension 1"
+    ),
+    "archive": tarfile.ReadError("unexpected end of data"),
+    "path": FileNotFoundError(errno.ENOENT, "No such file or directory", "/data/trian.bin"),
+    "rights": PermissionError(errno.EACCES, "Permission denied"),
+    "requests 404": answered(404, "Not Found"),
+    "s3 403": from_s3("403", "Forbidden"),
+    "s3fs key": translate_boto_error(from_s3("NoSuchKey", "The specified key does not exist.")),
+    "a damaged file": OSError("image file is truncated (12 bytes not processed)"),
+}
+
+
+@pytest.mark.parametrize("error", AWAY.values(), ids=AWAY.keys())
+def test_what_is_away_is_no_bug(error: Exception) -> None:
+    assert judge(error).failure_class == "Outage"
+
+
+@pytest.mark.parametrize("error", OWN.values(), ids=OWN.keys())
+def test_what_will_fail_again_is_the_programs_own(error: Exception) -> None:
+    assert judge(error).failure_class == "CodeError"
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.ENOSPC])
+def test_a_disk_or_a_mount_is_storage(number: int) -> None:
+    assert judge(OSError(number, os.strerror(number))).failure_class == "Storage"
+
+
+def raises(error: Exception) -> Callable[[], None]:
+    def load() -> None:
+        raise error
+
+    return load
+
+
+@pytest.mark.parametrize(
+    ("error", "failure_class"),
+    [
+        (OSError(errno.EIO, "Input/output error"), "Storage"),
+        (from_s3("503", "Service Unavailable"), "Outage"),
+        (from_s3("403", "Forbidden"), "CodeError"),
+    ],
+)
+def test_it_is_told_through_what_a_loader_makes_of_it(error: Exception, failure_class: str) -> None:
+    """torch raises it again in the rank, with its traceback for a message, and as a RuntimeError if it cannot be made from that."""
+    try:
+        raises(error)()
+    except Exception:
+        passed_on = ExceptionWrapper(where="in DataLoader worker process 0")
+    with pytest.raises(Exception, match="DataLoader worker") as caught:
+        passed_on.reraise()
+    assert judge(caught.value).failure_class == failure_class
+
+
+MOUNTS = """30 1 0:40 / / ro,relatime - overlay overlay rw
+31 30 254:0 /a /data ro,relatime - ext4 /dev/vda rw
+32 30 254:0 /b /checkpoints rw,relatime - ext4 /dev/vdb ro
+"""
+
+
+def test_where_a_program_may_not_write_is_told_from_a_disk_that_has_failed(tmp_path: Path) -> None:
+    (tmp_path / "mounts").write_text(MOUNTS)
+    for path, chosen in {"/workspace/runs": True, "/data/x.lock": True, "/checkpoints/mnist/x": False}.items():
+        line = f"OSError: [Errno 30] Read-only file system: '{path}'"
+        assert is_read_only_by_choice(line, tmp_path / "mounts") is chosen, path

@@ -1,0 +1,44 @@
+"""Threads that gloo starts wait for their turn; the one that trains does not."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from disttrain_runtime.system.gloo_threads import patient_threads
+
+pytestmark = pytest.mark.skipif(os.sched_getscheduler(0) != os.SCHED_OTHER, reason="run under a policy that would stay")
+
+
+def policy_of_a_new_thread() -> int:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(os.sched_getscheduler, 0).result()
+
+
+def test_threads_started_inside_are_patient_and_no_others_also_if_the_group_never_forms() -> None:
+    with pytest.raises(TimeoutError), patient_threads():
+        assert policy_of_a_new_thread() == os.SCHED_BATCH
+        raise TimeoutError
+    assert policy_of_a_new_thread() == os.SCHED_OTHER
+
+
+def test_a_policy_that_somebody_has_chosen_stays() -> None:
+    def idle() -> tuple[int, int]:
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        with patient_threads():
+            inside = os.sched_getscheduler(0)
+        return inside, os.sched_getscheduler(0)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(idle).result() == (os.SCHED_IDLE, os.SCHED_IDLE)
+
+
+def test_a_sandbox_may_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(os, "sched_setscheduler", refuse)
+    with patient_threads():
+        assert policy_of_a_new_thread() == os.SCHED_OTHER

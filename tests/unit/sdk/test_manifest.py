@@ -1,0 +1,93 @@
+"""Job files."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+import yaml
+from tests.unit.sdk.conftest import job
+
+from disttrain.sdk import BadInput
+from disttrain.sdk.check import check
+from disttrain.sdk.documents import load_all
+from disttrain.sdk.manifest import checked, read
+
+
+def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "job.yaml"
+    path.write_text("---\n" + yaml.safe_dump(job()) + "---\n")
+    assert read(str(path)) == job()
+    monkeypatch.setattr("sys.stdin", io.StringIO(yaml.safe_dump(job())))
+    assert read("-") == job()
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ("a: [1", "is not YAML: line 1, column 6"),
+        ("", "holds no DistTrainJob: it is empty"),
+        ("kind: Deployment", "holds no DistTrainJob but: Deployment"),
+        ("hello", "holds no DistTrainJob but: str"),
+        ("kind: DistTrainJob\n---\nkind: DistTrainJob", "holds 2 jobs"),
+        ("kind: DistTrainJob\n---\nkind: ConfigMap", "holds more than the job: ConfigMap, DistTrainJob"),
+    ],
+)
+def test_a_wrong_file_is_named_with_what_is_wrong(tmp_path: Path, text: str, says: str) -> None:
+    path = tmp_path / "job.yaml"
+    path.write_text(text)
+    with pytest.raises(BadInput) as refused:
+        read(str(path))
+    assert says in str(refused.value)
+    assert str(path) in str(refused.value)
+
+
+def test_a_missing_or_binary_file_is_one_sentence(tmp_path: Path) -> None:
+    with pytest.raises(BadInput, match="cannot read .*absent: No such file"):
+        read(str(tmp_path / "absent"))
+    with pytest.raises(BadInput, match="cannot read .*: Is a directory"):
+        read(str(tmp_path))
+    (tmp_path / "binary").write_bytes(b"\xff\xfe\x00")
+    with pytest.raises(BadInput, match="is not"):
+        read(str(tmp_path / "binary"))
+
+
+def test_plain_values_are_what_kubectl_takes_them_for() -> None:
+    (found,) = load_all("[1e-5, 2030-01-01, 1:30, 7, 0x10, 1.5, yes, null, -3e2]")
+    assert found == [1e-5, "2030-01-01", "1:30", 7, 16, 1.5, True, None, -300.0]
+    assert load_all("[1234e567, 0x_, ._, 1_000]") == [["1234e567", "0x_", "._", 1000]]
+    assert load_all('{\n\t"kind": "List"\n}') == [{"kind": "List"}], "JSON may be indented with tabs"
+
+
+def test_what_was_printed_by_get_can_be_submitted_again() -> None:
+    exported = job() | {"status": {"state": "Running"}}
+    exported["metadata"] = exported["metadata"] | {
+        "uid": "1",
+        "resourceVersion": "7",
+        "generation": 2,
+        "managedFields": [],
+        "labels": {"a": "b"},
+    }
+    assert checked(exported, "ml")["metadata"] == {"namespace": "ml", **job()["metadata"], "labels": {"a": "b"}}
+
+
+def test_a_key_without_a_value_is_as_if_it_were_not_there() -> None:
+    plain = job()
+    for field in ("env", "elastic", "checkpoint", "strategy", "evaluation", "drill", "workers", "recovery"):
+        assert check(plain | {"spec": plain["spec"] | {field: None}}) == check(
+            plain | {"spec": {k: v for k, v in plain["spec"].items() if k != field}}
+        )
+
+
+@pytest.mark.parametrize(
+    ("metadata", "field"),
+    [
+        ({"labels": {"a": True}}, "metadata.labels.a"),
+        ({"labels": {"owner": "my team"}}, "metadata.labels.owner"),
+        ({"lables": {}}, "metadata.lables"),
+    ],
+)
+def test_metadata_is_looked_at_too(metadata: dict[str, object], field: str) -> None:
+    (wrong,) = check(job() | {"metadata": job()["metadata"] | metadata})
+    assert wrong.field == field

@@ -1,0 +1,1 @@
+"""The fork server, which starts ranks with torch already imported."""

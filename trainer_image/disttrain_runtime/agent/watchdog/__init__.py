@@ -1,0 +1,1 @@
+"""Detection and reporting of hung ranks."""

@@ -1,0 +1,1 @@
+"""Copies of checkpoints in remote storage."""

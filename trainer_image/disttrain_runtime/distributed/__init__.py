@@ -1,0 +1,1 @@
+"""Process groups, rendezvous and collective helpers."""

@@ -1,0 +1,98 @@
+"""Creation of the default process group, with separate timeouts for connecting and for operations.
+
+gloo takes one timeout. It applies to connecting, and it stays the timeout of every `send` and `recv` for the life of
+the group, because `torch.distributed.set_timeout` reaches collectives only. The group is therefore created with the
+long timeout, and the wait for the connections is limited from outside.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import torch.distributed as dist
+from torch._C._distributed_c10d import Store
+from torch.distributed import distributed_c10d
+
+from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.system.gloo_threads import patient_threads
+
+_POLL_SECONDS = 0.05
+
+
+def init_default_group(
+    backend: str,
+    store: Store,
+    rank: int,
+    world_size: int,
+    *,
+    timeout: timedelta,
+    connect_timeout: timedelta,
+    cancelled: Callable[[], bool],
+) -> None:
+    """Initialize the default process group. This is a collective, and it can be called again after a failure.
+
+    Args:
+        backend: As in `torch.distributed.init_process_group`.
+        store: The store through which the ranks exchange their addresses.
+        rank: The rank of this process.
+        world_size: The number of ranks.
+        timeout: The limit for every operation on the group, collective or point-to-point.
+        connect_timeout: The limit for connecting to all other ranks.
+        cancelled: Polled while connecting. Returns True if the group is no longer wanted.
+
+    Raises:
+        PeerGoneError: The ranks did not connect in time, or `cancelled` returned True.
+    """
+    # Only gloo's constructor may be abandoned in a thread. If all of init_process_group ran there, a peer that
+    # connects late would let it register the old group in place of the next one.
+    namespace = vars(distributed_c10d)
+    constructor, excepthook = namespace["ProcessGroupGloo"], sys.excepthook
+    namespace["ProcessGroupGloo"] = lambda *args, **kwargs: _connect(
+        partial(constructor, *args, **kwargs), connect_timeout, cancelled
+    )
+    try:
+        with patient_threads():
+            dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout)
+    except Exception:
+        # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.
+        distributed_c10d._world.group_count = 0
+        raise
+    finally:
+        namespace["ProcessGroupGloo"] = constructor
+        sys.excepthook = excepthook  # torch wraps the hook once more for every group and never unwraps it.
+
+
+def _connect(construct: Callable[[], Any], timeout: timedelta, cancelled: Callable[[], bool]) -> Any:
+    """Run gloo's blocking constructor in a thread and return the backend. A late result is discarded."""
+    results: SimpleQueue[Any] = SimpleQueue()
+
+    def run() -> None:
+        try:
+            results.put(construct())
+        except Exception as error:
+            results.put(error)
+
+    threading.Thread(target=run, name="gloo-connect", daemon=True).start()
+    deadline = time.monotonic() + timeout.total_seconds()
+    while True:
+        try:
+            result = results.get(timeout=_POLL_SECONDS)
+        except Empty:
+            if cancelled():
+                raise PeerGoneError("the process group was cancelled while its ranks were connecting") from None
+            if time.monotonic() > deadline:
+                raise PeerGoneError(
+                    f"the ranks did not connect to each other within {timeout.total_seconds():g} s: "
+                    "a rank has died, or the network blocks traffic between the pods"
+                ) from None
+            continue
+        if isinstance(result, Exception):
+            raise result
+        return result

@@ -1,0 +1,1 @@
+"""In-process recovery from the loss of a rank."""

@@ -1,0 +1,1 @@
+"""Parallel plans, which place a model on the ranks of one replica."""

@@ -1,0 +1,1 @@
+"""Synchronizers, which keep replicas consistent."""

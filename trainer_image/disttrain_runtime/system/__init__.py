@@ -1,0 +1,1 @@
+"""Operating system and threading utilities."""

@@ -1,0 +1,1 @@
+"""The training loop that runs a Task."""
