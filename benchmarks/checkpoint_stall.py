@@ -44,11 +44,10 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
 from disttrain_contract.messages import Checkpoint
-from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, Fingerprint, ParameterShape, Sampling
 from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import Facts
 
 RESULTS = Path(__file__).parent / "results"
 WIDTH = 1024
@@ -115,7 +114,7 @@ def ours(state: dict[str, Any], folder: Path, quiet: Collection[str]) -> Arm:
     )
     sampling = Sampling(seed=0, randomness="r", samples=1, batch_size=1)
     fingerprint = Fingerprint(parameters=parameters, optimizer="AdamW")
-    volume, fence = Volume(folder), Fence(folder, Holder("uid", 1))
+    volume, fence = Volume(folder), Fence(folder, FenceHolder("uid", 1))
     volume.create()
     fence.claim()
     saver = Saver(volume, fence, keep=1, asynchronous=True, committed=None, rejected=())
@@ -126,11 +125,11 @@ def ours(state: dict[str, Any], folder: Path, quiet: Collection[str]) -> Arm:
         assert isinstance(event, Checkpoint), event
 
     def begin(step: int) -> Save:
-        facts = Facts(
+        metadata = CheckpointMetadata(
             job="job", step=step, world_size=1, epoch=0, position=0, sampling=sampling, fingerprint=fingerprint
         )  # fmt: skip
-        saver.save(state, facts, quiet)
-        return Save(finish, saver.settle_copy, lambda: not saver.busy)
+        saver.save(state, metadata, quiet)
+        return Save(finish, saver.wait_for_copy, lambda: not saver.is_busy)
 
     return begin
 

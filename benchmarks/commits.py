@@ -28,11 +28,12 @@ print(Path(sys.argv[1], "fence.json").read_text())
 LATE = """
 import json, sys
 from pathlib import Path
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import decode
-from disttrain_runtime.checkpoint.snapshot import File, Snapshot
+from disttrain_runtime.checkpoint.snapshot import Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import Facts, write
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
+from disttrain_runtime.checkpoint.writer import write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 job_dir, old = Path(sys.argv[1]), json.loads(sys.argv[2])
@@ -41,12 +42,12 @@ if owner["claimant"] == old["claimant"]:
     print("not tried: the process that led then leads now")
     sys.exit()
 m, _ = decode((volume.path(volume.steps()[0]) / "manifest.json").read_bytes())
-facts = Facts(
+metadata = CheckpointMetadata(
     job=m.job, step=m.step, world_size=m.world_size, epoch=m.epoch, position=m.position, sampling=m.sampling, fingerprint=m.fingerprint
 )
-fence = Fence(job_dir, Holder(old["job_uid"], old["incarnation"]), old["claimant"])
+fence = Fence(job_dir, FenceHolder(old["job_uid"], old["incarnation"]), old["claimant"])
 try:
-    write(volume, fence, Snapshot({"structure.json": File(b"{}")}), facts)
+    write_checkpoint(volume, fence, Snapshot({"structure.json": SnapshotFile(b"{}")}), metadata)
 except FencedError as error:
     print("refused:", error)
 else:

@@ -27,10 +27,11 @@ from typing import Any
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import Buffers
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import (
-    Expectation,
+    CheckpointMetadata,
+    ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
     ParameterShape,
@@ -38,11 +39,11 @@ from disttrain_runtime.checkpoint.manifest import (
     decode,
     encode,
 )
-from disttrain_runtime.checkpoint.restore import newest
-from disttrain_runtime.checkpoint.sharded import name_of
-from disttrain_runtime.checkpoint.slices import Slice
+from disttrain_runtime.checkpoint.restore import find_latest
+from disttrain_runtime.checkpoint.sharded import make_draft_name
+from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import Facts, unite, write, write_own
+from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
 
 Files = dict[str, bytes]
 RESULTS = Path(__file__).parent / "results"
@@ -50,14 +51,14 @@ MANIFEST = "manifest.json"
 OLD, NEW = 10, 20
 SAMPLING = Sampling(seed=0, randomness="r", samples=100, batch_size=10)
 FINGERPRINT = Fingerprint(parameters=(ParameterShape("w", "float32", (64,)),), optimizer="AdamW")
-EXPECTED = Expectation(job="job", sampling=SAMPLING, fingerprint=FINGERPRINT)
+EXPECTED = ExpectedCheckpoint(job="job", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
 
-class Shelf:
+class CheckpointDir:
     """A volume with two checkpoints, the newer of which can be damaged and mended."""
 
     def __init__(self, job_dir: Path, *, parts: bool = False) -> None:
-        self.volume, self._fence = Volume(job_dir), Fence(job_dir, Holder("uid", 1))
+        self.volume, self._fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", 1))
         self.volume.create()
         self._fence.claim()
         for step in (OLD, NEW):
@@ -66,14 +67,14 @@ class Shelf:
         self.on_disk = dict(self.newer)
 
     def _write(self, step: int) -> None:
-        write(self.volume, self._fence, Buffers().capture(state(step)).finish(), facts(step))
+        write_checkpoint(self.volume, self._fence, SnapshotBuffers().capture(state(step)).finish(), metadata(step))
 
     def _write_parts(self, step: int) -> None:
-        draft = self.volume.joint_draft(name_of(step, step, parts=2))
+        draft = self.volume.open_sharded_draft(make_draft_name(step, step, parts=2))
         for part in (0, 1):
-            snapshot = Buffers().capture({f"part_{part}": half(step, part)}).finish()
-            write_own(draft, part, snapshot, facts(step), self._fence)
-        unite(self.volume, self._fence, draft)
+            snapshot = SnapshotBuffers().capture({f"part_{part}": half(step, part)}).finish()
+            write_shard(draft, part, snapshot, metadata(step), self._fence)
+        commit_sharded(self.volume, self._fence, draft)
 
     def put(self, files: Files) -> None:
         """Make the newer checkpoint these files, touching only what differs."""
@@ -98,16 +99,16 @@ def state(step: int) -> dict[str, object]:
 def half(step: int, part: int) -> dict[str, object]:
     """One rank's part of the same state: half of each tensor that is cut."""
 
-    def cut(value: float) -> Slice:
-        return Slice(torch.full((32,), value), (32 * part,), (64,))
+    def cut(value: float) -> TensorSlice:
+        return TensorSlice(torch.full((32,), value), (32 * part,), (64,))
 
     moments = {"exp_avg": cut(step / 7), "step": torch.tensor(float(step))}
     return {"model": {"w": cut(float(step))}, "optimizer": {"state": {0: moments}, "lr": 0.1}}
 
 
-def facts(step: int) -> Facts:
+def metadata(step: int) -> CheckpointMetadata:
     """What the manifest says beside."""
-    return Facts(
+    return CheckpointMetadata(
         job="job", step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING, fingerprint=FINGERPRINT
     )  # fmt: skip
 
@@ -313,15 +314,15 @@ def _sign(files: Files, name: str, data: bytes) -> None:
     files[name], files[MANIFEST] = data, encode(replace(manifest, files=(*others, entry)))[0]
 
 
-def outcome(shelf: Shelf) -> str:
+def outcome(job: CheckpointDir) -> str:
     """What the search makes of the volume: `rejected`, `unchanged`, or what went wrong."""
     try:
-        found = newest(shelf.volume, EXPECTED).verified
+        found = find_latest(job.volume, EXPECTED).verified
     except Exception as error:
         return f"raised {type(error).__name__}: {error}"[:200]
     if found is None:
         return "nothing was found, although the older one is good"
-    original = shelf.older if found.manifest.step == OLD else shelf.newer
+    original = job.older if found.manifest.step == OLD else job.newer
     manifest, digest = decode(original[MANIFEST])
     contents = {name: data for name, data in original.items() if name != MANIFEST}
     if (found.manifest, found.digest, dict(found.files)) != (manifest, digest, contents):
@@ -331,16 +332,16 @@ def outcome(shelf: Shelf) -> str:
 
 def run(job_dir: Path, count: int, seed: int, kind: str = "one piece") -> dict[str, Counter[str]]:
     """Outcomes by damage, of one of the `KINDS` of checkpoints."""
-    rng, shelf, damages = random.Random(seed), Shelf(job_dir, parts=kind == "parts"), KINDS[kind]
+    rng, job, damages = random.Random(seed), CheckpointDir(job_dir, parts=kind == "parts"), KINDS[kind]
     outcomes: dict[str, Counter[str]] = {name: Counter() for name in damages}
     for _ in range(count):
         name = rng.choice(list(damages))
-        files = dict(shelf.newer)
-        damages[name](rng, files, shelf.older)
-        shelf.put(files)
-        outcomes[name][outcome(shelf)] += 1
-    shelf.put(shelf.newer)
-    assert outcome(shelf) == "unchanged", "the newer one is good when nothing is wrong with it"
+        files = dict(job.newer)
+        damages[name](rng, files, job.older)
+        job.put(files)
+        outcomes[name][outcome(job)] += 1
+    job.put(job.newer)
+    assert outcome(job) == "unchanged", "the newer one is good when nothing is wrong with it"
     return outcomes
 
 

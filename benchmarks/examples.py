@@ -111,12 +111,12 @@ def activations(task: Task) -> int:
     """Bytes of what passes through one cut of the model for a batch: of the widest, where they differ."""
     import torch
 
-    from disttrain_runtime.strategies.blocks import chain_of
-    from disttrain_runtime.strategies.parallel.pipeline.boundaries import boundaries, without_memory
+    from disttrain_runtime.strategies.blocks import get_layer_chain
+    from disttrain_runtime.strategies.parallel.pipeline.boundaries import copy_to_meta, infer_boundaries
 
-    layers = without_memory([layer for _, layer in chain_of(task.model)])
+    layers = copy_to_meta([layer for _, layer in get_layer_chain(task.model)])
     inputs = torch.stack([task.train_data[0][0]] * task.batch_size)
-    between = boundaries([[layer] for layer in layers], inputs)[:-1]
+    between = infer_boundaries([[layer] for layer in layers], inputs)[:-1]
     return max(sum(t.numel() * t.element_size() for t in tensors) for tensors in between)
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dev.cluster.paths import REPOSITORY
-from dev.cluster.progress import elapsed_text
+from dev.cluster.progress import format_elapsed
 
 from benchmarks.targets import record_target
 
@@ -88,8 +88,8 @@ def main() -> None:
             "first_demo",
             seconds / old_seconds,
             "<= 0.2",
-            ours=elapsed_text(seconds),
-            baseline=f"{elapsed_text(old_seconds)} ({BASELINE})",
+            ours=format_elapsed(seconds),
+            baseline=f"{format_elapsed(old_seconds)} ({BASELINE})",
             note="Both download from a nearby package cache. A slow connection adds to both.",
             **details,
         )
@@ -109,9 +109,9 @@ def main() -> None:
             "test_minutes",
             second / 60,
             "<= 15",
-            ours=elapsed_text(second),
+            ours=format_elapsed(second),
             baseline=f"46 min ({BASELINE}, an earlier CI run)",
-            note=f"The first run, which also installs torch, took {elapsed_text(first)}. Further cases are in `make test-all`.",
+            note=f"The first run, which also installs torch, took {format_elapsed(first)}. Further cases are in `make test-all`.",
             **details,
         )
 

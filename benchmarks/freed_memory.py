@@ -1,4 +1,4 @@
-"""What it costs that glibc gives the memory of a step back to the kernel, and what our agent's setting saves (`launch.KEEP_MEMORY`).
+"""What it costs that glibc gives the memory of a step back to the kernel, and what our agent's setting saves (`launch.MALLOC_ENV`).
 
     python -m benchmarks.freed_memory [--rounds 5]     prints a table, writes JSON; five minutes
 
@@ -22,12 +22,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from disttrain_runtime.agent.launch import KEEP_MEMORY
+from disttrain_runtime.agent.launch import MALLOC_ENV
 
 ROOT = Path(__file__).parents[1]
 RESULT = ROOT / "benchmarks" / "results" / "freed_memory.json"
 MODELS = ("digits.task:build", "language.task:build", "speech.task:build", "benchmarks.freed_memory:perceptron")
-ARMS: dict[str, dict[str, str]] = {"glibc": {}, "kept": KEEP_MEMORY}
+ARMS: dict[str, dict[str, str]] = {"glibc": {}, "kept": MALLOC_ENV}
 WARM, STEPS = 10, 60
 
 
@@ -43,7 +43,7 @@ def train(entrypoint: str) -> dict[str, float]:
     import torch
     from torch.utils.data import default_collate
 
-    from disttrain_runtime.task import call
+    from disttrain_runtime.task import call_model
     from disttrain_runtime.trainer.entrypoint import build_task
 
     task = build_task(entrypoint, [])
@@ -56,7 +56,7 @@ def train(entrypoint: str) -> dict[str, float]:
             faults = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         began = time.perf_counter()
         optimizer.zero_grad(set_to_none=True)
-        torch.autograd.backward(task.loss(call(task.model, inputs), targets))
+        torch.autograd.backward(task.loss(call_model(task.model, inputs), targets))
         optimizer.step()
         seconds.append(time.perf_counter() - began)
     faults = resource.getrusage(resource.RUSAGE_SELF).ru_minflt - faults
@@ -106,7 +106,7 @@ def main() -> None:
         "steps": STEPS,
         "cores": os.cpu_count(),
         "load": round(load, 1),
-        "setting": KEEP_MEMORY,
+        "setting": MALLOC_ENV,
     }
     RESULT.write_text(json.dumps({"about": about, "models": found}, indent=1) + "\n")
 

@@ -18,9 +18,9 @@ from benchmarks.strategies.crew import together
 from benchmarks.strategies.ratio import ratio
 from benchmarks.strategies.rows import named
 from benchmarks.strategies.stories import default_threads, make_bare
-from disttrain_runtime.config import Place
+from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.rendezvous import form_group
-from disttrain_runtime.system.gloo_threads import patient_threads
+from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 CASES = (("allReduce", 2), ("allReduce", 3), ("fsdp", 2), ("tensor", 2), ("pipeline 1f1b", 2))
 """Rows of `bench-strategies`, and ranks."""
@@ -30,8 +30,8 @@ TURNS, STEPS = 40, 2
 
 def in_turns(name: str) -> dict[str, list[float]]:
     """On one rank: seconds a step, by policy and turn, but for the first turn."""
-    form_group(Place.from_env(os.environ), lambda: False)
-    with patient_threads():
+    form_group(RankInfo.from_env(os.environ), lambda: False)
+    with batch_scheduled_threads():
         bare = make_bare(named(name), named(name).width)
     found: dict[str, list[float]] = {arm: [] for arm in POLICIES}
     for arm in POLICIES * (1 + TURNS):

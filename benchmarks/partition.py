@@ -20,7 +20,7 @@ from typing import Any
 from dev.access import environment, run
 from dev.cluster import network
 from dev.cluster.addresses import NodeNet, node_number
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 from benchmarks import report
 from benchmarks.commits import LATE, OWNER, READ, late, read
@@ -68,8 +68,12 @@ def main() -> int:
     }  # fmt: skip
     report.write("partition", result, shown(result))
     new = [r["new_step_seconds"] for r in rounds]
-    say(f"cut → first new step: median {statistics.median(new):.1f} s, longest {max(new):.1f} s (n = {len(new)})")
-    say(f"{len(commits)} commits seen, {len(found)} on the volume; {len(doubled)} twice, {len(too_late)} too late")
+    print_line(
+        f"cut → first new step: median {statistics.median(new):.1f} s, longest {max(new):.1f} s (n = {len(new)})"
+    )
+    print_line(
+        f"{len(commits)} commits seen, {len(found)} on the volume; {len(doubled)} twice, {len(too_late)} too late"
+    )
     client.delete(NAME, wait=True, timeout=60.0)
     return 1 if doubled or too_late else 0
 

@@ -37,7 +37,7 @@ from benchmarks import report
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.agent.launch import KEEP_MEMORY
+from disttrain_runtime.agent.launch import MALLOC_ENV
 
 PLAIN, SPLIT = ("able", "bare"), ("every 1", "every 10", "never")
 """The last one is what the others are compared with."""
@@ -113,7 +113,7 @@ def start(arm: str, rank: int, port: int, folder: Path, megabytes: int, blocks: 
         cut = StrategyConfig(parallelism=Parallelism(shard="full"))
         run = replace(run, strategy=cut, buddy_every_steps=int(arm.removeprefix("every ")) if arm != "never" else 0)
     env = dict(os.environ) | {
-        "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(WORLD), "OMP_NUM_THREADS": "1", **KEEP_MEMORY,
+        "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(WORLD), "OMP_NUM_THREADS": "1", **MALLOC_ENV,
         "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), contract.INCARNATION: "1",
         contract.RUN: json.dumps(asdict(run)), "DISTTRAIN_JOB": arm, "DISTTRAIN_JOB_UID": arm,
     }  # fmt: skip
@@ -128,7 +128,7 @@ def start(arm: str, rank: int, port: int, folder: Path, megabytes: int, blocks: 
         stack.callback(ours.close)
         stack.enter_context(theirs)
         fds = [theirs.fileno()]
-        env |= {contract.REPORT_FD: str(theirs.fileno()), contract.PULSE: str(page)}
+        env |= {contract.REPORT_FD: str(theirs.fileno()), contract.HEARTBEAT_FILE: str(page)}
     with (folder / f"{arm}-{rank}.log").open("w") as log:
         return subprocess.Popen(
             [sys.executable, "-m", "disttrain_runtime.worker"], env=env, pass_fds=fds, stdout=log, stderr=log

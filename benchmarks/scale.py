@@ -23,7 +23,7 @@ from typing import Any
 
 import psutil
 from dev.access import REPOSITORY, environment, run
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 NAMESPACE = "bench-scale"
 OUT = REPOSITORY / "benchmarks" / "results"
@@ -256,12 +256,12 @@ def write(found: dict[str, Any]) -> None:
     figure.savefig(OUT / "scale.png", dpi=110)
     raw, ours = statistics.median(found["raw_pods_per_second"]), statistics.median(found["operator_pods_per_second"])
     share = ours / raw * found["writes_per_job"] / found["workers"]
-    say(f"raw client {raw:.0f} pods/s and nothing else, operator {ours:.0f} pods/s with all that a job needs")
-    say(f"in writes per second the operator reaches {share:.2f} of the raw client (medians)")
-    say(
+    print_line(f"raw client {raw:.0f} pods/s and nothing else, operator {ours:.0f} pods/s with all that a job needs")
+    print_line(f"in writes per second the operator reaches {share:.2f} of the raw client (medians)")
+    print_line(
         f"memory {found['memory_mib_at_rest']:.0f} MiB with {found['jobs']} jobs of {found['workers']} pods (empty: {found['memory_mib_empty']:.0f})"
     )
-    say(
+    print_line(
         f"writes per job {found['writes_per_job']:.1f}; at rest for {found['idle_seconds']} s: {found['idle_writes'] or 'none'}"
     )
 

@@ -18,13 +18,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from dev.access import environment, run
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 from benchmarks import report
 from disttrain.api.status import DrillResult
 from disttrain.sdk import Client, errors
-from disttrain.sdk.drill.state import OF_A_POD, Order
-from disttrain_contract.drill import OF_A_RANK, Fault
+from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions
+from disttrain_contract.drill import RANK_FAULTS, Fault
 
 NAMESPACE = "bench-storm"
 WORKERS = 3
@@ -55,14 +55,14 @@ def main() -> int:
     seed = chosen.seed if chosen.seed is not None else random.SystemRandom().randrange(1_000_000)
     steps = chosen.steps or round(chosen.seconds * STEPS_PER_SECOND)
     again = f"python -m benchmarks.storm --seed {seed} --seconds {chosen.seconds:g} --steps {steps}"
-    say(f"seed {seed}: `{again}` makes this storm again")
+    print_line(f"seed {seed}: `{again}` makes this storm again")
     env = environment()
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
     prepare(env)
     client = Client.connect(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
     client.submit(manifest("stormy", steps, chosen.standby))
     with step("stormy: the first checkpoint"):  # before it nobody would notice that the disk is full
-        client.wait("stormy", until=lambda j: j.finished or j.holds("Checkpointed"), timeout=QUIET_PATIENCE)
+        client.wait("stormy", until=lambda j: j.finished or j.is_condition_true("Checkpointed"), timeout=QUIET_PATIENCE)
     began = time.monotonic()
     faults = list(storm(client, random.Random(seed), chosen.seconds))
     lasted = time.monotonic() - began
@@ -110,7 +110,7 @@ def storm(client: Client, chance: random.Random, seconds: float) -> Iterator[dic
             except errors.DisttrainError as problem:
                 if (job := client.get("stormy")).finished:
                     left = end - time.monotonic()
-                    say(f"the job ended ({job.state}) {left:.0f} s before the storm: give it more --steps")
+                    print_line(f"the job ended ({job.state}) {left:.0f} s before the storm: give it more --steps")
                     return
                 current.note = f"could not be made: {problem}"
                 yield {"fault": fault, "made": False, "why": str(problem)}
@@ -126,11 +126,11 @@ def storm(client: Client, chance: random.Random, seconds: float) -> Iterator[dic
         time.sleep(pause)
 
 
-def drawn(chance: random.Random) -> Order:
+def drawn(chance: random.Random) -> DrillOptions:
     """The next fault, and whom it hits."""
     fault, place = chance.choices(list(WEIGHTS), WEIGHTS.values())[0], chance.randrange(WORKERS)
-    return Order(
-        fault=fault, rank=place if fault in OF_A_RANK else None, worker=place if fault in OF_A_POD else None, timeout=PATIENCE,
+    return DrillOptions(
+        fault=fault, rank=place if fault in RANK_FAULTS else None, worker=place if fault in POD_FAULTS else None, timeout=PATIENCE,
         seconds=FULL_SECONDS,
     )  # fmt: skip
 
@@ -208,11 +208,11 @@ def tell(found: dict[str, Any]) -> int:
     print(report.table(shown(found)))
     stormy, files = found["stormy"], found["files"]
     made = sum(f["made"] for f in found["faults"])
-    say(f"{made} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
+    print_line(f"{made} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
     same, whole = files["stormy"] == files["quiet"], found["lasted"] >= found["seconds"]
-    say("every file of the last checkpoint has the same digest" if same else f"THE RESULT DIFFERS: {files}")
+    print_line("every file of the last checkpoint has the same digest" if same else f"THE RESULT DIFFERS: {files}")
     if not whole:
-        say(f"the storm lasted {found['lasted']:.0f} s only")
+        print_line(f"the storm lasted {found['lasted']:.0f} s only")
     return 0 if same and whole else 1
 
 

@@ -36,11 +36,13 @@ from disttrain_contract.messages import (  # noqa: E402
     Report,
     encode,
 )
-from disttrain_operator.agent_server import AgentHub, PodIdentity, StreamServer  # noqa: E402
+from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity  # noqa: E402
 
 PING = bytes([0x89, 0x80, 0, 0, 0, 0])
 """An empty, masked ping frame."""
-AGENT = "import os; from disttrain_runtime.agent.entry import run_agent; from disttrain_runtime.agent.app import Places"
+AGENT = (
+    "import os; from disttrain_runtime.agent.entry import run_agent; from disttrain_runtime.agent.app import PodPaths"
+)
 
 
 def resident(pid: int | str = "self") -> float:
@@ -102,7 +104,7 @@ async def measure_hub(count: int) -> None:
     with tempfile.TemporaryDirectory() as where:
         certificates = make_certificates(Path(where))
         hub = AgentHub(authenticate=whose, is_leader=lambda: True, on_change=lambda _: None)
-        server = StreamServer(hub, certificates.server())
+        server = AgentServer(hub, certificates.server())
         port = await server.start("127.0.0.1", 0)
         gc.collect()
         before = resident()
@@ -147,7 +149,7 @@ async def measure_agent(rounds: int) -> None:
         (Path(where) / "token").write_text("a")
         changed = asyncio.Event()
         hub = AgentHub(authenticate=whose, is_leader=lambda: True, on_change=lambda _: changed.set())
-        server = StreamServer(hub, certificates.server())
+        server = AgentServer(hub, certificates.server())
         port = await server.start("127.0.0.1", 0)
         for number in range(rounds):
             hub.forget("uid-a")
@@ -202,7 +204,7 @@ def agent_environment(certificates: Certificates, port: int) -> dict[str, str]:
 
 def driver(where: str) -> str:
     """The entry point, with a token file of ours."""
-    places = f"Places({PurePosixPath(where) / 'token'!r}, {PurePosixPath(where) / 'last-words'!r})"
+    places = f"PodPaths({PurePosixPath(where) / 'token'!r}, {PurePosixPath(where) / 'last-words'!r})"
     return f"{AGENT}; from pathlib import PurePosixPath; os._exit(run_agent(os.environ, {places}))"
 
 

@@ -19,7 +19,7 @@ from itertools import count
 
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-LARGEST_PACKET = 65_535
+MAX_PACKET_BYTES = 65_535
 _LONGEST_WAIT = 0.05
 """Seconds after which a carrier looks whether it is over."""
 Route = Callable[[int], Iterable[tuple[float, int, bytes]]]
@@ -44,7 +44,7 @@ def enter_network(namespace: str) -> None:
     os.close(fd)
 
 
-def plugged(name: str, address: str, mtu: int) -> int:
+def create_tun(name: str, address: str, mtu: int) -> int:
     """This namespace gets a link with this address (/24); returns the other end of it, which does not block."""
     tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(tun, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI))
@@ -53,11 +53,11 @@ def plugged(name: str, address: str, mtu: int) -> int:
     return tun
 
 
-def packets(link: int, places: int) -> Iterator[tuple[int, bytes]]:
+def read_packets(link: int, places: int) -> Iterator[tuple[int, bytes]]:
     """What wants to leave now, and for which place: that of address x.x.x.1 is 0. The kernel sends other things, too, to nobody here."""
     while True:
         try:
-            packet = os.read(link, LARGEST_PACKET)
+            packet = os.read(link, MAX_PACKET_BYTES)
         except BlockingIOError:
             return
         receiver = packet[19] - 1  # the last byte of an IPv4 destination
@@ -65,7 +65,7 @@ def packets(link: int, places: int) -> Iterator[tuple[int, bytes]]:
             yield receiver, packet
 
 
-def carry(links: Sequence[int], route: Route, over: Callable[[], bool]) -> None:
+def forward_packets(links: Sequence[int], route: Route, over: Callable[[], bool]) -> None:
     """Between these links, until it is over."""
     waiting: list[tuple[float, int, int, bytes]] = []
     numbers, poll = count(), select.epoll()

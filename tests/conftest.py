@@ -12,7 +12,7 @@ import pytest
 from dev.access import environment
 from hypothesis import settings
 
-sys.path.insert(0, str(Path(__file__).parent))  # so that stories can say `from support.worlds import …`
+sys.path.insert(0, str(Path(__file__).parent))  # so that stories can say `from support.snapshots import …`
 
 # No timing is asserted, not even by the way: a busy machine is no failure. And a change is judged by what it did: the same
 # examples for the same code. New ones are what `make explore` looks for.

@@ -24,7 +24,7 @@ from benchmarks.recovery.marks import Ledger, ledger
 from benchmarks.recovery.session import Outcome, draw, run_session
 from benchmarks.recovery.workload import SAMPLES, STEPS_PER_EPOCH
 from dev.access import REPOSITORY
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 OUT = REPOSITORY / "benchmarks" / "results"
 EVERY_STEPS = {4: 50, 40: 20, 400: 10}
@@ -62,7 +62,7 @@ def main() -> None:
     scratch.rmdir()  # when something went wrong it stays, with the logs of the group that failed
     print(report.table(found["samples"]))
     for megabytes, verdict in found["exactness"].items():
-        say(f"{megabytes} MB: {verdict}")
+        print_line(f"{megabytes} MB: {verdict}")
 
 
 def _others(chosen: argparse.Namespace) -> dict[str, Any]:
@@ -104,7 +104,7 @@ def chosen_arms(names: list[str]) -> Iterator[Arm]:
     known: dict[str, Arm] = {arm.name: arm for arm in (Torchrun(), Torchft(), Disttrain())}
     for name in names:
         if reason := known[name].missing():
-            say(f"without {name}: {reason}")
+            print_line(f"without {name}: {reason}")
         else:
             yield known[name]
 

@@ -28,7 +28,7 @@ from benchmarks.recovery.arms.disttrain import Disttrain
 from benchmarks.recovery.hanging import SIGNALS
 from benchmarks.recovery.marks import Marks, finished
 from benchmarks.recovery.session import RECOVERY_SECONDS, SETTLE_SECONDS, START_SECONDS, reach, strike
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 from benchmarks import report
 
@@ -132,8 +132,10 @@ def main() -> None:
     }  # fmt: skip
     report.write("hang", found, shown(found), chosen.out)
     for way, times in noticed(rows).items():
-        say(f"{way}: noticed after {statistics.median(times):.2f} s, at worst {max(times):.2f} s; bound {bound:.2f} s")
-    say(f"{false_alarms} false alarms in {chosen.steps} steps")
+        print_line(
+            f"{way}: noticed after {statistics.median(times):.2f} s, at worst {max(times):.2f} s; bound {bound:.2f} s"
+        )
+    print_line(f"{false_alarms} false alarms in {chosen.steps} steps")
     shutil.rmtree(scratch, ignore_errors=True)
 
 

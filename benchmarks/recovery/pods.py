@@ -18,7 +18,7 @@ from benchmarks.recovery.arms.arm import Arm, Run
 from benchmarks.recovery.arms.disttrain import Disttrain
 from benchmarks.recovery.arms.jobs import Job, JobSet
 from benchmarks.recovery.session import draw, run_session
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 KNOWN: dict[str, Arm] = {arm.name: arm for arm in (JobSet(), Job(), Disttrain(), Disttrain(standby=1))}
 RANK = 1
@@ -41,7 +41,7 @@ def main() -> None:
     arms = []
     for name in chosen.arms:
         if reason := KNOWN[name].missing():
-            say(f"without {name}: {reason}")
+            print_line(f"without {name}: {reason}")
         else:
             arms.append(KNOWN[name])
     every = EVERY_STEPS[chosen.megabytes]

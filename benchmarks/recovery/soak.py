@@ -22,7 +22,7 @@ from benchmarks.recovery.arms.arm import Run
 from benchmarks.recovery.arms.disttrain import Disttrain
 from benchmarks.recovery.marks import Marks
 from benchmarks.recovery.session import RECOVERY_SECONDS, START_SECONDS, reach, strike
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 BETWEEN_STEPS, EVERY_STEPS = 25, 5
 """Training goes on between two faults until a newer checkpoint is committed and reported: without one the operator rightly
@@ -99,12 +99,12 @@ def main() -> None:
     chosen.out.mkdir(parents=True, exist_ok=True)
     (chosen.out / "soak.json").write_text(json.dumps(rows) + "\n")
     plot(rows, chosen.out / "soak.png")
-    say(f"rank 0 was {len({row['rank']['pid'] for row in rows})} process(es) during {len(rows)} recoveries")
+    print_line(f"rank 0 was {len({row['rank']['pid'] for row in rows})} process(es) during {len(rows)} recoveries")
     for who in ("rank", "agent", "operator"):
         told = (
             f"{what} {before:.0f} → {after:.0f}" for what in MEASURES for before, after in [growth(rows, who, what)]
         )
-        say(f"{who}: {', '.join(told)}")
+        print_line(f"{who}: {', '.join(told)}")
     shutil.rmtree(folder.parent, ignore_errors=True)
 
 

@@ -49,11 +49,11 @@ ARMS = (
         bytes=formulas.averaging(MEET, moments=0), hops=rings(1 / MEET),
     ),
     Arm(
-        name="asyncRing", config=_synchronized("asyncRing", every_steps=ROUND, max_staleness=ROUND, meet_every_steps=MEET),
+        name="asyncRing", config=_synchronized("asyncRing", every_steps=ROUND, max_staleness=ROUND, global_sync_every_steps=MEET),
         bytes=formulas.averaging(ROUND, moments=0), hops=rings(1 / ROUND), beside=True,
     ),
     Arm(
-        name="gossip", config=_synchronized("gossip", every_steps=ROUND, meet_every_steps=MEET),
+        name="gossip", config=_synchronized("gossip", every_steps=ROUND, global_sync_every_steps=MEET),
         bytes=formulas.gossip(ROUND, MEET), hops=pairs(1 / ROUND, MEET),
     ),
 )  # fmt: skip

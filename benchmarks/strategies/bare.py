@@ -21,7 +21,7 @@ from typing_extensions import override
 from benchmarks.strategies import bare_hooks
 from benchmarks.strategies.bare_ddp import Ddp
 from benchmarks.strategies.bare_loop import Bare
-from disttrain_runtime.distributed.group import begun
+from disttrain_runtime.distributed.group import require_work
 
 
 class Fp16(Ddp):
@@ -170,8 +170,8 @@ class Ring(Local):
         self.told = row
         sum_ = own / self.world
         self.under_way.append((self.steps, own, sum_, dist.all_reduce(sum_, async_op=True)))
-        meets = self.steps % self.chosen["meet_every_steps"] == 0
-        while self.under_way and (meets or self._due(self.under_way[0])):
+        is_sync_step = self.steps % self.chosen["global_sync_every_steps"] == 0
+        while self.under_way and (is_sync_step or self._due(self.under_way[0])):
             _, own, sum_, work = self.under_way.popleft()
             work.wait()
             self.told = self.told + (sum_ - own)
@@ -195,7 +195,7 @@ class Gossip(Local):
         ):
             work.wait()
         mixed = (row + other) / 2
-        if self.steps % self.chosen["meet_every_steps"] == 0:
+        if self.steps % self.chosen["global_sync_every_steps"] == 0:
             dist.all_reduce(mixed)
             mixed /= self.world
         self.put(mixed)
@@ -217,14 +217,14 @@ class Servers(Bare):
         self.task.model.zero_grad()
         torch.autograd.backward(self.task.loss(self.task.model(inputs), targets))
         rows = [_flat([p.grad for p in held if p.grad is not None]) for held in self.owned]
-        works = [begun(dist.reduce(row, owner, async_op=True)) for owner, row in enumerate(rows)]
+        works = [require_work(dist.reduce(row, owner, async_op=True)) for owner, row in enumerate(rows)]
         for work in works:
             work.wait()
         for parameter, part in zip(self.owned[self.rank], _cut(rows[self.rank], self.owned[self.rank]), strict=True):
             parameter.grad = part / self.world
         self.optimizer.step()
         rows = [_flat(held) for held in self.owned]
-        works = [begun(dist.broadcast(row, owner, async_op=True)) for owner, row in enumerate(rows)]
+        works = [require_work(dist.broadcast(row, owner, async_op=True)) for owner, row in enumerate(rows)]
         for work in works:
             work.wait()
         with torch.no_grad():

@@ -15,7 +15,7 @@ from contextlib import suppress
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from disttrain_runtime.agent.launch import KEEP_MEMORY
+from disttrain_runtime.agent.launch import MALLOC_ENV
 
 Story = Callable[..., Any]
 """(place, …) → what this rank has measured, picklable. Importable, not a closure."""
@@ -27,7 +27,7 @@ SCRATCH = "BENCHMARK_SCRATCH"
 _TICK = 0.2
 
 os.environ["OMP_NUM_THREADS"] = "1"  # threads that spin make every rank wait for every other
-os.environ |= KEEP_MEMORY  # for bare code, too
+os.environ |= MALLOC_ENV  # for bare code, too
 context = multiprocessing.get_context("forkserver")
 context.set_forkserver_preload(PRELOAD)
 

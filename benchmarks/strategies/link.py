@@ -26,14 +26,13 @@ from benchmarks.strategies.loop import Enough, Loop
 from benchmarks.strategies.report import BARE, arrival, arrived, middle
 from benchmarks.strategies.theory import Link
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.config import Place
+from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.rendezvous import form_group
-from disttrain_runtime.strategies.strategy import Seat
+from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.evaluate import evaluate
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.trainer.sampler import SampleOrder
 
 RANKS = 4
@@ -76,7 +75,7 @@ def measure(seconds: float, seeds: int, only: Sequence[str] | None, found: dict[
 
 def computing() -> float:
     """Seconds of a step on this rank while all others compute, too, and nobody sends anything."""
-    group = form_group(Place.from_env(os.environ), lambda: False)
+    group = form_group(RankInfo.from_env(os.environ), lambda: False)
     alone = _Alone(perceptron(ALONE), {})
     times = []
     for _ in range(ALONE):
@@ -153,11 +152,13 @@ def ours(config: StrategyConfig, seconds: float, seed: int) -> Points:
     watch = _Watch(seconds)
 
     def look(step: int) -> None:
-        if step % LOOK or (step and not loop.strategy.meets(step)):
+        if step % LOOK or (step and not loop.strategy.is_sync_step(step)):
             return
         if step:
             watch.stop()
-            found = evaluate(loop.task, loop.strategy.evaluation_model(), group, loop.strategy.seat, lambda phase: None)
+            found = evaluate(
+                loop.task, loop.strategy.evaluation_model(), group, loop.strategy.dp_info, lambda phase: None
+            )
             if watch.enough(step, found["accuracy"]):
                 raise Enough
         watch.start()
@@ -169,15 +170,15 @@ def ours(config: StrategyConfig, seconds: float, seed: int) -> Points:
 def alike(task: Task, seed: int, rank: int, ranks: int) -> Iterator[tuple[Tensor, Tensor]]:
     """This rank's batches as our loop has them: another order of the samples would need other steps."""
     order = SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
-    shares = (order.share(step, rank, ranks) for step in count())
+    shares = (order.batch_slice(step, rank, ranks) for step in count())
     for batch in training_batches(task, order, shares, torch.device("cpu")):
         yield batch.inputs, batch.targets
 
 
 def bare(seconds: float, seed: int) -> Points:
     """DDP, in a loop of its own."""
-    group = form_group(Place.from_env(os.environ), lambda: False)
-    reseed(seed, Stream.BUILD, 0, 0)
+    group = form_group(RankInfo.from_env(os.environ), lambda: False)
+    reseed(seed, RngStream.BUILD, 0, 0)
     ddp = Ddp(perceptron(STEPS + 1), {})
     ddp.batches = alike(ddp.task, seed, group.rank, group.world_size)
     assert ddp.task.schedule is not None
@@ -189,8 +190,8 @@ def bare(seconds: float, seed: int) -> Points:
         schedule.step()
         if step % LOOK == 0:
             watch.stop()
-            seat = Seat(group.rank, group.world_size, group.rank)
-            found = evaluate(ddp.task, ddp.task.model, group, seat, lambda phase: None)
+            dp_info = DataParallelInfo(group.rank, group.world_size, group.rank)
+            found = evaluate(ddp.task, ddp.task.model, group, dp_info, lambda phase: None)
             if watch.enough(step, found["accuracy"]):
                 break
             watch.start()

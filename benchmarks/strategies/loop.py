@@ -12,18 +12,17 @@ from typing import Any
 from benchmarks.strategies.crew import SCRATCH
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.config import Identity, Place, WorkerConfig
-from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
+from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import device_of, form_group
+from disttrain_runtime.distributed.rendezvous import form_group, select_device
 from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.heartbeat import Pulse
+from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.generators import reseed
 from disttrain_runtime.trainer.loop import Training
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.worker import make_deterministic
 
 _numbers = count()
@@ -40,19 +39,21 @@ class Loop:
         self, build: Callable[[], Task], config: StrategyConfig, seed: int = 1, buddy_every: int | None = None
     ) -> None:
         make_deterministic()
-        self.place = Place.from_env(os.environ)
+        self.place = RankInfo.from_env(os.environ)
         run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, buddy_every_steps=buddy_every)
         volume = _folder() if config.privacy is not None else None
-        self.config = WorkerConfig(place=self.place, identity=Identity(), run=run, job_dir=volume)
-        reseed(seed, Stream.BUILD, 0, 0)
+        self.config = WorkerConfig(rank_info=self.place, identity=JobIdentity(), run=run, job_dir=volume)
+        reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
-        self.strategy = make_strategy(config, self.task, device_of(self.place))
+        self.strategy = make_strategy(config, self.task, select_device(self.place))
         self.elsewhere = 0.0
         """Seconds that were not this loop's: reports and checks, which go by its clock, do not fall due in them."""
         reporter = Reporter(None, lambda text: None, self._now)
-        self.training = Training(self.config, self.task, self.strategy, reporter, self._now, Pulse.from_env(os.environ))
-        self.training.rehearse()
-        self.connections = Connections()
+        self.training = Training(
+            self.config, self.task, self.strategy, reporter, self._now, Heartbeat.from_env(os.environ)
+        )
+        self.training.warm_up()
+        self.connections = GroupSockets()
 
     def _now(self) -> float:
         return time.monotonic() - self.elsewhere

@@ -18,8 +18,8 @@ from benchmarks.strategies.loop import Enough, Loop
 from benchmarks.strategies.loops import LOOPS
 from benchmarks.strategies.rows import BLOCK, Row, named
 from benchmarks.strategies.workload import BATCH, MODELS
-from disttrain_runtime.config import Place
-from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.config import RankInfo
+from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 
@@ -63,8 +63,8 @@ def _ours_sent(row: Row, width: int) -> int:
 
 
 def _bare_sent(row: Row, width: int) -> int:
-    connections = Connections()
-    form_group(Place.from_env(os.environ), lambda: False)
+    connections = GroupSockets()
+    form_group(RankInfo.from_env(os.environ), lambda: False)
     bare = make_bare(row, width)
     _repeat(bare.step)
     dist.barrier()

@@ -19,8 +19,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
-from dev.tun import carry as carry_between
-from dev.tun import leave_network, packets, plugged
+from dev.tun import create_tun, forward_packets, leave_network, read_packets
 
 MEGABITS, DELAY = 100, 0.020
 """Of each rank's link; the delay is one way."""
@@ -42,7 +41,7 @@ def address(rank: int) -> str:
 def plug_in(rank: int, wire: Connection) -> None:
     """Put this process into a namespace with nothing but this link, and give the other end to who carries packets."""
     leave_network()
-    link = plugged(NAME, address(rank), MTU)
+    link = create_tun(NAME, address(rank), MTU)
     for words in (
         f"ip link set {NAME} txqueuelen 1000",
         f"tc qdisc replace dev {NAME} root tbf rate {MEGABITS}mbit burst {BURST} limit {QUEUE}",
@@ -57,10 +56,10 @@ def carry(ends: list[Connection]) -> None:
     links = [recv_handle(end) for end in ends]
 
     def route(link: int) -> Iterator[tuple[float, int, bytes]]:
-        for receiver, packet in packets(link, len(links)):
+        for receiver, packet in read_packets(link, len(links)):
             yield DELAY, links[receiver], packet
 
-    carry_between(links, route, over=lambda: False)
+    forward_packets(links, route, over=lambda: False)
 
 
 def round_trip(context: Any) -> float:

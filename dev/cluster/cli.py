@@ -17,7 +17,7 @@ from dev.cluster.command import Trouble, succeeds
 from dev.cluster.images import build
 from dev.cluster.images.load import load_built
 from dev.cluster.paths import Paths, current_paths
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 from dev.cluster.versions import USER_TOOLS, VERSION_VARIABLE, choose_version
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help=__doc__)
@@ -37,7 +37,7 @@ def _chosen(paths: Paths) -> Choice:
 
 def _announced(paths: Paths) -> Provider:
     choice = _chosen(paths)
-    say(f"cluster: {choice.provider} ({choice.reason})")
+    print_line(f"cluster: {choice.provider} ({choice.reason})")
     return choice.provider
 
 
@@ -51,7 +51,7 @@ def up(
     match _announced(paths):
         case Provider.GIVEN:
             toolchain.find_or_ensure(paths, USER_TOOLS)
-            say("\n".join(given.describe(paths)))
+            print_line("\n".join(given.describe(paths)))
         case Provider.KIND:
             toolchain.find_or_ensure(paths, USER_TOOLS)
             kind.up(paths, nodes)
@@ -73,7 +73,7 @@ def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
         if not control_plane_only:
             with local.locked(paths, "images"):
                 load_built(paths, local.node_names(paths), must_exist=False)
-    say(f"use it:  eval $({sys.executable} -m dev.cluster env)")
+    print_line(f"use it:  eval $({sys.executable} -m dev.cluster env)")
 
 
 def _choose_version(paths: Paths) -> str:
@@ -93,7 +93,7 @@ def down() -> None:
     paths = current_paths()
     match _announced(paths):
         case Provider.GIVEN:
-            say("this cluster is not ours: nothing is taken down")
+            print_line("this cluster is not ours: nothing is taken down")
         case Provider.KIND:
             kind.down(paths)
         case Provider.LOCAL:
@@ -105,7 +105,7 @@ def down() -> None:
 def _local_down(paths: Paths) -> None:
     owner = network.owner()
     if not paths.cluster.exists() and (owner not in (None, str(paths.root)) or not network.present()):
-        say(f"no cluster is running{f' that was made from here: there is one of {owner}' if owner else ''}")
+        print_line(f"no cluster is running{f' that was made from here: there is one of {owner}' if owner else ''}")
         return
     prerequisites.check_machine(paths)
     with local.locked(paths):
@@ -118,11 +118,11 @@ def status() -> None:
     paths = current_paths()
     match _announced(paths):
         case Provider.GIVEN:
-            say("\n".join(given.describe(paths)))
+            print_line("\n".join(given.describe(paths)))
         case Provider.KIND:
-            say("\n".join(kind.status(paths)))
+            print_line("\n".join(kind.status(paths)))
         case Provider.LOCAL:
-            say("\n".join(local.status(paths)))
+            print_line("\n".join(local.status(paths)))
         case _ as never:
             assert_never(never)
 
@@ -151,7 +151,7 @@ def image_load() -> None:
             registry = os.environ.get(given.REGISTRY, "")
             if not registry:
                 raise Trouble(given.push_instructions(builder))
-            say(given.push_instructions(builder, registry))
+            print_line(given.push_instructions(builder, registry))
         case Provider.KIND:
             kind.load()
         case Provider.LOCAL:
@@ -177,10 +177,10 @@ def env() -> None:
             kubeconfig = str(paths.kubeconfig)
         case _ as never:
             assert_never(never)
-    say(f"export KUBECONFIG={shlex.quote(kubeconfig)}")
+    print_line(f"export KUBECONFIG={shlex.quote(kubeconfig)}")
     for target in build.TARGETS:
-        say(f"export {build.variable(target)}={shlex.quote(_image(provider, target))}")
-    say(f"export PATH={shlex.quote(str(paths.bin))}:$PATH")
+        print_line(f"export {build.variable(target)}={shlex.quote(_image(provider, target))}")
+    print_line(f"export PATH={shlex.quote(str(paths.bin))}:$PATH")
 
 
 def _image(provider: Provider, target: str) -> str:
@@ -201,7 +201,7 @@ def tools() -> None:
         else:
             toolchain.find_or_ensure(paths, USER_TOOLS)
     for link in sorted(paths.bin.iterdir()):
-        say(f"{link.name:26} {link.resolve()}")
+        print_line(f"{link.name:26} {link.resolve()}")
 
 
 @app.command("kwok-up")
@@ -222,14 +222,14 @@ def kwok_down() -> None:
 def partition(node: str) -> None:
     """Cut a node off: its cable to everything else is pulled."""
     network.partition(_existing(node))
-    say(f"{node} is cut off; `python -m dev.cluster heal {node}` connects it again")
+    print_line(f"{node} is cut off; `python -m dev.cluster heal {node}` connects it again")
 
 
 @app.command()
 def heal(node: str) -> None:
     """Connect a node again."""
     network.heal(_existing(node))
-    say(f"{node} is connected")
+    print_line(f"{node} is connected")
 
 
 @app.command("remove-node")

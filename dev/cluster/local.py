@@ -21,7 +21,7 @@ from dev.cluster.certificates import CONTROL_PLANE, Authority
 from dev.cluster.command import Trouble
 from dev.cluster.paths import Paths
 from dev.cluster.processes import Processes
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 from dev.cluster.startup import Startup
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -35,7 +35,7 @@ def locked(paths: Paths, resource: str = "cluster") -> Iterator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say(f"  … waiting for another command that is changing the {resource}")
+            print_line(f"  … waiting for another command that is changing the {resource}")
             fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
@@ -160,7 +160,7 @@ def claim_machine(paths: Paths) -> None:
             f"another cluster of disttrain runs on this machine, made from {owner or 'an unknown cache'}:"
             f" take it down first: DISTTRAIN_CACHE={owner or '…'} make cluster-down"
         )
-    say(f"  the network of an earlier cluster ({owner or 'unknown'}) is left over: removing it")
+    print_line(f"  the network of an earlier cluster ({owner or 'unknown'}) is left over: removing it")
     cgroups.kill(render.CGROUP_ROOT)
     network.remove_all()
 
@@ -170,7 +170,7 @@ def _forget_earlier_boot(paths: Paths) -> None:
     kept = paths.cluster / "boot-id"
     boot = BOOT_ID.read_text()
     if paths.cluster.exists() and (not kept.exists() or kept.read_text() != boot):
-        say("  the state of an earlier boot or of an interrupted start is left over: starting afresh")
+        print_line("  the state of an earlier boot or of an interrupted start is left over: starting afresh")
         down(paths)
     paths.cluster.mkdir(parents=True, exist_ok=True)
     kept.write_text(boot)

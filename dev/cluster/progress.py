@@ -18,7 +18,7 @@ WIDTH = 110
 _active: list[Step] = []
 
 
-def elapsed_text(seconds: float) -> str:
+def format_elapsed(seconds: float) -> str:
     """`8.2 s`, `3 min 07 s`."""
     if seconds < 60:
         return f"{seconds:.1f} s"
@@ -27,7 +27,7 @@ def elapsed_text(seconds: float) -> str:
 
 def line(name: str, note: str, seconds: float) -> str:
     """One status line, cut to the width of a common terminal."""
-    text = f"  … {name}  {elapsed_text(seconds)}" + (f"  {note}" if note else "")
+    text = f"  … {name}  {format_elapsed(seconds)}" + (f"  {note}" if note else "")
     return text if len(text) <= WIDTH else text[: WIDTH - 1] + "…"
 
 
@@ -62,7 +62,7 @@ class Step:
         _active.remove(self)
         clear = "\r\x1b[K" if self._terminal else ""
         tail = f"  {note}" if note else ""
-        self.out.write(f"{clear}  {mark} {self.name}  {elapsed_text(self.seconds)}{tail}\n")
+        self.out.write(f"{clear}  {mark} {self.name}  {format_elapsed(self.seconds)}{tail}\n")
         self.out.flush()
 
     def _tick(self) -> None:
@@ -90,7 +90,7 @@ def step(name: str, out: TextIO | None = None) -> Iterator[Step]:
     current.finish("✓", current.note)
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """A line that stays."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()

@@ -11,7 +11,7 @@ import time
 import yaml
 
 from dev.access import REPOSITORY, environment, image, run
-from dev.cluster.progress import elapsed_text, say, step
+from dev.cluster.progress import format_elapsed, print_line, step
 from dev.demo.report import report
 from dev.demo.story import Outcome, Story
 from dev.install import install
@@ -30,28 +30,32 @@ def main() -> int:
         begin(env)
         outcome = follow(env)
     except KeyboardInterrupt:
-        say("\nstopped; what is running goes on. `make demo` begins again, `make cluster-down` ends the cluster.")
+        print_line(
+            "\nstopped; what is running goes on. `make demo` begins again, `make cluster-down` ends the cluster."
+        )
         return 130
     ready = report(outcome, NAMESPACE)
-    say(f"\nall in all: {elapsed_text(time.monotonic() - started)}")
+    print_line(f"\nall in all: {format_elapsed(time.monotonic() - started)}")
     return 0 if ready else 1
 
 
 def prepare() -> None:
     """Cluster, images, operator: each step finds out by itself what is still to do."""
-    say("disttrain demo: 1. a real Kubernetes, 2. two images, 3. the operator, 4. a training job, 5. a worker dies\n")
+    print_line(
+        "disttrain demo: 1. a real Kubernetes, 2. two images, 3. the operator, 4. a training job, 5. a worker dies\n"
+    )
     command = [sys.executable, "-m", "dev.cluster"]
     # The cluster starts while the images are built. Its output is shown afterwards so that the two do not mix.
     with (
         tempfile.TemporaryFile("w+") as output,
         subprocess.Popen([*command, "up"], cwd=REPOSITORY, stdout=output, stderr=subprocess.STDOUT) as cluster,
     ):
-        say("  … starting the cluster in the background")
+        print_line("  … starting the cluster in the background")
         built = subprocess.run([*command, "image-build"], cwd=REPOSITORY, check=False)
         with step("waiting for the cluster"):
             cluster.wait()
         output.seek(0)
-        say("\n".join(line for line in output.read().splitlines() if not line.startswith("  …")))
+        print_line("\n".join(line for line in output.read().splitlines() if not line.startswith("  …")))
     if failure := cluster.returncode or built.returncode:
         raise SystemExit(failure)
     if failure := subprocess.run([*command, "image-load"], cwd=REPOSITORY, check=False).returncode:
@@ -66,7 +70,7 @@ def begin(env: dict[str, str]) -> None:
         run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
     run([*kubectl, "delete", "dtj", JOB, "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     run([*kubectl, "delete", "pvc", f"{JOB}-checkpoints", "--ignore-not-found", "--timeout=60s"], env, quiet=True)
-    say(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}")
+    print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}")
     run([*kubectl, "apply", "-f", "-"], env, text=manifest(image("trainer", env)))
 
 

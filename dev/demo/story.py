@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from disttrain.sdk import Client, Happened, Job, JobGone, JobSeen
+from disttrain.sdk import Client, EventOccurred, Job, JobDeleted, JobUpdated
 
 PATIENCE_SECONDS = 600.0
 UNBOUND = "unbound immediate PersistentVolumeClaims"
@@ -55,14 +55,14 @@ class Story:
             Live(self._bar, console=self._console, refresh_per_second=4) if self._console.is_terminal else self._console
         ):
             for update in self._client.watch(self._name):
-                if isinstance(update, Happened) and UNBOUND not in update.event.message:
+                if isinstance(update, EventOccurred) and UNBOUND not in update.event.message:
                     mark = "!" if update.event.warning else "·"
                     self._console.print(f"  {mark} {update.event.reason}: {update.event.message}", markup=False)
-                if isinstance(update, JobSeen):
+                if isinstance(update, JobUpdated):
                     self._see(update.job)
-                if isinstance(update, JobGone):
+                if isinstance(update, JobDeleted):
                     self._outcome.job = None
-                if isinstance(update, JobGone) or self._is_over():
+                if isinstance(update, JobDeleted) or self._is_over():
                     break
                 if time.monotonic() - started > PATIENCE_SECONDS:
                     raise SystemExit(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime
 
 from disttrain_operator import handlers, kopf_settings
-from disttrain_operator.agent_server import AgentHub, PodIdentity, StreamServer
+from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.core import node_health as marks
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
@@ -23,7 +23,7 @@ from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import authenticator
-from disttrain_operator.manifests.pod import Stream
+from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
 from disttrain_operator.settings import Settings
 from disttrain_operator.workqueue import Handled, WorkQueue
@@ -61,7 +61,7 @@ class Operator:
             context=lambda key: logs.about(namespace=key[0], job=key[1]),
         )
         self.resync = Resync(cluster, self.cache, settings.watch_namespaces, self.queue.add)
-        self.streams = StreamServer(self.hub, self.certificates.context if self.certificates is not None else None)
+        self.streams = AgentServer(self.hub, self.certificates.context if self.certificates is not None else None)
         self.health = HealthServer(metrics, live=self._live(), ready={"watches": self._unsynced})
         metrics.on_scrape(self._gauges)
 
@@ -153,8 +153,10 @@ class Operator:
             await self.certificates.run()
         await asyncio.Event().wait()
 
-    def _stream(self) -> Stream:
-        return Stream(url=self.settings.stream_url, ca=self.certificates.ca if self.certificates is not None else "")
+    def _stream(self) -> AgentEndpoint:
+        return AgentEndpoint(
+            url=self.settings.stream_url, ca=self.certificates.ca if self.certificates is not None else ""
+        )
 
     def _agent_changed(self, pod: PodIdentity) -> None:
         if (key := self.cache.key_of_pod(pod.uid)) is not None:
@@ -181,7 +183,7 @@ class Operator:
         jobs = self.cache.jobs() if leads else ()  # else a sum over both replicas would count them twice
         self.metrics.set_all("jobs", Counter(seen.job.status.state or "New" for seen in jobs))
         failures = self.cache.node_failures() if leads else ()
-        found = marks.marks(failures, self._now(), self.settings.trusted_nodes)
+        found = marks.score_nodes(failures, self._now(), self.settings.trusted_nodes)
         self.metrics.set_all("node_mark", {m.node: round(m.score, 3) for m in found})
 
     def _live(self) -> dict[str, Callable[[], str | None]]:

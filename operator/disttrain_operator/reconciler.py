@@ -13,13 +13,13 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
 from disttrain_contract import labels
-from disttrain_operator.agent_server.hub import Heard
+from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
 from disttrain_operator.core.admission import OUR_NAME, as_granted
-from disttrain_operator.core.conditions import Type, is_true
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
-from disttrain_operator.core.group import seats
-from disttrain_operator.core.model import AgentView, Job, Pod, World
+from disttrain_operator.core.group import member_indices
+from disttrain_operator.core.model import AgentView, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent
@@ -91,7 +91,7 @@ class Reconciler:
     applier: Applier
     recorder: Recorder
     metrics: Metrics
-    heard: Callable[[str], Heard]
+    heard: Callable[[str], AgentStatus]
     """What the stream knows of a pod's agent, by the pod's UID."""
     leading_seconds: Callable[[], float | None]
     """How long agents have been let in."""
@@ -186,8 +186,8 @@ class Reconciler:
             return None
         return await self.lookups.children(job, now)
 
-    def _world(self, job: Job, pods: Sequence[Pod], children: Children | None, memory: Memory) -> World:
-        return World(
+    def _world(self, job: Job, pods: Sequence[Pod], children: Children | None, memory: Memory) -> JobSnapshot:
+        return JobSnapshot(
             job=job,
             pods=tuple(replace(p, agent=self._agent(job, p)) for p in pods),
             claim=children.claim if children is not None else None,
@@ -198,17 +198,17 @@ class Reconciler:
             trusted=self.trusted,
             may_drill=self.may_drill,
             steps_per_second=memory.steps_per_second,
-            never_seen=frozenset(seats(job)) - memory.seen_indices,
+            never_seen=frozenset(member_indices(job)) - memory.seen_indices,
         )
 
     def _agent(self, job: Job, pod: Pod) -> AgentView | None:
         heard = self.heard(pod.uid)
-        return observe_agent.agent(heard) or observe_agent.never_heard(job, pod, self.open_seconds())
+        return observe_agent.build_agent_view(heard) or observe_agent.never_heard(job, pod, self.open_seconds())
 
     async def _write(self, seen: SeenJob, answer: Plan, memory: Memory, now: datetime) -> str | None:
         """The version that was made. None: somebody wrote in between, or the job is gone; the cache has the news."""
         job = seen.job
-        runs = is_true(answer.status.conditions, Type.RUNNING)
+        runs = is_true(answer.status.conditions, ConditionType.RUNNING)
         eta = pacing.eta_seconds(memory.pace, answer.status, now) if runs else None
         body = status_body(job, seen.version, status.to_wire(answer.status, eta_seconds=eta))
         try:

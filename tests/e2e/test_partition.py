@@ -60,7 +60,7 @@ def elastic(cluster: Cluster, name: str) -> Job:
 def lead_from(train: Job, node: str) -> None:
     """Rank 0 writes the checkpoints, so it shall be the one that is cut off. Who is lost gives its place away, and comes back behind the others."""
     before = train.status
-    leader = f"{train.name}-{(before.get('seats') or [0])[0]}"
+    leader = f"{train.name}-{(before.get('members') or [0])[0]}"
     if train.pods()[leader]["spec"]["nodeName"] == node:
         return
     train.cluster.kubectl("delete", "pod", leader, "--wait=false")
@@ -70,7 +70,7 @@ def lead_from(train: Job, node: str) -> None:
         return status["incarnation"] > before["incarnation"] and both_active(status)
 
     train.cluster.until(f"{train.name} is led from {node}", both_train, timeout=180)
-    leader = f"{train.name}-{train.status['seats'][0]}"
+    leader = f"{train.name}-{train.status['members'][0]}"
     assert train.pods()[leader]["spec"]["nodeName"] == node
 
 

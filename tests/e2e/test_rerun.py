@@ -37,7 +37,7 @@ def test_rerun_with_changed_args(cluster: Cluster) -> None:
     assert again.condition("RestoreVerified")["reason"] == "StartedFresh"
 
     assert resubmit(cluster, "0.01").wait("Succeeded")["reason"] == "NothingToTrain"
-    assert again.status["checkpoint"]["foundPath"] == "/checkpoints/again/checkpoints/step-00000060"
+    assert again.status["checkpoint"]["inheritedPath"] == "/checkpoints/again/checkpoints/step-00000060"
 
     code = "import glob, json; print('record', json.dumps(json.load(open(glob.glob('/checkpoints/again/previous/*/run.json')[0]))))"
     cluster.apply(job("look", command=python(code), checkpoint={"volume": {"claimName": "again-checkpoints"}}))

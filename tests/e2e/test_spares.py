@@ -33,7 +33,7 @@ def test_a_standby_takes_the_place_of_a_deleted_pod_and_another_one_is_made_behi
     force_delete(cluster, "spared-1")
     cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"), 60)
     status = train.status
-    assert status["seats"] == [0, 2] and status.get("attempts", 0) == 0
+    assert status["members"] == [0, 2] and status.get("attempts", 0) == 0
     last = status["recovery"]["last"]
     assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(status["progress"]["step"] + 10)
@@ -56,13 +56,13 @@ def test_an_elastic_job_goes_on_smaller_while_there_is_no_room_and_grows_when_th
         "the quota counts", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "elastic-1")
-    smaller = cluster.until("smaller", lambda: (s := train.status).get("seats") == [0, 2] and s, 120)
+    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [0, 2] and s, 120)
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r, 60)
     assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(smaller["progress"]["step"] + 20)
     assert train.condition("WorkersReady")["reason"] == "Shrunk", train.condition("WorkersReady")
     cluster.kubectl("delete", "resourcequota", "full")
-    grown = cluster.until("grown", lambda: len((s := train.status).get("seats", [0, 1, 2])) == 3 and s, 180)
+    grown = cluster.until("grown", lambda: len((s := train.status).get("members", [0, 1, 2])) == 3 and s, 180)
     train.wait_step(grown["progress"]["step"] + 10)
     status = train.status
     assert status["recovery"]["count"] == 1 and status.get("attempts", 0) == 0, "a resize is no failure"
@@ -81,12 +81,12 @@ def test_where_two_workers_hold_a_model_a_whole_replica_goes_and_comes_back(clus
         "the quota counts", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "staged-0")
-    smaller = cluster.until("smaller", lambda: (s := train.status).get("seats") == [2, 3] and s, 120)
+    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s, 120)
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r, 60)
     assert last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(smaller["progress"]["step"] + 20)
     cluster.kubectl("delete", "resourcequota", "full")
-    grown = cluster.until("grown", lambda: sorted((s := train.status).get("seats", [])) == [0, 1, 2, 3] and s, 180)
+    grown = cluster.until("grown", lambda: sorted((s := train.status).get("members", [])) == [0, 1, 2, 3] and s, 180)
     train.wait_step(grown["progress"]["step"] + 10)
     assert train.status["recovery"]["count"] == 1
     cluster.kubectl("delete", "dtj", "staged", "--wait=false")

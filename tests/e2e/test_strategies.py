@@ -111,8 +111,8 @@ CASES = {
     "post-local-sgd": method("modelAveraging", 8, everySteps=8, synchronousSteps=30),
     "diloco": method("diLoCo", 10, everySteps=10, fragments=2),
     "round-robin": method("roundRobin", 4, everySteps=4),
-    "async-ring": method("asyncRing", 10, "staleness", "maxStaleness", "waits", processes=3, meetEverySteps=10),
-    "gossip": method("gossip", 10, "replicaDistance", processes=3, meetEverySteps=10),
+    "async-ring": method("asyncRing", 10, "staleness", "maxStaleness", "waits", processes=3, globalSyncEverySteps=10),
+    "gossip": method("gossip", 10, "replicaDistance", processes=3, globalSyncEverySteps=10),
     "private": Case(
         {"privacy": SAMPLES_HIDE},
         learning=PRIVATE_DIGITS, measures=("epsilon",),
@@ -144,7 +144,7 @@ CASES = {
     "pipeline-tensor-data": cut(workers=2, processes=4, learning=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b"), tensor=2),
     "pipeline-hybrid": cut(workers=2, pipeline=stages("1f1b"), shard="hybrid"),
     "model-averaging-top-k": together(method("modelAveraging", 8), 8, compression={"method": "topK", "ratio": 0.1}),
-    "gossip-sign": together(method("gossip", 10, meetEverySteps=10), 10, compression={"method": "sign"}),
+    "gossip-sign": together(method("gossip", 10, globalSyncEverySteps=10), 10, compression={"method": "sign"}),
     "private-servers": replace(
         together(method("parameterServer", 15), 15, privacy=SAMPLES_HIDE, activationCheckpointing=True),
         learning=PRIVATE_DIGITS, measures=("epsilon",),
@@ -176,13 +176,13 @@ CASES = {
     "gossip-tensor": replace(
         together(
             cut(workers=2, learning=LANGUAGE, sources=SURVIVOR, tensor=2), 10,
-            synchronization={"method": "gossip", "meetEverySteps": 10},
+            synchronization={"method": "gossip", "globalSyncEverySteps": 10},
         ),
         measures=("replicaDistance",),
     ),
     "async-ring-pipeline": together(
         cut(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")), 10,
-        synchronization={"method": "asyncRing", "meetEverySteps": 10}, compression={"method": "topK", "ratio": 0.1},
+        synchronization={"method": "asyncRing", "globalSyncEverySteps": 10}, compression={"method": "topK", "ratio": 0.1},
     ),
     "round-robin-fsdp": together(
         cut(workers=2, sources=SURVIVOR, shard="hybrid"), 8, synchronization={"method": "roundRobin", "everySteps": 4}
@@ -201,7 +201,7 @@ CASES = {
         method("parameterServer", 15, servers=1), 15, precision="fp16", compression={"method": "topK", "ratio": 0.1}
     ),
     "async-ring-sign": together(
-        method("asyncRing", 10, processes=3, meetEverySteps=10), 10, compression={"method": "sign"}
+        method("asyncRing", 10, processes=3, globalSyncEverySteps=10), 10, compression={"method": "sign"}
     ),
     "fsdp-hybrid-power-sgd": together(
         cut(workers=2, sources=SURVIVOR, shard="hybrid"), compression={"method": "powerSGD", "rank": 2}

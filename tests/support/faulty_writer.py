@@ -23,14 +23,14 @@ _rename = os.rename
 
 
 @dataclass(frozen=True)
-class Plan:
+class WriterFault:
     """What happens instead of which call."""
 
     at: int
     fault: str
     """`kill`, `power` (contents and new names that were not flushed are lost, too), `slow`, or the number of an OSError."""
     calls: tuple[str, ...] = CHANGES
-    lasting: bool = False
+    persistent: bool = False
     """All calls from there on, too."""
 
     def program(self) -> str:
@@ -41,7 +41,7 @@ class Plan:
 
 def main(text: str) -> None:
     """Spoil `os`, then be the writer."""
-    plan = Plan(**json.loads(text))
+    plan = WriterFault(**json.loads(text))
     sys.path.insert(0, sys.argv[1])
     from disttrain_runtime.checkpoint import writer_main
 
@@ -54,7 +54,7 @@ def main(text: str) -> None:
 
 
 class _Watch:
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: WriterFault) -> None:
         self.plan, self.count, self.on = plan, 0, False
         self._unflushed: dict[int, int] = {}
         """Files that were created and not flushed yet: inode → a descriptor that follows them through every rename."""
@@ -71,7 +71,7 @@ class _Watch:
             if not self.on:
                 return real(*args, **kwargs)
             self.count += 1
-            hit = self.count == self.plan.at or (self.plan.lasting and self.count > self.plan.at)
+            hit = self.count == self.plan.at or (self.plan.persistent and self.count > self.plan.at)
             if hit:
                 self._strike()
             result = real(*args, **kwargs)

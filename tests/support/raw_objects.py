@@ -35,7 +35,7 @@ def a_raw_job(name: str = "mnist", *, uid: str = "job-uid", version: str | None 
 
 def a_seen_job(name: str = "mnist", **more: Any) -> Job:
     """As the planner gets it."""
-    return observe.job(a_raw_job(name, **more))
+    return observe.parse_job(a_raw_job(name, **more))
 
 
 def a_raw_pod(

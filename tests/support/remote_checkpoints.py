@@ -5,14 +5,13 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from disttrain_runtime.checkpoint.block import Block
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.remote.claim import step_of
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.snapshot import File, Snapshot
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import write
-from support.checkpoints import Shelf
+from disttrain_runtime.checkpoint.writer import write_checkpoint
+from support.checkpoints import CheckpointDir
 
 
 def memory_store() -> Store:
@@ -23,26 +22,26 @@ def memory_store() -> Store:
     return Store(fsspec.filesystem("memory"), root, f"memory:/{root}")
 
 
-def committed(shelf: Shelf, step: int) -> Path:
+def committed(job: CheckpointDir, step: int) -> Path:
     """A checkpoint on the volume: whole for everybody who does not look into its tensors."""
-    block = Block.make(100_000)
+    block = SharedMemory.make(100_000)
     block.map[:] = bytes([step % 256]) * 100_000
-    files = {"structure.json": File(b"{}"), "model.safetensors": File(b"header", block)}
-    return write(shelf.volume, shelf.fence, Snapshot(files), shelf.facts(step)).path
+    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)}
+    return write_checkpoint(job.volume, job.fence, Snapshot(files), job.metadata(step)).path
 
 
-def fence_of(shelf: Shelf, holder: Holder) -> Fence:
+def fence_of(job: CheckpointDir, holder: FenceHolder) -> Fence:
     """Another process's."""
-    return Fence(shelf.volume.job_dir, holder)
+    return Fence(job.volume.job_dir, holder)
 
 
-def new_volume(shelf: Shelf, holder: Holder) -> Shelf:
+def new_volume(job: CheckpointDir, holder: FenceHolder) -> CheckpointDir:
     """The same job with an empty volume, claimed."""
-    job_dir = shelf.volume.job_dir.with_name(f"mnist-{uuid.uuid4().hex[:6]}")
+    job_dir = job.volume.job_dir.with_name(f"mnist-{uuid.uuid4().hex[:6]}")
     volume, fence = Volume(job_dir), Fence(job_dir, holder)
     volume.create()
     fence.claim()
-    return Shelf(volume, fence)
+    return CheckpointDir(volume, fence)
 
 
 def good(store: Store) -> list[int]:

@@ -1,7 +1,7 @@
-"""What makes no sense together in a strategy, and why. Said once: ranks ask `complaints`, and the API server is told the same in CEL.
+"""What makes no sense together in a strategy, and why. Said once: ranks ask `validation_errors`, and the API server is told the same in CEL.
 
 Rules that compute (fragments, microbatches, cuts) stand with their fields in `disttrain.api.strategy`, and those that count ranks in
-`disttrain.api.spec`: `too_few_ranks` says the same to runs without a cluster.
+`disttrain.api.spec`: `world_size_errors` says the same to runs without a cluster.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from disttrain_contract.strategy import ALL_REDUCE, MEET_EVERY, NONE, SAMPLE, WORKER, StrategyConfig
+from disttrain_contract.strategy import ALL_REDUCE, DEFAULT_GLOBAL_SYNC_STEPS, NONE, SAMPLE, WORKER, StrategyConfig
 
 
 def value(config: StrategyConfig, field: str) -> Any:
@@ -102,8 +102,8 @@ REFUSALS = (
     refuse(given("synchronization.maxStaleness"), none_of(METHOD, "parameterServer", "asyncRing"), because="synchronization.maxStaleness is for parameterServer and asyncRing: the other methods never use an old value"),
     refuse(given("synchronization.servers"), none_of(METHOD, "parameterServer"), because="synchronization.servers is for parameterServer"),
     refuse(given("synchronization.synchronousSteps"), none_of(METHOD, "modelAveraging"), because="synchronization.synchronousSteps is for modelAveraging: the steps before replicas begin to train alone"),
-    refuse(given("synchronization.meetEverySteps"), none_of(METHOD, "asyncRing", "gossip"), because="synchronization.meetEverySteps is for asyncRing and gossip: with the other methods everySteps says when all replicas meet"),
-    refuse(one_of(METHOD, "asyncRing", "gossip"), (Reached("synchronization.everySteps", "synchronization.meetEverySteps", (1, MEET_EVERY)),), because=f"synchronization.everySteps (1 if unset) must be less than meetEverySteps ({MEET_EVERY} if unset): asyncRing and gossip exchange between two meetings, and there would be nothing but meetings; for that choose modelAveraging"),
+    refuse(given("synchronization.globalSyncEverySteps"), none_of(METHOD, "asyncRing", "gossip"), because="synchronization.globalSyncEverySteps is for asyncRing and gossip: with the other methods everySteps says when all replicas meet"),
+    refuse(one_of(METHOD, "asyncRing", "gossip"), (Reached("synchronization.everySteps", "synchronization.globalSyncEverySteps", (1, DEFAULT_GLOBAL_SYNC_STEPS)),), because=f"synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps ({DEFAULT_GLOBAL_SYNC_STEPS} if unset): asyncRing and gossip exchange between two meetings, and there would be nothing but meetings; for that choose modelAveraging"),
     refuse(BUCKETS, none_of(METHOD, ALL_REDUCE), because="synchronization.staticGraph and bucketMegabytes are for allReduce: they say how gradients go round while the backward pass still computes, and the other methods send what they send behind it"),
     refuse(given("synchronization.outerLearningRate", "synchronization.outerMomentum", "synchronization.fragments"), none_of(METHOD, "diLoCo"), because="synchronization.outerLearningRate, outerMomentum and fragments are for diLoCo"),
     refuse(given("compression.rank"), none_of(COMPRESSION, "powerSGD"), because="compression.rank is for powerSGD"),
@@ -131,7 +131,7 @@ REFUSALS = (
 )  # fmt: skip
 
 
-def complaints(config: StrategyConfig) -> list[str]:
+def validation_errors(config: StrategyConfig) -> list[str]:
     """Why this strategy would not do what it says; empty: nothing is wrong."""
     return [refusal.reason for refusal in REFUSALS if refusal.holds(config)]
 
@@ -140,7 +140,7 @@ TOO_MANY_SERVERS = "synchronization.servers is more than there are ranks, and ea
 NO_REPLICAS = "parallelism.tensor × pipeline.stages takes all ranks, so the model has no replicas over which shard: full could cut it, or between which compression could make gradients smaller: leave shard and compression out, or add ranks"  # fmt: skip
 
 
-def too_few_ranks(config: StrategyConfig, ranks: int) -> list[str]:
+def world_size_errors(config: StrategyConfig, ranks: int) -> list[str]:
     """What this strategy asks for and so many ranks cannot do. One rank alone may try what is made for many."""
     split = config.parallelism
     grid = split.tensor * split.stages

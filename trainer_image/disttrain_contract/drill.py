@@ -10,7 +10,7 @@ from enum import IntEnum, StrEnum
 MODULE = "disttrain_runtime.agent.fault_injection"
 """Executed in a worker's container: `python -m disttrain_runtime.agent.fault_injection kill-rank --rank 3`. It prints one line when
 the fault is made."""
-AFTER = " after step "
+STEP_SEPARATOR = " after step "
 """Stands in that line between the rank and its last finished step, when the rank notes its steps."""
 AT_STEP_SECONDS = 60.0
 """So long a fault waits beside its rank for the step that it is meant for: `--at-step 100`."""
@@ -28,25 +28,25 @@ class Fault(StrEnum):
     PARTITION = "partition"
 
 
-OF_A_RANK = frozenset({Fault.KILL_RANK, Fault.STOP_RANK})
+RANK_FAULTS = frozenset({Fault.KILL_RANK, Fault.STOP_RANK})
 """Faults that hit a process, and wait beside it until its step is finished."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class DrillRequest:
     """Operator → agent: break this in your pod, now. Told twice, it is one."""
 
     fault: Fault
     rank: int
     at_step: int = 0
-    """As soon as the rank has finished it, if it is one of `OF_A_RANK`."""
+    """As soon as the rank has finished it, if it is one of `RANK_FAULTS`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillReport:
     """The progress of a planned fault, as the agent that has to inject it reports it to the operator."""
 
-    request: Strike
+    request: DrillRequest
     injected: bool = False
     step: int | None = None
     """The last step that the rank had finished when the fault was injected."""
@@ -54,11 +54,11 @@ class DrillReport:
     """Why the agent cannot inject the fault. It does not try again."""
 
 
-SPARE, WARM_PARENT = "spare", "warm-parent"
+SPARE, FORK_SERVER = "spare", "fork-server"
 """Names in /proc/PID/comm of processes that do not train."""
 CONTINUE_RANK = "continue-rank"
 """Takes `stop-rank` back."""
-SILENCE, SILENT_SECONDS = signal.SIGUSR1, 60.0
+PARTITION_SIGNAL, PARTITION_SECONDS = signal.SIGUSR1, 60.0
 """At this signal an agent hears and says nothing for so long: by far longer than a silent pod is waited for."""
 
 
@@ -67,7 +67,7 @@ def process_name(rank: int | None) -> str:
     return SPARE if rank is None else f"rank-{rank}"
 
 
-class Exit(IntEnum):
+class DrillExitCode(IntEnum):
     """How the module ends."""
 
     DONE = 0
@@ -78,7 +78,7 @@ class Exit(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Announcement:
+class DrillMarker:
     """What is written on the job before a fault is made, so that the failure can be told from a real one. It names the
     incarnation and the pod that it is for: it means nothing for any other failure, and nothing once that one is over."""
 
@@ -91,7 +91,7 @@ class Announcement:
         return json.dumps(asdict(self), separators=(",", ":"))
 
 
-def read_announcement(text: str | None) -> Announcement | None:
+def parse_drill_marker(text: str | None) -> DrillMarker | None:
     """None for what is none: anybody may write an annotation."""
     try:
         found = json.loads(text or "")
@@ -99,4 +99,4 @@ def read_announcement(text: str | None) -> Announcement | None:
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     whole = isinstance(incarnation, int) and not isinstance(incarnation, bool)
-    return Announcement(fault, incarnation, pod) if whole and isinstance(pod, str) else None
+    return DrillMarker(fault, incarnation, pod) if whole and isinstance(pod, str) else None

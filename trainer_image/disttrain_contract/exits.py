@@ -3,7 +3,7 @@
 from enum import IntEnum
 
 
-class Exit(IntEnum):
+class ExitCode(IntEnum):
     """Codes that the agent itself chooses; a failed rank's own code is passed on unchanged."""
 
     DONE = 0
@@ -24,9 +24,9 @@ def from_signal(signal: int) -> int:
 
 def describe(exit_code: int) -> str:
     """`exit code 137 (SIGKILL)`: what a person wants to read."""
-    if exit_code == Exit.USER_ERROR:
+    if exit_code == ExitCode.USER_ERROR:
         return "exit code 64 (the job cannot run as written)"
-    if exit_code == Exit.STORAGE_ERROR:
+    if exit_code == ExitCode.STORAGE_ERROR:
         return "exit code 74 (the checkpoint volume cannot be used)"
     if 128 < exit_code < 128 + 65:
         import signal

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.drill import DrillReport, Strike
+from disttrain_contract.drill import DrillReport, DrillRequest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Stall
 
@@ -41,7 +41,7 @@ PROGRESS_SECONDS = 1.0
 REASSIGN_WAIT_SECONDS = 60.0
 """How long an agent with a failed rank keeps its pod and waits for a newer incarnation before it gives up and exits, on top of the time
 that another pod may take to save and end. Only time in which it has a stream to an operator counts."""
-VICTIM_SECONDS = 1.0
+SECONDARY_FAILURE_DELAY_SECONDS = 1.0
 """How long a victim's word is kept back while others of its group, or of its pod, have not spoken. The culprit's death is
 known within milliseconds, but its peers notice its closed connections first, and the news of two agents overtake each other."""
 
@@ -56,7 +56,7 @@ class AgentState(StrEnum):
     STOPPED = "stopped"
 
 
-STILL_STEPS = 100
+UNCHANGED_STEPS_THRESHOLD = 100
 """So many steps without the smallest change of a parameter are no accident: a warm-up begins with one at a learning rate of 0, and a loss scale is
 found in some fifteen."""
 
@@ -71,7 +71,7 @@ class Straggler:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ending:
+class EarlyTermination:
     """Why training ended well before its last step."""
 
     reason: str
@@ -80,7 +80,7 @@ class Ending:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Best:
+class BestMetric:
     """The best evaluation so far, by the job's own measure."""
 
     metric: str
@@ -99,14 +99,14 @@ class Progress:
     samples_per_second: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
     straggler: Straggler | None = None
-    still_since: int | None = None
-    """Not one bit of the parameters has changed since this step, though STILL_STEPS or more were made."""
-    changes: bool = False
+    unchanged_since: int | None = None
+    """Not one bit of the parameters has changed since this step, though UNCHANGED_STEPS_THRESHOLD or more were made."""
+    parameters_changed: bool = False
     """Parameters were seen to change since the group began."""
-    best: Best | None = None
+    best: BestMetric | None = None
     evaluated: bool = False
     """The metrics are those of an evaluation since the last restart: one that is missing had no number."""
-    ended: Ending | None = None
+    ended: EarlyTermination | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +158,7 @@ class Restore:
     digest: str = ""
     skipped: tuple[str, ...] = ()
     """One sentence for each newer checkpoint that did not verify, and why."""
-    found_path: str = ""
+    inherited_path: str = ""
     """The checkpoint's path on the volume, if an earlier job wrote it."""
     archive_path: str = ""
     """Where `resume: Never` moved the previous run."""
@@ -180,12 +180,12 @@ class Failure:
     """Age of the failure when the report was sent: clocks of two machines are never compared."""
     stall: Stall | None = None
     """Of a hang: where the rank stood, which tells culprits from victims."""
-    overtaken_by: int | None = None
+    fenced_by: int | None = None
     """The incarnation of this job that owns the checkpoint volume, and that this rank is too old to take it from."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holding:
+class GroupAborted:
     """A rank lives on without a group."""
 
     incarnation: int
@@ -251,13 +251,13 @@ class Assignment:
     """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
-    drill: Strike | None = None
+    drill: DrillRequest | None = None
     """What the job has planned to happen to this pod in this incarnation."""
     version: int = VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class Reconfigure:
     """Agent → rank: the incarnation that the rank belongs to now. Its group of any older one is over."""
 
     incarnation: int
@@ -275,11 +275,11 @@ class RankEvent(StrEnum):
     RESTORE = "restore"
     FAILURE = "failure"
     """It cannot go on and ends."""
-    HOLDING = "holding"
-    """Its group is broken. It lives, keeps its state and waits for an `Order`; the body says what it saw."""
+    GROUP_ABORTED = "groupAborted"
+    """Its group is broken. It lives, keeps its state and waits for an `Reconfigure`; the body says what it saw."""
 
 
-RankBody = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Restore | Failure | Holding
+RankBody = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Restore | Failure | GroupAborted
 
 BODIES: dict[RankEvent, type[RankBody]] = {
     RankEvent.PROGRESS: Progress,
@@ -288,7 +288,7 @@ BODIES: dict[RankEvent, type[RankBody]] = {
     RankEvent.REMOTE_COPY: RemoteCopy,
     RankEvent.RESTORE: Restore,
     RankEvent.FAILURE: Failure,
-    RankEvent.HOLDING: Holding,
+    RankEvent.GROUP_ABORTED: GroupAborted,
 }
 
 
@@ -309,20 +309,20 @@ def decode_rank_message(line: bytes | str) -> tuple[RankEvent, RankBody]:
     return event, build(BODIES[event], raw.get("body"))
 
 
-def encode_order(order: Order) -> bytes:
+def encode_reconfigure(order: Reconfigure) -> bytes:
     """One line on the rank's socket."""
     return json.dumps(asdict(order), separators=(",", ":")).encode() + b"\n"
 
 
-def decode_order(line: bytes | str) -> Order:
+def decode_reconfigure(line: bytes | str) -> Reconfigure:
     """Raises ValueError when it is not one of ours."""
-    return build(Order, parse_object(line))
+    return build(Reconfigure, parse_object(line))
 
 
 def decode_report(text: str | bytes) -> Report:
     """Raises ValueError: an agent is never trusted to be well-formed, nor to be brief."""
     try:
-        return bounded(build(Report, parse_object(text)))
+        return truncate_report(build(Report, parse_object(text)))
     except RecursionError as error:  # it could just be parsed, and no more be talked about
         raise ValueError("nested too deep") from error
 
@@ -332,7 +332,7 @@ def decode_assignment(text: str | bytes) -> Assignment:
     return build(Assignment, parse_object(text))
 
 
-def bounded(report: Report) -> Report:
+def truncate_report(report: Report) -> Report:
     """The same report with every text and list cut to its limit, so that it fits one frame and a status."""
     progress, restore, failure = report.progress, report.restore, report.failure
     checkpoint, problem, copy = report.checkpoint, report.checkpoint_problem, report.remote_copy
@@ -342,7 +342,7 @@ def bounded(report: Report) -> Report:
         if (best := progress.best) is not None:
             progress = replace(progress, best=replace(best, metric=best.metric[:MAX_METRIC_NAME]))
         if (end := progress.ended) is not None:
-            end = Ending(reason=end.reason[:MAX_METRIC_NAME], message=end.message[:MAX_TEXT])
+            end = EarlyTermination(reason=end.reason[:MAX_METRIC_NAME], message=end.message[:MAX_TEXT])
             progress = replace(progress, ended=end)
     if checkpoint is not None:
         texts = {name: getattr(checkpoint, name)[:MAX_TEXT] for name in ("digest", "path", "time")}
@@ -354,7 +354,9 @@ def bounded(report: Report) -> Report:
         copy = replace(copy, reason=copy.reason[:MAX_METRIC_NAME], **texts)
     if restore is not None:
         skipped = tuple(text[:MAX_TEXT] for text in restore.skipped[:MAX_SKIPPED])
-        texts = {name: getattr(restore, name)[:MAX_TEXT] for name in ("source", "digest", "found_path", "archive_path")}
+        texts = {
+            name: getattr(restore, name)[:MAX_TEXT] for name in ("source", "digest", "inherited_path", "archive_path")
+        }
         restore = replace(restore, skipped=skipped, **texts)
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
@@ -385,7 +387,7 @@ def _brief(stall: Stall | None) -> Stall | None:
 def encode_within(report: Report, limit: int) -> str:
     """A report in so many bytes: a frame, or what the kubelet keeps. The one-line cause of a failure goes last."""
     text = ""
-    for shorter in _shorter(bounded(report)):
+    for shorter in _shorter(truncate_report(report)):
         text = encode(shorter)
         if len(text) <= limit:  # JSON text is ASCII: one byte a character
             break

@@ -16,37 +16,37 @@ class Phase(IntEnum):
 
     STARTING = 0
     """Imports, building, restoring."""
-    AGREEING = 1
+    COORDINATING = 1
     SAVING = 2
     EVALUATING = 3
     REPORTING = 4
     LOADING = 5
-    SYNCHRONISING = 6
+    SYNCHRONIZING = 6
     """From the call of the model until the model itself runs: buffers come from rank 0."""
     FORWARD = 7
     BACKWARD = 8
     """Gradients are exchanged meanwhile."""
     UPDATING = 9
-    REGROUPING = 10
+    RECONFIGURING = 10
     """Out of its group, waiting for the next one: the operator's turn, however long it takes."""
-    MEETING = 11
+    RENDEZVOUS = 11
     """Looking for the others of its group: they may still be building, or never come."""
-    TAKING_UP = 12
+    STATE_TRANSFER = 12
     """In its group; the state of those who have it is on its way to those who have none."""
     EXCHANGING = 13
     """At a meeting of ranks that train by themselves in between: the others may be many steps behind, and whole models travel."""
 
     @property
-    def word(self) -> str:
+    def label(self) -> str:
         """For people."""
         return self.name.lower()
 
 
-ADVICE = "; if that may take so long, set spec.recovery.hangTimeoutSeconds, and suspend and resume the job"
-COLLECTIVE = frozenset(
+HANG_TIMEOUT_HINT = "; if that may take so long, set spec.recovery.hangTimeoutSeconds, and suspend and resume the job"
+COLLECTIVE_PHASES = frozenset(
     {
-        Phase.STARTING, Phase.AGREEING, Phase.REPORTING, Phase.SYNCHRONISING, Phase.BACKWARD, Phase.REGROUPING,
-        Phase.MEETING, Phase.TAKING_UP, Phase.EXCHANGING,
+        Phase.STARTING, Phase.COORDINATING, Phase.REPORTING, Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.RECONFIGURING,
+        Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING,
     }
 )  # fmt: skip
 """Phases in which a rank may be waiting for another one."""
@@ -71,16 +71,16 @@ class Stall:
     """Where it waits."""
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         """It may well be a victim: nothing says that it could go on."""
-        return self.phase in COLLECTIVE and not self.stopped and not self.busy
+        return self.phase in COLLECTIVE_PHASES and not self.stopped and not self.busy
 
 
-def suspicion(stall: Stall) -> tuple[bool, bool, int, int]:
+def blame_key(stall: Stall) -> tuple[bool, bool, int, int]:
     """The smaller, the more to blame: stopped, then not waiting for anybody, then the furthest behind."""
-    return (not stall.stopped, stall.waits, stall.step, stall.phase)
+    return (not stall.stopped, stall.is_waiting, stall.step, stall.phase)
 
 
-def everybody_waits(stalls: Sequence[Stall | None]) -> bool:
+def is_deadlocked(stalls: Sequence[Stall | None]) -> bool:
     """Nobody in the whole group works and nobody is behind alone: a collective that cannot end."""
-    return bool(stalls) and all(s is not None and s.waits for s in stalls)
+    return bool(stalls) and all(s is not None and s.is_waiting for s in stalls)

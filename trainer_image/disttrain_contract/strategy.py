@@ -32,7 +32,7 @@ PRIVATE = "disttrain_runtime.strategies.privacy.private{}"
 """With noise: behind it _module:Class."""
 NONE = "none"
 SAMPLE, WORKER = "sample", "worker"
-MEET_EVERY = 50
+DEFAULT_GLOBAL_SYNC_STEPS = 50
 """Steps between meetings of asyncRing and gossip, if the job does not say: rarely enough that waiting for each other costs little."""
 
 
@@ -60,7 +60,7 @@ class Synchronization:
     servers: int | None = None
     every_steps: int | None = None
     synchronous_steps: int | None = None
-    meet_every_steps: int | None = None
+    global_sync_every_steps: int | None = None
     max_staleness: int | None = None
     outer_learning_rate: float | None = None
     outer_momentum: float | None = None
@@ -110,13 +110,13 @@ class StrategyConfig:
     activation_checkpointing: bool = False
 
     @property
-    def replicas_only(self) -> bool:
+    def is_replicated(self) -> bool:
         """Every rank has the whole model."""
         split = self.parallelism
         return split.tensor == split.stages == 1 and split.shard == NONE
 
     @property
-    def steps_outside(self) -> bool:
+    def uses_outer_optimizer(self) -> bool:
         """Replicas exchange what they have changed, and a common model takes a step with it. Whole models can be neither compressed nor clipped."""
         method, hides_workers = self.synchronization.method, self.privacy is not None and self.privacy.unit == WORKER
         return method == "diLoCo" or (method == "modelAveraging" and (self.compression.method != NONE or hides_workers))
@@ -131,16 +131,16 @@ class StrategyConfig:
         served = self.synchronization.method == "parameterServer"
         if self.privacy is not None:
             if self.privacy.unit == WORKER:
-                return PRIVATE.format("_averaging:PrivateAveraging" if self.replicas_only else f"_apart:Private{cut}")
+                return PRIVATE.format("_averaging:PrivateAveraging" if self.is_replicated else f"_apart:Private{cut}")
             if served:
                 return PRIVATE.format(
-                    "_served:PrivateServed" if self.replicas_only else f"_parts_served:Private{cut}Served"
+                    "_served:PrivateServed" if self.is_replicated else f"_parts_served:Private{cut}Served"
                 )
-            whole, alone = self.replicas_only, not in_step
+            whole, alone = self.is_replicated, not in_step
             module = ("" if whole else "_parts") + ("_alone" if alone else "")
             return PRIVATE.format(f"{module}:Private{'' if whole else cut}{'Alone' if alone else ''}")
-        if self.replicas_only:
-            return METHODS["diLoCo" if self.steps_outside else self.synchronization.method]
+        if self.is_replicated:
+            return METHODS["diLoCo" if self.uses_outer_optimizer else self.synchronization.method]
         return CUTS[cut] if in_step else (SERVED if served else APART).format(cut)
 
 

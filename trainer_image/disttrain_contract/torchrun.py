@@ -15,7 +15,7 @@ def is_torchrun(command: Sequence[str]) -> bool:
     return _options_at(command) is not None
 
 
-def with_place(command: Sequence[str], place: Mapping[str, str]) -> tuple[str, ...]:
+def add_torchrun_options(command: Sequence[str], place: Mapping[str, str]) -> tuple[str, ...]:
     """torchrun's command with what `torchrun_env` says in front of the user's own options, which win. From its environment its ranks
     would have it, too, and a torchrun that one of these starts, for an evaluation, would take it for its own."""
     at = _options_at(command) or 0

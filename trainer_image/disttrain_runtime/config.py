@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from disttrain_contract import env as contract
-from disttrain_contract.combinations import too_few_ranks
+from disttrain_contract.combinations import world_size_errors
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
@@ -23,29 +23,29 @@ ALONE = "local"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class RankInfo:
     """Where this process stands in its group, as torchrun says it."""
 
     rank: int = 0
     world_size: int = 1
     local_rank: int = 0
-    per_worker: int = 1
+    local_world_size: int = 1
     """Ranks in this pod."""
 
     @classmethod
-    def from_env(cls, env: Mapping[str, str]) -> Place:
+    def from_env(cls, env: Mapping[str, str]) -> RankInfo:
         """Without RANK: a group of one."""
         rank = int(env.get("RANK", "0"))
         return cls(
             rank=rank,
             world_size=int(env.get("WORLD_SIZE", "1")),
             local_rank=int(env.get("LOCAL_RANK", "0")),
-            per_worker=int(env.get("LOCAL_WORLD_SIZE", "1")),
+            local_world_size=int(env.get("LOCAL_WORLD_SIZE", "1")),
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class JobIdentity:
     """On whose behalf checkpoints are written. An incarnation with a lower number is fenced off."""
 
     job: str = ALONE
@@ -59,8 +59,8 @@ class Identity:
 class WorkerConfig:
     """One rank's whole configuration."""
 
-    place: Place
-    identity: Identity
+    rank_info: RankInfo
+    identity: JobIdentity
     run: RunConfig
     job_dir: Path | None = None
     """None: no volume, no checkpoints."""
@@ -84,8 +84,8 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
     job_dir, report_fd = env.get(contract.JOB_DIR), env.get(contract.REPORT_FD)
     job_uid, run = env.get(contract.PREFIX + "JOB_UID", ALONE), run_from_json(env[contract.RUN])
     return WorkerConfig(
-        place=Place.from_env(env),
-        identity=Identity(
+        rank_info=RankInfo.from_env(env),
+        identity=JobIdentity(
             job=env.get(contract.PREFIX + "JOB", ALONE),
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
@@ -102,17 +102,17 @@ def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConf
     """The same for a person: `torchrun -m disttrain_runtime.worker --entrypoint digits.task:build -- --steps 50`."""
     given = _parser().parse_args(list(argv))
     arguments = tuple(given.arguments[1:] if given.arguments[:1] == ["--"] else given.arguments)
-    place, restarts = Place.from_env(env), int(env.get("TORCHELASTIC_RESTART_COUNT", "0"))
+    place, restarts = RankInfo.from_env(env), int(env.get("TORCHELASTIC_RESTART_COUNT", "0"))
     strategy = _strategy(given.strategy)
     if not restarts and (
-        wrong := too_few_ranks(strategy, place.world_size)
+        wrong := world_size_errors(strategy, place.world_size)
     ):  # later there may be fewer than were asked for
         raise EntrypointError(f"strategy: {'; '.join(wrong)}")
     # torchrun may reuse its run ID, so the record gets a UID of its own and every start is checked.
     record = RunRecord(job_uid=str(uuid.uuid4()), entrypoint=given.entrypoint, args=arguments)
     return WorkerConfig(
-        place=place,
-        identity=Identity(job_uid=env.get("TORCHELASTIC_RUN_ID", ALONE), incarnation=restarts + 1, record=record),
+        rank_info=place,
+        identity=JobIdentity(job_uid=env.get("TORCHELASTIC_RUN_ID", ALONE), incarnation=restarts + 1, record=record),
         run=RunConfig(
             entrypoint=given.entrypoint,
             args=arguments,
@@ -171,7 +171,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _complaints(config: WorkerConfig) -> Iterable[str]:
-    place, checkpoint = config.place, config.run.checkpoint
+    place, checkpoint = config.rank_info, config.run.checkpoint
     if not config.run.entrypoint:
         yield "no entrypoint; a job with a command of its own does not use this worker"
     if not 0 <= place.rank < place.world_size:

@@ -6,10 +6,10 @@ import traceback
 from dataclasses import dataclass
 from typing import ClassVar
 
-from disttrain_contract.exits import Exit
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
-from disttrain_runtime.recovery.outages import from_outside
+from disttrain_runtime.recovery.outages import classify_external_error
 
 FAILED = 1
 """What Python itself exits with after an uncaught exception."""
@@ -26,7 +26,7 @@ class EntrypointError(WorkerError):
     """The job cannot run as written: the user must change it, a restart cannot help."""
 
     failure_class = FailureClass.ENTRYPOINT
-    exit_code = Exit.USER_ERROR
+    exit_code = ExitCode.USER_ERROR
 
 
 class TaskError(EntrypointError):
@@ -47,7 +47,7 @@ class StorageError(WorkerError):
     """The checkpoint volume cannot be used, so the job would run unprotected."""
 
     failure_class = FailureClass.STORAGE
-    exit_code = Exit.STORAGE_ERROR
+    exit_code = ExitCode.STORAGE_ERROR
 
 
 class SharedMemoryError(WorkerError):
@@ -67,9 +67,9 @@ class FencedError(WorkerError):
 
     failure_class = FailureClass.NETWORK
 
-    def __init__(self, message: str, overtaken_by: int | None = None) -> None:
+    def __init__(self, message: str, fenced_by: int | None = None) -> None:
         super().__init__(message)
-        self.overtaken_by = overtaken_by
+        self.fenced_by = fenced_by
         """The number of that incarnation, if it is one of the same job."""
 
 
@@ -89,7 +89,7 @@ class PeerStoppedError(WorkerError):
     """Another rank was told to stop; the group ended together with it, after a checkpoint."""
 
     failure_class = FailureClass.NETWORK
-    exit_code = Exit.STOPPED
+    exit_code = ExitCode.STOPPED
 
 
 class NonFiniteError(WorkerError):
@@ -105,7 +105,7 @@ class DivergedError(WorkerError):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ClassifiedFailure:
     """An exception, judged: what goes into the failure message, and the code to exit with."""
 
     failure_class: FailureClass
@@ -113,14 +113,14 @@ class Verdict:
     message: str
     traceback: str
     """Empty when it would only show our own code: the message says it all."""
-    overtaken_by: int | None = None
+    fenced_by: int | None = None
     """Of a `FencedError`."""
 
 
-VICTIM_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistStoreError"})
+PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistStoreError"})
 """torch.distributed raises these when a peer, the store or the network is gone."""
 
-NCCL_VICTIM_TEXTS = (
+NCCL_PEER_FAILURE_TEXTS = (
     "ncclRemoteError", "NCCL communicator was aborted", "NCCL Async Error", "NCCL operation failed", "remote process exited",
 )  # fmt: skip
 """What NCCL, and torch around it, say in a rank that has lost another one."""
@@ -128,9 +128,9 @@ NCCL_VICTIM_TEXTS = (
 GLOO_CLOSED_AFTER_TIMEOUT = "Application timeout caused pair closure"
 """What gloo raises, without its source path, for every other operation on a group in which one has timed out."""
 
-VICTIM_TEXTS = (
+PEER_FAILURE_TEXTS = (
     "/gloo/transport/", "gloo::", "Gloo connectFullMesh failed", GLOO_CLOSED_AFTER_TIMEOUT, "[c10d]", "NCCL error",
-    *NCCL_VICTIM_TEXTS,
+    *NCCL_PEER_FAILURE_TEXTS,
 )  # fmt: skip
 """How the same thing reads when it arrives as a bare RuntimeError: gloo prints its source path. Not all that NCCL says at the start, which may
 be about its configuration."""
@@ -138,28 +138,30 @@ be about its configuration."""
 OUT_OF_MEMORY = frozenset({"MemoryError", "OutOfMemoryError"})
 
 
-def judge(error: BaseException) -> Verdict:
+def classify_failure(error: BaseException) -> ClassifiedFailure:
     """Whose fault it is. A rank that fails only because a peer died is a victim (`Network`), never the culprit."""
     failure_class, exit_code = _blame(error)
     if isinstance(error, WorkerError) and not _in_users_code(error):
-        overtaken_by = error.overtaken_by if isinstance(error, FencedError) else None
-        return Verdict(failure_class, exit_code, str(error), "", overtaken_by)
+        fenced_by = error.fenced_by if isinstance(error, FencedError) else None
+        return ClassifiedFailure(failure_class, exit_code, str(error), "", fenced_by)
     message = str(error) if isinstance(error, WorkerError) else _last_line(error)
     # In a loader process, whose traceback comes first.
     if isinstance(error, WorkerError) and message.startswith("Caught "):
         message = message.rpartition(f"{type(error).__name__}: ")[2].strip()
-    return Verdict(failure_class, exit_code, message, "".join(traceback.format_exception(error))[-MAX_TRACEBACK:])
+    return ClassifiedFailure(
+        failure_class, exit_code, message, "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
+    )
 
 
-def is_victim(error: BaseException) -> bool:
+def is_peer_failure(error: BaseException) -> bool:
     """True when the group broke under this rank: some peer is the culprit. torch's pipelines wrap what they stumble over."""
-    if not isinstance(error, WorkerError) and error.__cause__ is not None and is_victim(error.__cause__):
+    if not isinstance(error, WorkerError) and error.__cause__ is not None and is_peer_failure(error.__cause__):
         return True
     if isinstance(error, (PeerGoneError, TransferError, PeerStoppedError)):
         return True
     names = {kind.__name__ for kind in type(error).__mro__}
-    return bool(names & VICTIM_TYPES) or (
-        isinstance(error, RuntimeError) and any(t in str(error) for t in VICTIM_TEXTS)
+    return bool(names & PEER_FAILURE_TYPES) or (
+        isinstance(error, RuntimeError) and any(t in str(error) for t in PEER_FAILURE_TEXTS)
     )
 
 
@@ -174,12 +176,14 @@ def _blame(error: BaseException) -> tuple[FailureClass, int]:
         return FailureClass.CODE, error.code if isinstance(error.code, int) else FAILED
     if {kind.__name__ for kind in type(error).__mro__} & OUT_OF_MEMORY:
         return FailureClass.OOM, FAILED
-    return (FailureClass.NETWORK if is_victim(error) else _outside(error) or FailureClass.CODE), FAILED
+    return (FailureClass.NETWORK if is_peer_failure(error) else _outside(error) or FailureClass.CODE), FAILED
 
 
 def _outside(error: BaseException) -> FailureClass | None:
     """Libraries wrap what they stumble over."""
-    return from_outside(_last_line(error)) or (_outside(error.__cause__) if error.__cause__ is not None else None)
+    return classify_external_error(_last_line(error)) or (
+        _outside(error.__cause__) if error.__cause__ is not None else None
+    )
 
 
 def _last_line(error: BaseException) -> str:

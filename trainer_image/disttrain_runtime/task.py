@@ -107,23 +107,27 @@ def _class_weights(loss: Loss) -> Weight | None:
     return weight
 
 
-def call(model: nn.Module, inputs: Any) -> Any:
+def call_model(model: nn.Module, inputs: Any) -> Any:
     """Apply a model to a batch's inputs: a mapping becomes keyword arguments."""
     if isinstance(inputs, Tensor):  # the next question takes longer, and a pipeline asks it for each layer
         return model(inputs)
     return model(**inputs) if isinstance(inputs, Mapping) else model(inputs)
 
 
-def opened(outputs: Any) -> Any:
+def dataclass_to_dict(outputs: Any) -> Any:
     """A dataclass as a dict of its fields: torch's trees end at one that nobody has registered."""
     if not is_dataclass(outputs) or isinstance(outputs, Mapping):
         return outputs
     return {f.name: getattr(outputs, f.name) for f in fields(outputs)}
 
 
-def nothing(outputs: Any) -> Tensor:
+def zero_loss(outputs: Any) -> Tensor:
     """The loss where nothing counts, whose mean would be no number: zero, and gradients of zero for whoever waits for them."""
-    tensors = [leaf for leaf in tree_leaves(opened(outputs)) if isinstance(leaf, Tensor) and leaf.is_floating_point()]
+    tensors = [
+        leaf
+        for leaf in tree_leaves(dataclass_to_dict(outputs))
+        if isinstance(leaf, Tensor) and leaf.is_floating_point()
+    ]
     if not tensors:
         raise TaskError(
             f"Task: with weight the model must give tensors, or tuples, lists, dicts or a dataclass of them, not {_kind(outputs)}"

@@ -17,41 +17,40 @@ import torch
 
 from disttrain_contract import env as contract
 from disttrain_contract.drill import process_name
-from disttrain_contract.exits import Exit, from_signal
+from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.kernel import name_self
 from disttrain_runtime.config import WorkerConfig, from_command_line, from_env
-from disttrain_runtime.distributed.abort import Connections
-from disttrain_runtime.distributed.group import break_group, leave_group, was_broken_off
-from disttrain_runtime.distributed.rendezvous import device_of, form_group
-from disttrain_runtime.errors import PeerGoneError, Verdict, WorkerError, is_victim, judge
+from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.group import abort_group, is_group_aborted, leave_group
+from disttrain_runtime.distributed.rendezvous import form_group, select_device
+from disttrain_runtime.errors import ClassifiedFailure, PeerGoneError, WorkerError, classify_failure, is_peer_failure
 from disttrain_runtime.metrics.reporting import Reporter, print_line
 from disttrain_runtime.recovery.control import Orders, can_hear
-from disttrain_runtime.recovery.heartbeat import Pulse, watch_compiler
-from disttrain_runtime.recovery.state_transfer import NOTHING
+from disttrain_runtime.recovery.heartbeat import Heartbeat, track_compilation
+from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.recovery.state_transfer import NO_STATE
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.system.reverse_lookups import end_reverse_lookups
+from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.trainer.entrypoint import build_task
-from disttrain_runtime.trainer.generators import reseed
 from disttrain_runtime.trainer.loop import Training
-from disttrain_runtime.trainer.rng import Stream
 
 
 class Worker:
     """One rank from its configuration to its exit code."""
 
-    def __init__(self, config: WorkerConfig, pulse: Pulse) -> None:
-        self.config, self.pulse = config, pulse
+    def __init__(self, config: WorkerConfig, heartbeat: Heartbeat) -> None:
+        self.config, self.heartbeat = config, heartbeat
         self.reporter = Reporter(config.report_fd, print_line, time.monotonic)
         self.training: Training | None = None
         self._guard = threading.Lock()
         """Held while it is decided to cut connections, and while they are cut, so that they are never those of the next group."""
-        self._seen = pulse.at
+        self._seen = heartbeat.at
         """Where this rank was when it was last asked whether it waits: NCCL sends nothing by TCP that would tell."""
-        self._connections: Connections | None = None
+        self._connections: GroupSockets | None = None
         """Of the present group; None between two groups."""
-        self._broken: Connections | None = None
+        self._broken: GroupSockets | None = None
         """Those that were cut last."""
         fd = config.report_fd
         self.orders = Orders(fd, self._heard, self._bring_out) if fd is not None and can_hear(fd) else None
@@ -61,12 +60,12 @@ class Worker:
     def run(self) -> int:
         """Build, meet the others, train. The task is built first: a mistake in it needs nobody else to be found."""
         make_deterministic()
-        end_reverse_lookups()
+        disable_reverse_lookups()
         training = None
         if self.config.spare:
             training = None if torch.cuda.is_available() else self._build()  # which GPU, its place will tell
             if not self._take_place(0):
-                return Exit.STOPPED
+                return ExitCode.STOPPED
         training = training or self._build()
         self.training = training
         while True:
@@ -77,31 +76,31 @@ class Worker:
                     raise
             else:
                 leave_group()
-                return Exit.DONE if finished else Exit.STOPPED
+                return ExitCode.DONE if finished else ExitCode.STOPPED
 
     def _build(self) -> Training:
-        config, device = self.config, device_of(self.config.place)
+        config, device = self.config, select_device(self.config.rank_info)
         if device.type == "cuda":
             torch.cuda.set_device(device)  # "cuda" alone means this one, in the task's code and in kernels of its own
-        reseed(config.run.seed, Stream.BUILD, 0, 0)
+        reseed(config.run.seed, RngStream.BUILD, 0, 0)
         task = build_task(config.entrypoint, config.run.args)
         strategy = make_strategy(config.run.strategy, task, device)
-        training = Training(config, task, strategy, self.reporter, time.monotonic, self.pulse)
+        training = Training(config, task, strategy, self.reporter, time.monotonic, self.heartbeat)
         training.is_over, training.outlives = self._is_replaced, self.orders is not None
-        training.rehearse()
+        training.warm_up()
         strategy.is_cut_off = lambda: self._broken is self._connections
-        watch_compiler(self.pulse)
+        track_compilation(self.heartbeat)
         return training
 
     def _train(self, training: Training) -> bool:
-        self.pulse.begin()
-        self._connect(connections := Connections())
+        self.heartbeat.begin()
+        self._connect(connections := GroupSockets())
         training.measures.begin(connections)
-        self.pulse.enter(Phase.MEETING)
-        group = form_group(self.config.place, self._is_over)
+        self.heartbeat.enter(Phase.RENDEZVOUS)
+        group = form_group(self.config.rank_info, self._is_over)
         if self._broken is not None:  # all have left that group, and nothing more of it may arrive in this one's memory
             self._broken.hang_up()
-        self.pulse.enter(Phase.STARTING)
+        self.heartbeat.enter(Phase.STARTING)
         if self._is_over():  # said before there were connections to cut
             raise PeerGoneError("the group was over before it began")
         return training.run(group, self.config.identity)
@@ -112,14 +111,16 @@ class Worker:
         False when it is this rank's own failure, or there is nobody to wait for, or it was told to stop meanwhile.
         """
         training = self.training
-        if self.orders is None or training is None or not (is_victim(error) or was_broken_off()):
+        if self.orders is None or training is None or not (is_peer_failure(error) or is_group_aborted()):
             return False
         with self._guard:
             self._break()
         leave_group()
         self._connect(None)
         if not training.stop.asked:
-            self.reporter.holding(self.config.identity.incarnation, self._failure(judge(error)), _known(training.met))
+            self.reporter.holding(
+                self.config.identity.incarnation, self._failure(classify_failure(error)), _known(training.met)
+            )
             if self._take_place(self.config.identity.incarnation):
                 return True
         training.leave()
@@ -129,15 +130,15 @@ class Worker:
         """Wait for the order that tells where this rank belongs next. False: told to stop."""
         assert self.orders is not None, "a spare without an agent"
         training = self.training
-        self.pulse.enter(Phase.REGROUPING)
+        self.heartbeat.enter(Phase.RECONFIGURING)
         order = self.orders.wait(incarnation, lambda: training is not None and training.stop.asked)
         if order is None or order.environment is None:
             return False
         os.environ.update(order.environment)
         os.environ.pop(contract.SPARE, None)
         self.config = from_env(os.environ)
-        name_self(process_name(self.config.place.rank))
-        self.pulse.enter(Phase.STARTING)  # on a GPU it builds only now
+        set_process_name(process_name(self.config.rank_info.rank))
+        self.heartbeat.enter(Phase.STARTING)  # on a GPU it builds only now
         return True
 
     def _is_replaced(self) -> bool:
@@ -154,14 +155,14 @@ class Worker:
             if not self._is_replaced() or self._connections is None:
                 return True
             # In a last save that all write together, a peer may be gone because it is done.
-            if lost := self.pulse.phase is not Phase.SAVING and self._connections.lost():
+            if lost := self.heartbeat.phase is not Phase.SAVING and self._connections.lost():
                 self._break()
             return lost
 
     def _heard(self) -> None:
         """On the listening thread: end the wait of the rank's own thread. Whoever was told to stop needs its group for the last save."""
         with self._guard:
-            before, self._seen = self._seen, self.pulse.at
+            before, self._seen = self._seen, self.heartbeat.at
             if (
                 self._is_replaced()
                 and self._connections is not None
@@ -170,20 +171,20 @@ class Worker:
             ):
                 self._break()
 
-    def _connect(self, connections: Connections | None) -> None:
+    def _connect(self, connections: GroupSockets | None) -> None:
         with self._guard:
             self._connections = connections
 
     def _break(self) -> None:
         if self._connections is not None:
             self._broken = self._connections
-            break_group(self._broken)
+            abort_group(self._broken)
 
     def fail(self, error: BaseException) -> int:
         """Say what happened, let go of the peers, and give the exit code."""
-        if self.training is not None and self.training.stop.asked and is_victim(error):
-            return Exit.STOPPED  # told to stop, and a peer was quicker
-        verdict = judge(error)
+        if self.training is not None and self.training.stop.asked and is_peer_failure(error):
+            return ExitCode.STOPPED  # told to stop, and a peer was quicker
+        verdict = classify_failure(error)
         self.reporter.failure(self._failure(verdict))
         with self._guard:
             self._break()  # else two that fail together wait for each other to close
@@ -197,8 +198,8 @@ class Worker:
                 self.training.abandon()
         return verdict.exit_code
 
-    def _failure(self, verdict: Verdict) -> Failure:
-        place = self.config.place
+    def _failure(self, verdict: ClassifiedFailure) -> Failure:
+        place = self.config.rank_info
         return Failure(
             rank=place.rank,
             local_rank=place.local_rank,
@@ -207,12 +208,12 @@ class Worker:
             message=verdict.message,
             traceback=verdict.traceback,
             step=_known(self.training.step) if self.training is not None else None,
-            overtaken_by=verdict.overtaken_by,
+            fenced_by=verdict.fenced_by,
         )
 
 
 def _known(step: int) -> int | None:
-    return step if step != NOTHING else None
+    return step if step != NO_STATE else None
 
 
 def make_deterministic() -> None:
@@ -234,9 +235,9 @@ def main(argv: Sequence[str], env: Mapping[str, str]) -> int:
         config = from_env(env) if contract.RUN in env and not argv else from_command_line(argv, env)
     except (WorkerError, ValueError, TypeError) as error:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
-        return Exit.USER_ERROR
-    name_self(process_name(None if config.spare else config.place.rank))
-    worker = Worker(config, Pulse.from_env(env))
+        return ExitCode.USER_ERROR
+    set_process_name(process_name(None if config.spare else config.rank_info.rank))
+    worker = Worker(config, Heartbeat.from_env(env))
     _KEPT.append(worker)
     try:
         return worker.run()

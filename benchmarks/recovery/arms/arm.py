@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from dev.access import REPOSITORY
 
-from disttrain_runtime.agent.launch import KEEP_MEMORY
+from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RANKS = 3
 END_SECONDS = 10
@@ -43,7 +43,7 @@ class Run:
         return THREADS | {"PYTHONPATH": source_path()} | {f"BENCH_{k}": str(v) for k, v in told.items()}
 
 
-THREADS = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | KEEP_MEMORY
+THREADS = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | MALLOC_ENV
 
 
 class Group(Protocol):

@@ -103,7 +103,7 @@ class _Group:
 
 def _wait_for_leader(operator: OperatorProcess) -> None:
     end = time.monotonic() + START_SECONDS
-    while not operator.leads:
+    while not operator.is_leader:
         if time.monotonic() > end or operator.process.poll() is not None:
             raise SystemExit(f"the operator does not lead: {operator.log.read_text()[-2000:]}")
         time.sleep(0.2)

@@ -29,9 +29,9 @@ LINE_BYTES = 2**20
 DRIVER = """
 import os, sys
 from pathlib import PurePosixPath as P
-from disttrain_runtime.agent.app import Places
+from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
-os._exit(run_agent(os.environ, Places(P(sys.argv[1]) / "token", P(sys.argv[1]) / "last-words")))
+os._exit(run_agent(os.environ, PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "last-words")))
 """
 """`python -m disttrain_runtime.agent`, with its two files somewhere else."""
 

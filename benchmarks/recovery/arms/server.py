@@ -19,13 +19,13 @@ NAMESPACE = "team"
 
 def missing() -> str | None:
     """Why there can be no API server; `make cluster-up` builds it."""
-    return own_apiserver.missing()
+    return own_apiserver.find_missing_binaries()
 
 
 @contextmanager
 def api_server(run: Run) -> Iterator[ApiServer]:
     """With an etcd of its own, gone afterwards."""
-    with own_apiserver.running(run.folder) as server:
+    with own_apiserver.run_server(run.folder) as server:
         yield server
 
 

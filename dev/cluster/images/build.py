@@ -15,7 +15,7 @@ from dev.cluster.command import Trouble, run, stream
 from dev.cluster.images import base, inputs, settings, storage
 from dev.cluster.images.settings import FIND_LINKS, Settings
 from dev.cluster.paths import REPOSITORY, Paths
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 TARGETS = ("operator", "trainer")
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
@@ -93,7 +93,7 @@ def build(paths: Paths, env: Mapping[str, str], *, docker: bool) -> list[str]:
     stale = [target for target in TARGETS if not _is_current(paths, target, digests[target], docker)]
     for target in TARGETS:
         if target not in stale:
-            say(f"  ✓ image {target} is up to date")
+            print_line(f"  ✓ image {target} is up to date")
     if not stale:
         return []
     machine = settings.of_this_machine(env, can_mount=not docker)

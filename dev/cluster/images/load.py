@@ -19,7 +19,7 @@ from dev.cluster.images.build import TARGETS, Buildah, image_name
 from dev.cluster.images.storage import Image, Layer
 from dev.cluster.node import ctr
 from dev.cluster.paths import Paths
-from dev.cluster.progress import say, step
+from dev.cluster.progress import print_line, step
 
 # ctr protects what it commits from containerd's garbage collection with this label. It must go once the image holds
 # the snapshot, or an old layer would never be collected.
@@ -36,7 +36,7 @@ def load_built(paths: Paths, nodes: list[str], *, must_exist: bool) -> None:
         image = storage.read(root, name)
         for node in nodes:
             if target(ctr(paths, node), name) == image.digest:
-                say(f"  ✓ {node} has image {build_target}")
+                print_line(f"  ✓ {node} has image {build_target}")
                 continue
             with step(f"image {build_target} → {node}") as current:
                 fresh = load(paths, node, name, image)

@@ -77,7 +77,7 @@ class Recovery(ApiModel):
     budget: Budget = Field(
         default_factory=lambda: Budget.model_validate({}), description="How many failures a job may have."
     )
-    avoid_marked_nodes: bool = Field(
+    avoid_unhealthy_nodes: bool = Field(
         True,
         description="New pods prefer nodes on which no job has failed of late through what may be the node's fault. "
         "false: they go wherever there is room. May be changed at any time.",

@@ -105,11 +105,11 @@ class CheckpointStatus(ApiModel):
     """What could be restored."""
 
     last_committed: CommittedCheckpoint | None = Field(None, description="The newest one.")
-    found_step: int | None = Field(
+    inherited_step: int | None = Field(
         None,
         description="The step of an earlier job's checkpoint from which training went on. Set until this job has committed one itself.",
     )
-    found_path: Text | None = Field(
+    inherited_path: Text | None = Field(
         None, description="Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps."
     )
     lost_steps: int | None = Field(
@@ -251,7 +251,7 @@ class DistTrainJobStatus(ApiModel):
     replacing: list[Annotated[str, Field(max_length=64)]] | None = Field(
         None, max_length=4096, description="UIDs of failed pods that are being replaced."
     )
-    seats: list[int] | None = Field(
+    members: list[int] | None = Field(
         None,
         max_length=MAX_WORKERS,
         description="Which pod holds which place in the group of this incarnation: the n-th entry is the worker index of the pod "

@@ -85,7 +85,7 @@ class Synchronization(ApiModel):
     synchronous_steps: int | None = Field(
         None, ge=0, description="modelAveraging: average after every one of the first steps (post-local SGD).",
     )  # fmt: skip
-    meet_every_steps: int | None = Field(
+    global_sync_every_steps: int | None = Field(
         None, ge=1, le=100_000,
         description="asyncRing and gossip: all replicas come together after this many steps; only then is training saved, evaluated, stopped. 50 if unset.",
     )  # fmt: skip

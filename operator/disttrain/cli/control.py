@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from disttrain.cli import exits, options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from disttrain.sdk import Job
@@ -45,16 +45,16 @@ def suspend(
     job = client.suspend(name)
     if job.finished:
         session.err().print(f"job {name} has {job.state.lower()} already: there is nothing to suspend")
-        return Exit.REFUSED
+        return CliExitCode.REFUSED
     if wait:
         seen = client.wait(name, until=lambda j: j.suspended or j.finished, timeout=timeout)
         if seen is None:
             return _gone(name)
         if seen.finished:
             session.err().print(f"job {name} has {seen.state.lower()} meanwhile")
-            return Exit.REFUSED
+            return CliExitCode.REFUSED
     session.out().print(f"disttrainjob {name} {'suspended' if wait else 'is being suspended'}")
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def resume(
@@ -71,7 +71,7 @@ def resume(
         session.err().print(
             f"job {name} has {job.state.lower()} already: delete it and submit it again; its checkpoints are kept"
         )
-        return Exit.REFUSED
+        return CliExitCode.REFUSED
     if wait:
         seen = client.wait(name, until=_is_running, timeout=timeout)
         if seen is None:
@@ -80,9 +80,9 @@ def resume(
             session.err().print(
                 f"job {name} has failed meanwhile: {session.prog()} describe {name}{session.in_namespace(seen)}"
             )
-            return Exit.FAILED
+            return CliExitCode.FAILED
     session.out().print(f"disttrainjob {name} {'resumed' if wait else 'is being resumed'}")
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def delete(
@@ -107,7 +107,7 @@ def delete(
             f"its checkpoints stay in claim {claim}, a job of the same name goes on from them"
             f"{describe_resume_condition(job)}; to remove them: {remove}"
         )
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def wait(
@@ -126,22 +126,22 @@ def wait(
         job = client.wait(name, until=_HOLDS[what], timeout=timeout)
     except NotFound:
         if what is For.DELETE:
-            return Exit.SUCCEEDED
+            return CliExitCode.SUCCEEDED
         raise
     except KeyboardInterrupt:
         session.err().print("the job goes on")
-        return Exit.INTERRUPTED
+        return CliExitCode.INTERRUPTED
     if what is For.DELETE:
-        return Exit.SUCCEEDED
+        return CliExitCode.SUCCEEDED
     if job is None:
         return _gone(name)
     if what is For.FINISHED:
         return exits.of(job)
-    return Exit.FAILED if job.finished and not _reached(what, job) else Exit.SUCCEEDED
+    return CliExitCode.FAILED if job.finished and not _reached(what, job) else CliExitCode.SUCCEEDED
 
 
 def _is_running(job: Job) -> bool:
-    return job.holds("Running") or job.finished
+    return job.is_condition_true("Running") or job.finished
 
 
 def _reached(what: For, job: Job) -> bool:
@@ -159,4 +159,4 @@ _HOLDS: dict[For, Callable[[Job], bool]] = {
 
 def _gone(name: str) -> int:
     session.err().print(f"job {name} was deleted meanwhile")
-    return Exit.FAILED
+    return CliExitCode.FAILED

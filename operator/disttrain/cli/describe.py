@@ -7,13 +7,13 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from disttrain.sdk import Client, Happening, Job, Worker
+    from disttrain.sdk import Client, Event, Job, Worker
 
 EVENTS_SHOWN = 15
 MAX_PROGRAM = 160
@@ -41,7 +41,7 @@ def describe(
     _workers(console, job, _if_allowed(lambda: client.workers(job)), now)
     _events(console, _events_of(client, job), now)
     _next(console, job)
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def _if_allowed(look: Any) -> Any:
@@ -54,8 +54,8 @@ def _if_allowed(look: Any) -> Any:
         return None
 
 
-def _events_of(client: Client, job: Job) -> Sequence[Happening] | None:
-    found: Sequence[Happening] | None = _if_allowed(lambda: client.events(job))
+def _events_of(client: Client, job: Job) -> Sequence[Event] | None:
+    found: Sequence[Event] | None = _if_allowed(lambda: client.events(job))
     return found
 
 
@@ -130,8 +130,8 @@ def _checkpoint(job: Job, now: datetime) -> str:
 
     kept = job.status.checkpoint
     last = kept.last_committed if kept is not None else None
-    if last is None and kept is not None and kept.found_path:
-        return f"step {kept.found_step}, from an earlier job, {kept.found_path}"
+    if last is None and kept is not None and kept.inherited_path:
+        return f"step {kept.inherited_step}, from an earlier job, {kept.inherited_path}"
     if last is None:
         return words.NONE if job.spec.get("checkpoint") else "none: a failure starts training again from step 0"
     made = parse_time(last.time)
@@ -213,7 +213,7 @@ def _against_nodes(job: Job) -> str:
     """`node-1 (2 failures: Hang, Signal)` of this job, and where those of all jobs are, if these are among them."""
     from disttrain.cli.nodes import failures
     from disttrain.cli.render import units as words
-    from disttrain_operator.core.node_health import FOR_ALL
+    from disttrain_operator.core.node_health import SHARED_FAILURE_CLASSES
 
     found: dict[str, list[str]] = {}
     for failure in failures(job):
@@ -222,7 +222,7 @@ def _against_nodes(job: Job) -> str:
         f"{node} ({words.plural(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
         for node, kinds in found.items()
     )
-    shared = any(kind in FOR_ALL for kinds in found.values() for kind in kinds)
+    shared = any(kind in SHARED_FAILURE_CLASSES for kinds in found.values() for kind in kinds)
     return f"{listed}: {session.prog()} nodes" if shared else f"{listed}, for this job's pods alone" if found else ""
 
 
@@ -251,7 +251,7 @@ def _workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: 
         grid.add_row(
             str(worker.index),
             worker.name,
-            str(job.seats.index(worker.index)) if worker.index in job.seats else "stands by",
+            str(job.members.index(worker.index)) if worker.index in job.members else "stands by",
             worker.summary,
             worker.node or words.NONE,
             made_for,
@@ -260,7 +260,7 @@ def _workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: 
     console.print(grid)
 
 
-def _events(console: Console, events: Sequence[Happening] | None, now: datetime) -> None:
+def _events(console: Console, events: Sequence[Event] | None, now: datetime) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import units as words

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 from disttrain_contract.drill import Fault
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import DrillResult
-    from disttrain.sdk.drill.state import Order
+    from disttrain.sdk.drill.state import DrillOptions
 
 MAX_CAUSE = 80
 """A cause may be a page; the table is not the place for it."""
@@ -81,9 +81,9 @@ def drill(
 
     A drill is a real failure: it is counted and charged like one. Exit code 0 when the job recovered, 1 when not in time.
     """
-    from disttrain.sdk.drill.state import Order
+    from disttrain.sdk.drill.state import DrillOptions
 
-    order = Order(
+    order = DrillOptions(
         fault=fault, rank=rank, worker=worker, at_step=at_step, repeat=repeat, timeout=timeout, seconds=seconds,
         operator_namespace=operator_namespace,
     )  # fmt: skip
@@ -97,11 +97,11 @@ def drill(
             results.append(result)
     except KeyboardInterrupt:
         note.print("the job goes on")
-        return Exit.INTERRUPTED
+        return CliExitCode.INTERRUPTED
     finally:
         if results:
             show(session.out(), results)
-    return Exit.SUCCEEDED if all(result.recovered for result in results) else Exit.FAILED
+    return CliExitCode.SUCCEEDED if all(result.recovered for result in results) else CliExitCode.FAILED
 
 
 def show(console: Console, results: Sequence[DrillResult]) -> None:
@@ -173,15 +173,15 @@ def _seconds(value: float | None) -> str:
     return NONE if value is None else f"{value:.2f} s"
 
 
-def _check(order: Order) -> None:
+def _check(order: DrillOptions) -> None:
     """What cannot be meant, before anybody is asked."""
-    from disttrain.sdk.drill.state import OF_A_POD
+    from disttrain.sdk.drill.state import POD_FAULTS
     from disttrain.sdk.errors import BadInput
-    from disttrain_contract.drill import OF_A_RANK
+    from disttrain_contract.drill import RANK_FAULTS
 
-    if order.rank is not None and order.fault not in OF_A_RANK:
+    if order.rank is not None and order.fault not in RANK_FAULTS:
         raise BadInput(f"{order.fault} hits no rank: leave --rank out")
-    if order.worker is not None and order.fault not in OF_A_RANK | OF_A_POD:
+    if order.worker is not None and order.fault not in RANK_FAULTS | POD_FAULTS:
         raise BadInput(f"{order.fault} hits no worker: leave --worker out")
     if order.rank is not None and order.worker is not None:
         raise BadInput("--rank says which worker: leave --worker out")

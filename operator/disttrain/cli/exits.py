@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.job import Job
 
 
-class Exit(IntEnum):
+class CliExitCode(IntEnum):
     """What `$?` says."""
 
     SUCCEEDED = 0
@@ -25,6 +25,6 @@ class Exit(IntEnum):
     """Ctrl-C. The job goes on."""
 
 
-def of(job: Job | None) -> Exit:
+def of(job: Job | None) -> CliExitCode:
     """The result of a finished job; None: it is gone."""
-    return Exit.SUCCEEDED if job is not None and job.succeeded else Exit.FAILED
+    return CliExitCode.SUCCEEDED if job is not None and job.succeeded else CliExitCode.FAILED

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 
 def explain(filename: options.File, namespace: options.Namespace = None) -> int:
@@ -24,7 +24,7 @@ def explain(filename: options.File, namespace: options.Namespace = None) -> int:
     if wrong := check.check(raw):
         raise Invalid(f"{filename} would be refused", status=422, fields=tuple(wrong))
     full = check.completed(raw)
-    view, job = Job(full), observe.job(full)
+    view, job = Job(full), observe.parse_job(full)
     console = session.out()
     console.print(Text(f"{view.name} in namespace {view.namespace}", style="bold"))
     for title, lines in (
@@ -36,4 +36,4 @@ def explain(filename: options.File, namespace: options.Namespace = None) -> int:
     ):
         for n, line in enumerate(lines):
             console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED

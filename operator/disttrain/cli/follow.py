@@ -17,7 +17,7 @@ from disttrain.cli.render import units as words
 from disttrain.cli.render.palette import TONES, state_style
 from disttrain.cli.render.progress_log import Narrator, Said
 from disttrain.sdk.job import Job, parse_time
-from disttrain.sdk.updates import JobSeen, Tick, Update
+from disttrain.sdk.updates import JobUpdated, Tick, Update
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -67,7 +67,7 @@ class FollowView:
 
     def show(self, update: Update) -> None:
         """One more update."""
-        if isinstance(update, JobSeen):
+        if isinstance(update, JobUpdated):
             self.job = update.job
         for line in self._narrator.lines(update):
             self._print(line)

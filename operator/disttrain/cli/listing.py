@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 from disttrain.cli.options import Output
 
 if TYPE_CHECKING:
@@ -38,9 +38,9 @@ def list_jobs(
     if not jobs and output in (Output.TABLE, Output.WIDE):
         where = "any namespace" if all_namespaces else f"namespace {client.namespace}"
         session.err().print(f"no jobs in {where}")
-        return Exit.SUCCEEDED
+        return CliExitCode.SUCCEEDED
     _print(session.out(), jobs, output, all_namespaces, many=True)
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def get(
@@ -53,7 +53,7 @@ def get(
     """Show one job."""
     job = session.client(kubeconfig, context, namespace).get(name)
     _print(session.out(), [job], output, namespaces=False, many=False)
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def _watch(client: Client, output: Output, all_namespaces: bool) -> int:
@@ -73,8 +73,8 @@ def _watch(client: Client, output: Output, all_namespaces: bool) -> int:
             )
             headed = False
     except KeyboardInterrupt:
-        return Exit.INTERRUPTED
-    return Exit.SUCCEEDED
+        return CliExitCode.INTERRUPTED
+    return CliExitCode.SUCCEEDED
 
 
 def _live(

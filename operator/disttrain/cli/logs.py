@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -57,12 +57,12 @@ def logs(
         printed = show(client.logs(name, ranks=ranks, follow=follow, previous=previous, tail=tail), console)
     except KeyboardInterrupt:
         session.err().print("the job goes on")
-        return Exit.INTERRUPTED
+        return CliExitCode.INTERRUPTED
     if not printed:
         session.err().print("nothing has been printed" + (" by these ranks" if ranks is not None else ""))
     if previous or not printed:
         _where_old_logs_are(client, name)
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def show(lines: Iterable[LogLine], console: Console) -> int:
@@ -105,7 +105,7 @@ def _errors(client: Client, name: str, ranks: frozenset[int] | None, console: Co
         console.print(Text("\n".join(trouble.lines)), soft_wrap=True)
     if not found and not told:
         session.err().print(f"no errors in the logs of {name}")
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def _where_old_logs_are(client: Client, name: str) -> None:

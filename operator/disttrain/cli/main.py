@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from disttrain.cli import control, describe, drill, explain, listing, logs, nodes, session, submit, tune
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from disttrain.sdk.errors import Invalid
@@ -74,7 +74,7 @@ def run(args: list[str]) -> int:
             raise
         return _nobody_reads()  # seen inside the command: typer makes it an exit code of 1
     except (KeyboardInterrupt, typer.Abort):
-        return Exit.INTERRUPTED
+        return CliExitCode.INTERRUPTED
     except Exception as problem:
         if os.environ.get(DEBUG):
             raise
@@ -84,7 +84,7 @@ def run(args: list[str]) -> int:
 def _nobody_reads() -> int:
     """Who read our output has enough: that is no error, and what is still to be flushed goes nowhere."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def _tell(problem: Exception) -> int:
@@ -93,14 +93,14 @@ def _tell(problem: Exception) -> int:
     if isinstance(problem, errors.DisttrainError):
         lines = _fields(problem) if isinstance(problem, errors.Invalid) else []
         _print(f"error: {problem}", *lines, hint=problem.hint)
-        return Exit.TIMEOUT if isinstance(problem, errors.TimedOut) else Exit.REFUSED
+        return CliExitCode.TIMEOUT if isinstance(problem, errors.TimedOut) else CliExitCode.REFUSED
     if hasattr(problem, "format_message"):  # click's usage errors, which typer keeps to itself
         context = getattr(problem, "ctx", None)
         path = context.command_path if context is not None else session.prog()
         _print(f"error: {problem.format_message()}", hint=f"{path} --help")
-        return Exit.REFUSED
+        return CliExitCode.REFUSED
     _print(f"error: {type(problem).__name__}: {problem}", hint=f"this is a defect of disttrain; {DEBUG}=1 shows where")
-    return Exit.DEFECT
+    return CliExitCode.DEFECT
 
 
 def _fields(problem: Invalid) -> list[str]:

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from disttrain.sdk import Client, Job
     from disttrain_operator.core.model import NodeFailure
-    from disttrain_operator.core.node_health import Mark
+    from disttrain_operator.core.node_health import NodeScore
 
 MAX_JOBS = 3
 """Named in a row."""
@@ -36,12 +36,12 @@ def nodes(
 
     client, now = session.client(kubeconfig, context, namespace), session.now()
     jobs = _jobs(client)
-    found = marks.marks((tuple(failures(job)) for job in jobs), now)
+    found = marks.score_nodes((tuple(failures(job)) for job in jobs), now)
     if not found:
         session.err().print("nothing is held against any node")
-        return Exit.SUCCEEDED
+        return CliExitCode.SUCCEEDED
     session.out().print(_table(found, jobs, now))
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def failures(job: Job) -> Iterator[NodeFailure]:
@@ -67,7 +67,7 @@ def _jobs(client: Client) -> Sequence[Job]:
         return client.list()
 
 
-def _table(found: list[Mark], jobs: Sequence[Job], now: datetime) -> Table:
+def _table(found: list[NodeScore], jobs: Sequence[Job], now: datetime) -> Table:
     from rich.table import Table
     from rich.text import Text
 
@@ -77,10 +77,10 @@ def _table(found: list[Mark], jobs: Sequence[Job], now: datetime) -> Table:
     for column in ("NODE", "MARK", "NEW PODS", "FAILURES", "LAST", "OF JOBS"):
         table.add_column(column, overflow="fold")
     for mark in found:
-        length = words.length(mark.lasts.total_seconds())
-        steers = Text(f"avoid it for {length}", style="yellow") if mark.steers else Text("take it")
+        length = words.length(mark.avoided_for.total_seconds())
+        is_avoided = Text(f"avoid it for {length}", style="yellow") if mark.is_avoided else Text("take it")
         row = (str(mark.failures), f"{words.age(mark.last, now)} ago", _jobs_on(mark.node, jobs))
-        table.add_row(mark.node, f"{mark.score:.2f}", steers, *row)
+        table.add_row(mark.node, f"{mark.score:.2f}", is_avoided, *row)
     return table
 
 

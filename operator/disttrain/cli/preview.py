@@ -9,8 +9,8 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Failure, Progress, Report
 from disttrain_operator.core import conditions, finish, group
 from disttrain_operator.core.actions import Action, Plan
-from disttrain_operator.core.conditions import Type
-from disttrain_operator.core.model import AgentView, Claim, Job, Pod, World
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import AgentView, Claim, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -34,7 +34,7 @@ class Outcome:
 
 def first_actions(job: Job) -> tuple[Action, ...]:
     """What is made when the job is submitted."""
-    world = World(job=job, claim=_given_claim(job))
+    world = JobSnapshot(job=job, claim=_given_claim(job))
     for n in range(3):  # intent first: the incarnation is written, then acted upon
         decided = plan(world, _at(n))
         if decided.actions:
@@ -69,25 +69,25 @@ def failures_until_the_end(job: Job, kind: FailureClass = FailureClass.CODE) -> 
     return None
 
 
-def _outcome(before: World, decided: Plan) -> Outcome:
+def _outcome(before: JobSnapshot, decided: Plan) -> Outcome:
     charged = decided.status.attempts > before.job.status.attempts
     return Outcome(
         decided.reason,
         finish.is_finished(decided.status),
         charged,
-        promotes=bool(set(decided.status.seats) - set(group.seats(before.job))),
+        promotes=bool(set(decided.status.seats) - set(group.member_indices(before.job))),
         workers=len(decided.status.seats),
     )
 
 
-def _running(job: Job, since: datetime = START) -> World:
+def _running(job: Job, since: datetime = START) -> JobSnapshot:
     """Every worker of the present incarnation trains, every standby waits."""
     incarnation = max(1, job.status.incarnation)
-    status = replace(job.status, incarnation=incarnation, start_time=START, seats=group.in_order(job))
-    for kind in (Type.ADMITTED, Type.RUNNING):
+    status = replace(job.status, incarnation=incarnation, start_time=START, seats=group.default_members(job))
+    for kind in (ConditionType.ADMITTED, ConditionType.RUNNING):
         status = replace(
             status,
-            conditions=conditions.put(
+            conditions=conditions.set_condition(
                 status.conditions, kind, True, "Preview", "", generation=job.generation, now=since
             ),
         )
@@ -98,12 +98,12 @@ def _running(job: Job, since: datetime = START) -> World:
             name=f"{job.name}-{index}", uid=f"preview-{index}", index=index, incarnation=incarnation, ip="192.0.2.1", node="its-node",
             agent=AgentView(report=trains if index < job.spec.workers else waits, connected=True),
         )
-        for index in group.wanted(World(job=job))
+        for index in group.desired_indices(JobSnapshot(job=job))
     )  # fmt: skip
-    return World(job=replace(job, status=status), pods=pods, claim=_given_claim(job), service_exists=True)
+    return JobSnapshot(job=replace(job, status=status), pods=pods, claim=_given_claim(job), service_exists=True)
 
 
-def _failing(world: World, kind: FailureClass, exit_code: int) -> World:
+def _failing(world: JobSnapshot, kind: FailureClass, exit_code: int) -> JobSnapshot:
     at = world.job.spec.workers - 1
     last = world.pods[at]
     failure = Failure(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from disttrain.sdk import Client, Job, Submitted
@@ -57,14 +57,14 @@ def submit(
     done = client.submit(job, dry_run=dry_run, force_conflicts=force_conflicts, fresh=fresh)
     _say(done, dry_run)
     if dry_run:
-        return Exit.SUCCEEDED
+        return CliExitCode.SUCCEEDED
     if follow is None:
         follow = session.out().is_interactive
     if follow:
         return watch(client, done.job.name)
     if done.created:
         session.err().print(f"follow it: {session.prog()} follow {done.job.name}{session.in_namespace(done.job)}")
-    return Exit.SUCCEEDED
+    return CliExitCode.SUCCEEDED
 
 
 def follow(
@@ -80,7 +80,7 @@ def follow(
 def watch(client: Client, name: str) -> int:
     """Show the job until it has finished or is gone."""
     from disttrain.cli.follow import FollowView, summary
-    from disttrain.sdk.updates import JobGone
+    from disttrain.sdk.updates import JobDeleted
 
     console = session.out()
     view = FollowView(console)
@@ -88,20 +88,20 @@ def watch(client: Client, name: str) -> int:
         with view, closing(client.watch(name)) as updates:
             for update in updates:
                 view.show(update)
-                if isinstance(update, JobGone):
-                    return Exit.FAILED
+                if isinstance(update, JobDeleted):
+                    return CliExitCode.FAILED
                 if view.job is not None and view.job.finished:
                     break
     except KeyboardInterrupt:  # when the view is closed: it would wipe away what is said below it
         return _interrupted(view.job, name)
     summary(view.job, console, session.prog())
-    return Exit.SUCCEEDED if view.job is not None and view.job.succeeded else Exit.FAILED
+    return CliExitCode.SUCCEEDED if view.job is not None and view.job.succeeded else CliExitCode.FAILED
 
 
 def _interrupted(job: Job | None, name: str) -> int:
     again = f"{session.prog()} follow {name}{session.in_namespace(job) if job is not None else ''}"
     session.err().print(f"the job goes on; watch it again: {again}")
-    return Exit.INTERRUPTED
+    return CliExitCode.INTERRUPTED
 
 
 def _say(done: Submitted, dry_run: bool) -> None:

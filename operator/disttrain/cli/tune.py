@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from disttrain.cli import options, session
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -58,9 +58,9 @@ def tune(
                 [session.prog(), "tune -f", filename, *(f"{name} {value}" for name, value in told.items() if value)]
             )
             session.err().print(f"the jobs go on; so does the search: {again}")
-            return Exit.INTERRUPTED
+            return CliExitCode.INTERRUPTED
         session.show(session.out(), table(search, trials))
-        return Exit.SUCCEEDED if trials.best() is not None else Exit.FAILED
+        return CliExitCode.SUCCEEDED if trials.best() is not None else CliExitCode.FAILED
 
 
 def table(search: Search, trials: Trials) -> Table:

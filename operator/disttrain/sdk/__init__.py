@@ -21,11 +21,11 @@ from disttrain.sdk.errors import (
     TimedOut,
     Unreachable,
 )
-from disttrain.sdk.job import Happening, Job, Worker
+from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.log_lines import LogLine
-from disttrain.sdk.updates import Happened, JobGone, JobSeen, Tick, Update
+from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 
 __all__ = [
-    "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "FieldError", "Happened", "Happening", "Invalid", "Job", "JobGone",
-    "JobSeen", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "Worker",
+    "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "FieldError", "EventOccurred", "Event", "Invalid", "Job", "JobDeleted",
+    "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "Worker",
 ]  # fmt: skip

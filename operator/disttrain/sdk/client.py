@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 from disttrain.sdk import errors, logs, paths, updates
 from disttrain.sdk.drill.faults import Faults
 from disttrain.sdk.drill.runner import Drill
-from disttrain.sdk.drill.state import Order
-from disttrain.sdk.job import Happening, Job, Worker
+from disttrain.sdk.drill.state import DrillOptions
+from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport
-from disttrain.sdk.updates import JobGone, JobSeen, Update
+from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain.sdk.watching import Sight, Watch
 from disttrain_contract import names
 from disttrain_contract.env import ResumePolicy
@@ -141,9 +141,9 @@ class Client:
         state = "unknown"
         with closing(self.watch(name, tick=0.5)) as stream:
             for update in stream:
-                if isinstance(update, JobGone):
+                if isinstance(update, JobDeleted):
                     return None
-                if isinstance(update, JobSeen):
+                if isinstance(update, JobUpdated):
                     state = update.job.state
                     if until(update.job):
                         return update.job
@@ -156,7 +156,7 @@ class Client:
         found = self._send("GET", paths.core(job.namespace, "pods"), query=paths.of_job(job.name)).get("items") or ()
         return sorted((Worker(raw) for raw in found), key=lambda worker: worker.index)
 
-    def events(self, job: Job) -> Sequence[Happening]:
+    def events(self, job: Job) -> Sequence[Event]:
         """About the job, and warnings about its pods; oldest first."""
         path = paths.core(job.namespace, "events")
         raws = [
@@ -164,7 +164,7 @@ class Client:
             for query in (paths.about(job.uid), paths.POD_WARNINGS)
             for raw in self._send("GET", path, query=query).get("items") or ()
         ]
-        found = (Happening(raw) for raw in raws)
+        found = (Event(raw) for raw in raws)
         return sorted((e for e in found if updates.concerns(e, job)), key=lambda e: str(e.time))
 
     def claim(self, job: Job) -> Mapping[str, Any] | None:
@@ -214,7 +214,9 @@ class Client:
                 self.wait(name, until=lambda seen: seen.uid != job.uid, timeout=timeout)
         return job
 
-    def drill(self, name: str, order: Order, say: Callable[[str], None] = lambda line: None) -> Iterator[DrillResult]:
+    def drill(
+        self, name: str, order: DrillOptions, say: Callable[[str], None] = lambda line: None
+    ) -> Iterator[DrillResult]:
         """Break something on purpose, and see the job recover: a result for each repetition."""
         yield from Drill(self, Faults(self._transport), order, say).run(name)
 

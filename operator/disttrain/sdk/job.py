@@ -69,7 +69,7 @@ class Job:
         """The condition of that type."""
         return next((c for c in self.status.conditions or () if c.type == kind), None)
 
-    def holds(self, kind: str) -> bool:
+    def is_condition_true(self, kind: str) -> bool:
         """Whether that condition is True."""
         found = self.condition(kind)
         return found is not None and found.status == "True"
@@ -77,12 +77,12 @@ class Job:
     @property
     def succeeded(self) -> bool:
         """It reached its end."""
-        return self.holds("Succeeded")
+        return self.is_condition_true("Succeeded")
 
     @property
     def failed(self) -> bool:
         """It will not be tried again."""
-        return self.holds("Failed")
+        return self.is_condition_true("Failed")
 
     @property
     def finished(self) -> bool:
@@ -92,7 +92,7 @@ class Job:
     @property
     def suspended(self) -> bool:
         """Its workers are gone and it waits for a resume."""
-        return self.holds("Suspended")
+        return self.is_condition_true("Suspended")
 
     @property
     def workers(self) -> int:
@@ -105,9 +105,9 @@ class Job:
         return int(self.spec.get("standby") or 0)
 
     @property
-    def seats(self) -> tuple[int, ...]:
+    def members(self) -> tuple[int, ...]:
         """Group position → worker index of the pod that holds it now."""
-        return tuple(self.status.seats or range(self.workers))
+        return tuple(self.status.members or range(self.workers))
 
     @property
     def processes(self) -> int:
@@ -122,7 +122,7 @@ class Job:
     def can_have_run(self, worker: int, rank: int) -> bool:
         """Whether that pod's log can hold lines of the rank. Places move when a standby takes one, or the group shrinks: then any pod may have had
         it."""
-        moved = self.standby > 0 or self.seats != tuple(range(self.workers))
+        moved = self.standby > 0 or self.members != tuple(range(self.workers))
         return moved or worker == rank // self.processes
 
 
@@ -208,7 +208,7 @@ def unschedulable(status: Raw) -> str:
 
 
 @dataclass(frozen=True)
-class Happening:
+class Event:
     """A Kubernetes Event about the job or one of its pods."""
 
     raw: Raw

@@ -148,7 +148,7 @@ class Following:
     def __init__(self, transport: Transport, job: Job, selection: Selection) -> None:
         self._transport = transport
         self._job = job
-        self._seats = job.seats
+        self._seats = job.members
         self._selection = selection
         self._read: dict[str, str] = {}
         """Pod name → UID of the one that is being read."""
@@ -178,7 +178,7 @@ class Following:
                 case Job():
                     heard, finished = (time.monotonic(), True) if found.finished else (heard, finished)
                     yield from self._moved(found)
-                case JobGone():
+                case JobDeleted():
                     heard, finished = time.monotonic(), True
                 case None:
                     pass
@@ -189,7 +189,7 @@ class Following:
 
     def _moved(self, job: Job) -> Iterator[LogLine]:
         """Another pod may have a rank of interest now."""
-        before, self._seats = self._seats, job.seats
+        before, self._seats = self._seats, job.members
         if self._seats != before:
             for worker in self._workers.values():
                 self._awaited.add(worker.uid)
@@ -226,15 +226,15 @@ class Following:
 
 
 @dataclass(frozen=True, slots=True)
-class JobGone:
+class JobDeleted:
     """It was deleted."""
 
 
-Heard = LogLine | Worker | Job | JobGone | None
+Heard = LogLine | Worker | Job | JobDeleted | None
 
 
 def _job(sight: Sight) -> Heard:
-    return JobGone() if sight.change is Change.GONE else Job(sight.raw)
+    return JobDeleted() if sight.change is Change.GONE else Job(sight.raw)
 
 
 def _worker(sight: Sight) -> Heard:

@@ -7,31 +7,31 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from disttrain.sdk import errors, paths
-from disttrain.sdk.job import Happening, Job
+from disttrain.sdk.job import Event, Job
 from disttrain.sdk.merging import Merge
 from disttrain.sdk.transport import Transport
 from disttrain.sdk.watching import Change, Sight, Watch
 
 
 @dataclass(frozen=True, slots=True)
-class JobSeen:
+class JobUpdated:
     """The job as it is now."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
-class JobGone:
+class JobDeleted:
     """Somebody deleted it."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
+class EventOccurred:
     """An event about the job, or a warning about one of its pods."""
 
-    event: Happening
+    event: Event
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Tick:
     """Nothing has come for a while."""
 
 
-Update = JobSeen | JobGone | Happened | Tick
+Update = JobUpdated | JobDeleted | EventOccurred | Tick
 
 
 class IfAllowed:
@@ -61,7 +61,7 @@ class IfAllowed:
 
 def follow(transport: Transport, job: Job, tick: float) -> Iterator[Update]:
     """From now until the job is deleted; the caller stops earlier when it has seen enough."""
-    yield JobSeen(job)
+    yield JobUpdated(job)
     merge: Merge[Update | None] = Merge()
     one = {"fieldSelector": f"metadata.name={job.name}"}
     merge.add(Watch(transport, paths.jobs(job.namespace), one, known=[dict(job.raw)]), _job_update)
@@ -72,7 +72,7 @@ def follow(transport: Transport, job: Job, tick: float) -> Iterator[Update]:
     try:
         for update in stream:
             yield update or Tick()
-            if isinstance(update, JobGone):
+            if isinstance(update, JobDeleted):
                 return
     finally:
         merge.close()
@@ -80,17 +80,17 @@ def follow(transport: Transport, job: Job, tick: float) -> Iterator[Update]:
 
 def _job_update(sight: Sight) -> Update:
     job = Job(sight.raw)
-    return JobGone(job) if sight.change is Change.GONE else JobSeen(job)
+    return JobDeleted(job) if sight.change is Change.GONE else JobUpdated(job)
 
 
 def _event_update(sight: Sight, job: Job) -> Update | None:
-    event = Happening(sight.raw)
+    event = Event(sight.raw)
     if sight.change is Change.GONE or not concerns(event, job):  # events are deleted after an hour
         return None
-    return Happened(event)
+    return EventOccurred(event)
 
 
-def concerns(event: Happening, job: Job) -> bool:
+def concerns(event: Event, job: Job) -> bool:
     """About the job or a pod of it, in this life of its name."""
     kind, _, name = event.about.partition("/")
     if kind == "Pod":

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Heard:
+class AgentStatus:
     """What is known of a pod's agent."""
 
     report: Report | None = None
@@ -104,14 +104,14 @@ class AgentHub:
         """How long everybody who dials has been let in soon: only since then does it mean something that somebody was never heard."""
         return 0.0 if self._leading_since is None else self._clock() - max(self._leading_since, self._kept_waiting)
 
-    def report_of(self, pod_uid: str) -> Heard:
+    def report_of(self, pod_uid: str) -> AgentStatus:
         """What is known of this pod's agent now."""
         record = self._records.get(pod_uid)
         if record is None:
-            return Heard()
+            return AgentStatus()
         now = self._clock()
         age = now - record.heard
-        return Heard(
+        return AgentStatus(
             report=record.report,
             report_age=now - record.arrived if record.report is not None else None,
             connected=record.connection is not None and age <= LEASE_SECONDS,

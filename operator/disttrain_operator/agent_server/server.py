@@ -50,7 +50,7 @@ class _Guest(SSLProtocol):
         super().connection_lost(exc)
 
 
-class StreamServer:
+class AgentServer:
     """Serves a hub."""
 
     def __init__(self, hub: AgentHub, tls: ssl.SSLContext | None) -> None:

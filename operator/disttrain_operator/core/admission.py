@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from disttrain_contract.messages import Checkpoint
-from disttrain_operator.core.model import Claim, Job, World
+from disttrain_operator.core.model import Claim, Job, JobSnapshot
 
 OUR_NAME = "disttrain.dev/operator"
 WRITABLE = frozenset({"ReadWriteOnce", "ReadWriteMany", "ReadWriteOncePod"})
@@ -21,7 +21,7 @@ class Refusal:
     """True: the job starts by itself when the cause is gone."""
 
 
-def refusal(world: World) -> Refusal | None:
+def refusal(world: JobSnapshot) -> Refusal | None:
     """The first thing that stands in the way."""
     job, claim = world.job, world.claim
     if job.invalid is not None:
@@ -67,7 +67,7 @@ def as_granted(job: Job, claim: Claim | None) -> Job:
     return replace(job, spec=replace(job.spec, claim=replace(wanted, access_modes=claim.access_modes)))
 
 
-def too_small(world: World, made: Checkpoint | None) -> str | None:
+def too_small(world: JobSnapshot, made: Checkpoint | None) -> str | None:
     """A sentence when the claim cannot hold the checkpoints that are to be kept, judged by the size of the newest one."""
     claim, keep = world.claim, world.job.spec.keep
     if made is None or claim is None or claim.capacity_bytes is None or not made.bytes:

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import conditions
-from disttrain_operator.core.conditions import Type
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Recovery, Spec, Status
 
 SAME_ERROR_LIMIT = 3
@@ -47,7 +47,7 @@ def progressed(spec: Spec, status: Status, now: datetime) -> bool:
     last = status.last_recovery
     if last is None:
         return True
-    return last.recover_seconds is not None and (spec.tells_steps or _has_run(status, SHORT_RUN, now))
+    return last.recover_seconds is not None and (spec.reports_steps or _has_run(status, SHORT_RUN, now))
 
 
 _REPEATABLE = frozenset({FailureClass.CODE, FailureClass.NON_FINITE})
@@ -102,5 +102,5 @@ def _committed(status: Status) -> int:
 
 def _has_run(status: Status, length: timedelta, now: datetime) -> bool:
     """The present incarnation, all of it."""
-    running = conditions.find(status.conditions, Type.RUNNING)
+    running = conditions.find(status.conditions, ConditionType.RUNNING)
     return running is not None and running.status == "True" and now - running.since >= length

@@ -10,7 +10,7 @@ MAX_MESSAGE = 4096
 """Long enough for a sentence and a traceback's last line; the API server's own limit is 32768."""
 
 
-class Type(StrEnum):
+class ConditionType(StrEnum):
     """The condition types, in the order in which they are shown."""
 
     ADMITTED = "Admitted"
@@ -37,7 +37,7 @@ class Type(StrEnum):
 class Condition:
     """metav1.Condition."""
 
-    type: Type
+    type: ConditionType
     status: str
     reason: str
     message: str
@@ -48,19 +48,26 @@ class Condition:
 Conditions = tuple[Condition, ...]
 
 
-def find(conditions: Conditions, kind: Type) -> Condition | None:
+def find(conditions: Conditions, kind: ConditionType) -> Condition | None:
     """The condition of that type."""
     return next((c for c in conditions if c.type == kind), None)
 
 
-def is_true(conditions: Conditions, kind: Type) -> bool:
+def is_true(conditions: Conditions, kind: ConditionType) -> bool:
     """Whether it is there and True."""
     found = find(conditions, kind)
     return found is not None and found.status == "True"
 
 
-def put(
-    conditions: Conditions, kind: Type, holds: bool, reason: str, message: str, *, generation: int, now: datetime
+def set_condition(
+    conditions: Conditions,
+    kind: ConditionType,
+    holds: bool,
+    reason: str,
+    message: str,
+    *,
+    generation: int,
+    now: datetime,
 ) -> Conditions:
     """Set one condition. `since` moves only when the status flips; an equal condition is returned unchanged."""
     status = "True" if holds else "False"
@@ -75,9 +82,9 @@ def put(
         observed_generation=generation,
     )
     rest = {c.type: c for c in conditions} | {kind: new}
-    return tuple(rest[t] for t in Type if t in rest)
+    return tuple(rest[t] for t in ConditionType if t in rest)
 
 
-def drop(conditions: Conditions, kind: Type) -> Conditions:
+def remove_condition(conditions: Conditions, kind: ConditionType) -> Conditions:
     """Without that type."""
     return tuple(c for c in conditions if c.type != kind)

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from disttrain_contract.drill import OF_A_RANK, DrillReport, Fault, Strike
+from disttrain_contract.drill import RANK_FAULTS, DrillReport, DrillRequest, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign, DeletePod
-from disttrain_operator.core.conditions import Type, is_true
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.failure import Found
-from disttrain_operator.core.model import Drilled, Job, Recovery, Status, World
+from disttrain_operator.core.model import Drilled, Job, JobSnapshot, Recovery, Status
 
 KEPT = 16
 """Results of `disttrain drill` that stay in the status. Those of `spec.drill` are as few, and all stay."""
@@ -36,7 +36,7 @@ _EXPECTED_CLASSES = {
 """The failures that each fault can cause in its pod."""
 
 
-def due(world: World, status: Status) -> Drilled | None:
+def due(world: JobSnapshot, status: Status) -> Drilled | None:
     """The next planned fault, when the job trains beyond its step, or is about to."""
     planned = [d for d in status.drills if d.incarnation is not None]
     rest = world.job.spec.drills[len(planned) :]
@@ -45,7 +45,7 @@ def due(world: World, status: Status) -> Drilled | None:
     if not _has_current_progress(world):
         return None
     chosen, seen = rest[0], status.progress
-    ahead = world.steps_per_second * AHEAD_SECONDS if chosen.fault in OF_A_RANK else 0.0
+    ahead = world.steps_per_second * AHEAD_SECONDS if chosen.fault in RANK_FAULTS else 0.0
     if seen is None or seen.step + ahead < chosen.at_step or seen.step == seen.total_steps:
         return None
     pod = group.pod_of_rank(world, chosen.rank)
@@ -67,17 +67,17 @@ def under_way(status: Status) -> Drilled | None:
     return next((d for d in status.drills if d.incarnation == status.incarnation and d.cause is None), None)
 
 
-def strike(world: World) -> Iterator[DeletePod | Assign]:
+def strike(world: JobSnapshot) -> Iterator[DeletePod | Assign]:
     """Make the drill that the status holds. Asked for at every pass until the failure is there; hearing it twice changes nothing."""
     job, drill = world.job, under_way(world.job.status)
-    pod = next((p for p in group.members(world).values() if drill is not None and p.name == drill.pod), None)
+    pod = next((p for p in group.member_pods(world).values() if drill is not None and p.name == drill.pod), None)
     if drill is None or drill.injected or drill.rank is None or pod is None or pod.deleting:
         return
     if drill.fault is Fault.KILL_POD:
         yield DeletePod(pod.name, pod.uid, force=True)
     elif (members := group.membership(world)) is not None:
-        place = next(at for at, member in group.members(world).items() if member is pod)
-        told = Strike(drill.fault, drill.rank, drill.step)
+        place = next(at for at, member in group.member_pods(world).items() if member is pod)
+        told = DrillRequest(drill.fault, drill.rank, drill.step)
         yield Assign(
             pod.uid,
             Assignment(
@@ -86,7 +86,7 @@ def strike(world: World) -> Iterator[DeletePod | Assign]:
         )
 
 
-def apply_report(world: World, status: Status) -> Status:
+def apply_report(world: JobSnapshot, status: Status) -> Status:
     """Update the pending drill with what its agent reports: that it has injected the fault, or that it cannot."""
     drill = under_way(status)
     report = _find_report(world, drill) if drill is not None else None
@@ -99,7 +99,7 @@ def apply_report(world: World, status: Status) -> Status:
     return status
 
 
-def apply_failure(world: World, status: Status, cause: Found) -> Status:
+def apply_failure(world: JobSnapshot, status: Status, cause: Found) -> Status:
     """Decide whether the pending drill was injected, given the failure that ends its incarnation."""
     drill = under_way(status)
     if drill is None or drill.injected:
@@ -118,7 +118,7 @@ def fault_of(job: Job, status: Status, cause: Found) -> str | None:
     if announced is None or (announced.incarnation, announced.pod) != (status.incarnation, cause.pod):
         return None
     # These faults are announced seconds before their step, and the rank may fail by itself in that time.
-    unrelated = announced.fault in OF_A_RANK and cause.failure_class not in _EXPECTED_CLASSES[announced.fault]
+    unrelated = announced.fault in RANK_FAULTS and cause.failure_class not in _EXPECTED_CLASSES[announced.fault]
     return None if unrelated else announced.fault
 
 
@@ -167,14 +167,14 @@ def _close_if_over(drill: Drilled, incarnation: int, status: Status) -> Drilled:
 
 def _cancel(drill: Drilled, reason: str) -> Drilled:
     # Agents confirm the signals that they send. A deletion or a partition may have begun without being detected yet.
-    return replace(drill, injected=False if drill.fault in OF_A_RANK else None, cause=reason[:MAX_CAUSE])
+    return replace(drill, injected=False if drill.fault in RANK_FAULTS else None, cause=reason[:MAX_CAUSE])
 
 
 def _update(status: Status, old: Drilled, new: Drilled) -> Status:
     return replace(status, drills=tuple(new if drill is old else drill for drill in status.drills))
 
 
-def _find_report(world: World, drill: Drilled) -> DrillReport | None:
+def _find_report(world: JobSnapshot, drill: Drilled) -> DrillReport | None:
     report = next((pod.report for pod in group.seated(world) if pod.name == drill.pod), None)
     if report is None or report.incarnation != drill.incarnation or report.drill is None:
         return None
@@ -183,25 +183,29 @@ def _find_report(world: World, drill: Drilled) -> DrillReport | None:
     return report.drill if matches else None
 
 
-def _is_evidence(world: World, drill: Drilled, cause: Found) -> bool:
+def _is_evidence(world: JobSnapshot, drill: Drilled, cause: Found) -> bool:
     """Return whether a failure shows that a fault was injected although no agent has confirmed it."""
     if cause.pod != drill.pod:
         return False
     if drill.fault is Fault.KILL_POD and any(pod.name == drill.pod and pod.deleting for pod in world.pods):
         return True
     # Only an agent from an older release sends a signal without reporting it.
-    if drill.fault in OF_A_RANK and (cause.rank != drill.rank or _find_report(world, drill) is not None):
+    if drill.fault in RANK_FAULTS and (cause.rank != drill.rank or _find_report(world, drill) is not None):
         return False
     return cause.failure_class in _EXPECTED_CLASSES.get(drill.fault, ())
 
 
-def _has_current_progress(world: World) -> bool:
+def _has_current_progress(world: JobSnapshot) -> bool:
     """After a resize or a resume, `status.progress` is from the previous group until the new one finishes a step."""
-    reports = (pod.report for pod in group.members(world).values() if pod.report is not None)
+    reports = (pod.report for pod in group.member_pods(world).values() if pod.report is not None)
     return any(r.incarnation == world.job.status.incarnation and r.progress is not None for r in reports)
 
 
 def _trains(status: Status) -> bool:
     last = status.last_recovery
     recovered = last is None or last.recover_seconds is not None
-    return recovered and is_true(status.conditions, Type.RUNNING) and not is_true(status.conditions, Type.RESTARTING)
+    return (
+        recovered
+        and is_true(status.conditions, ConditionType.RUNNING)
+        and not is_true(status.conditions, ConditionType.RESTARTING)
+    )

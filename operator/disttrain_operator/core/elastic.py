@@ -12,8 +12,8 @@ from disttrain_operator.core import conditions, group, progress, timing
 from disttrain_operator.core import membership as seating
 from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Plan
-from disttrain_operator.core.conditions import Type
-from disttrain_operator.core.model import Pod, Status, World
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 GROW_AFTER = timedelta(seconds=10)
 """A group that has just formed is left alone for this long. To form again costs every rank a few steps' time, and a pod that has
@@ -33,13 +33,13 @@ class Resize:
     at: datetime
 
 
-def resize(world: World, status: Status, now: datetime) -> Resize | None:
+def resize(world: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """None: the group has the size that it should have, or that it can have."""
     job = world.job
     if status.finished:
         return None  # it is about to end
-    seats = group.seats(job)
-    running = conditions.is_true(status.conditions, Type.RUNNING)
+    seats = group.member_indices(job)
+    running = conditions.is_true(status.conditions, ConditionType.RUNNING)
     if len(seats) > job.spec.workers:
         fails = progress.checkpoint_problem(world) is not None  # then there is nothing to wait for
         waits = running and job.spec.resize_rewinds and not fails and not _just_saved(world, status)
@@ -53,25 +53,25 @@ def resize(world: World, status: Status, now: datetime) -> Resize | None:
     return None if timing.is_held(status, now) else _gathered(world, status, now)
 
 
-def _remaining(world: World, seats: tuple[int, ...]) -> tuple[int, ...]:
+def _remaining(world: JobSnapshot, seats: tuple[int, ...]) -> tuple[int, ...]:
     """Who is there has the state, so it stays before who is not."""
-    there = {p.index for p in group.members(world).values() if group.is_ready(p)}
+    there = {p.index for p in group.member_pods(world).values() if group.is_ready(p)}
     first = group.whole(world, tuple(i for i in seats if i in there))
     return (*first, *(i for i in seats if i not in first))[: world.job.spec.workers]
 
 
-def _grown(world: World, status: Status, now: datetime) -> Resize | None:
+def _grown(world: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """All workers again, or after a while as many as there are."""
-    seats, members, absent = group.seats(world.job), group.members(world).values(), group.absent(world.job)
+    seats, members, absent = group.member_indices(world.job), group.member_pods(world).values(), group.absent(world.job)
     if not absent or len(members) < len(seats) or not all(group.is_ready(p) for p in members):
         return None
-    if world.job.spec.tells_steps and progress.latest(world) is None:
+    if world.job.spec.reports_steps and progress.latest(world) is None:
         return None  # it builds, or reads its state, and would begin that anew
     if world.job.spec.resize_rewinds and not _just_saved(world, status):
         return None
     if world.job.spec.meets_seldom and not _just_met(world, status):
         return None
-    spare, running = seating.spares(world, members)[:absent], conditions.find(status.conditions, Type.RUNNING)
+    spare, running = seating.spares(world, members)[:absent], conditions.find(status.conditions, ConditionType.RUNNING)
     wider = group.whole(world, (*seats, *spare))
     if len(wider) <= len(seats) or running is None:
         return None
@@ -83,28 +83,28 @@ def _grown(world: World, status: Status, now: datetime) -> Resize | None:
     return Resize(wider, max(timing.due(running.since, wait, now), now + timedelta(seconds=max(0.0, left))))
 
 
-def _just_met(world: World, status: Status) -> bool:
+def _just_met(world: JobSnapshot, status: Status) -> bool:
     """Such ranks tell their step at meetings only, and this pass is the first to hear of it, or its write is still due."""
     new, old = status.progress, world.job.status.progress
     return new is not None and (old is None or new.step != old.step)
 
 
-def _just_saved(world: World, status: Status) -> bool:
+def _just_saved(world: JobSnapshot, status: Status) -> bool:
     """This pass is the first to see the newest commit, or its write is still due. Where a resize runs the steps since then again, they are
     fewest now."""
     new, old = status.checkpoint, world.job.status.checkpoint
     return new is not None and (old is None or (new.incarnation, new.step) != (old.incarnation, old.step))
 
 
-def _gathered(world: World, status: Status, now: datetime) -> Resize | None:
+def _gathered(world: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Those that are there, when somebody is not and enough are. Where nobody may be missing, a standby that is there takes the place of a pod
     that does not come."""
-    job, members = world.job, group.members(world)
+    job, members = world.job, group.member_pods(world)
     if any(_saves(p) for p in world.pods):
         return None
     here = {place: p for place, p in members.items() if group.is_ready(p)}
     late = [p for place, p in members.items() if place not in here]
-    ready = conditions.find(status.conditions, Type.WORKERS_READY)
+    ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     ready_ones = (*(p.index for p in here.values()), *seating.spares(world, here.values()))
     least = job.spec.min_workers
     if least is None:
@@ -112,12 +112,12 @@ def _gathered(world: World, status: Status, now: datetime) -> Resize | None:
         seats = seats if set(seats) <= set(ready_ones) else ()
     else:
         seats = group.whole(world, ready_ones[: job.spec.workers])
-    if len(here) == len(group.seats(job)) or not seats or len(seats) < (least or 1) or ready is None:
+    if len(here) == len(group.member_indices(job)) or not seats or len(seats) < (least or 1) or ready is None:
         return None
     if any(seating.patience(p) > 0 for p in late):
         return None  # its stream comes back, or it will be lost
     at = timing.due(ready.since, GATHER, now)
-    ran = conditions.find(status.conditions, Type.RUNNING)
+    ran = conditions.find(status.conditions, ConditionType.RUNNING)
     if not progress.has_run(status) or (ran is not None and ran.reason == "Starting"):  # resumed: all pods are new
         known = [p.agent.known_seconds for p in world.pods if p.index in seats and p.agent is not None]
         left = min(GATHER.total_seconds() - min(known), GROW_PARTLY_AFTER.total_seconds() - max(known))
@@ -132,13 +132,13 @@ def _saves(pod: Pod) -> bool:
     return there and pod.report is not None and pod.report.state is AgentState.RUNNING
 
 
-def resized(world: World, status: Status, seats: tuple[int, ...], now: datetime) -> Plan:
+def resized(world: JobSnapshot, status: Status, seats: tuple[int, ...], now: datetime) -> Plan:
     """The next incarnation, with these seats."""
     n = status.incarnation + 1
     message = f"resized{seating.moves(world, seats)}; incarnation {n} starts"
-    status = narrate.with_condition(world, status, Type.RUNNING, False, "Resized", message, now)
+    status = narrate.with_condition(world, status, ConditionType.RUNNING, False, "Resized", message, now)
     replacing = seating.replacing(world, seats)
-    told = status.progress.step if status.progress is not None and world.job.spec.tells_steps else None
+    told = status.progress.step if status.progress is not None and world.job.spec.reports_steps else None
     status = replace(
         status,
         incarnation=n,

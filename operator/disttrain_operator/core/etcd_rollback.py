@@ -10,14 +10,14 @@ from datetime import datetime
 from disttrain_operator.core import group, progress
 from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Plan
-from disttrain_operator.core.conditions import Type
-from disttrain_operator.core.model import Pod, World
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import JobSnapshot, Pod
 
 _END = 2**53
 """No job lives to see it: who says so is broken or lies, and Kubernetes could not write down the number behind it."""
 
 
-def ahead(world: World) -> Pod | None:
+def ahead(world: JobSnapshot) -> Pod | None:
     """The pod of the job that has seen the newest incarnation, if that is newer than the status says. An operator whose own sight
     is old sees the same; what it then writes goes over a version that is old, too, and is refused."""
     n = world.job.status.incarnation
@@ -25,16 +25,18 @@ def ahead(world: World) -> Pod | None:
     return max(later, key=lambda p: (_seen(p), -p.index), default=None)
 
 
-def catch_up(world: World, pod: Pod, now: datetime) -> Plan:
+def catch_up(world: JobSnapshot, pod: Pod, now: datetime) -> Plan:
     """The incarnation behind the newest that anybody has seen. As with another size, nobody has failed."""
     seen, status = _seen(pod), progress.fold(world, now)
     message = (
         f"{_who(pod)} is in incarnation {seen}, the status was in {status.incarnation}: the state of the cluster was put back "
         f"to an earlier time; incarnation {seen + 1} starts"
     )
-    status = narrate.with_condition(world, status, Type.RUNNING, False, "StatusPutBack", message, now)
+    status = narrate.with_condition(world, status, ConditionType.RUNNING, False, "StatusPutBack", message, now)
     ran = status.first_run or now  # or it had not come so far
-    status = replace(status, incarnation=seen + 1, seats=group.seats(world.job), restart_after=None, first_run=ran)
+    status = replace(
+        status, incarnation=seen + 1, seats=group.member_indices(world.job), restart_after=None, first_run=ran
+    )
     return Plan(status=status, wake_at=now, reason=message)
 
 
@@ -48,5 +50,5 @@ def _seen(pod: Pod) -> int:
     report = pod.report
     if report is None:
         return 0
-    overtaken_by = report.failure.overtaken_by if report.failure is not None else None
-    return max(report.incarnation, overtaken_by or 0)
+    fenced_by = report.failure.fenced_by if report.failure is not None else None
+    return max(report.incarnation, fenced_by or 0)

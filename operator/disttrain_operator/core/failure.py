@@ -10,10 +10,10 @@ from datetime import datetime, timedelta
 from disttrain_contract import exits, paths
 from disttrain_contract.failures import NEVER_CHARGED, FailureClass
 from disttrain_contract.messages import AgentState, Failure
-from disttrain_contract.stall import ADVICE, Stall, everybody_waits, suspicion
+from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, is_deadlocked
 from disttrain_operator.core import graceful_stop, group
-from disttrain_operator.core.conditions import Type, is_true
-from disttrain_operator.core.model import Exit, Job, Pod, Spec, Verdict, World
+from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.model import ContainerExit, Job, JobSnapshot, Pod, RuleAction, Spec
 from disttrain_operator.core.node_health import SUSPICIOUS
 
 LOST_SECONDS = 7.0
@@ -70,7 +70,7 @@ class Found:
     @property
     def is_victim(self) -> bool:
         """Failed because somebody else did."""
-        waited = self.stall is not None and self.stall.waits
+        waited = self.stall is not None and self.stall.is_waiting
         spread = self.exit_code in VICTIM_CODES and self.failure_class not in _GONE
         return waited or spread or self.failure_class is FailureClass.NETWORK
 
@@ -87,13 +87,13 @@ class Found:
         return not self.is_victim and self.failure_class in SUSPICIOUS
 
 
-def failures(world: World) -> tuple[Found, ...]:
+def failures(world: JobSnapshot) -> tuple[Found, ...]:
     """Every member that has failed in the present incarnation and has not been charged yet. A standby is no member."""
     job, seated = world.job, group.seated(world)
     found = [_of_pod(p, job) for p in seated if p.uid not in job.status.replacing]
     if group_formed(world):
         there = {p.index for p in seated} | set(job.status.finished)
-        found += [_missing(i, job) for i in group.seats(job) if i not in there]
+        found += [_missing(i, job) for i in group.member_indices(job) if i not in there]
     found += [lost(p) for p in gone(world, missed_after(world))]
     return tuple(f for f in found if f is not None)
 
@@ -104,16 +104,16 @@ def is_silent(pod: Pod, seconds: float = LOST_SECONDS) -> bool:
     return pod.exit is None and view is not None and not view.connected and view.silent_seconds >= seconds
 
 
-def gone(world: World, seconds: float = LOST_SECONDS) -> list[Pod]:
+def gone(world: JobSnapshot, seconds: float = LOST_SECONDS) -> list[Pod]:
     """Members that have been silent for so long, and with each the others of its node whose streams were cut: two heartbeats
     of one node differ by up to two seconds, and a group that forms in between would form in vain."""
-    there = group.members(world).values()
+    there = group.member_pods(world).values()
     silent = [p for p in there if is_silent(p, seconds)]
     nodes = {p.node for p in silent if p.node is not None}
     return [p for p in there if p in silent or (p.node in nodes and is_silent(p, 0.0))]
 
 
-def missed_after(world: World) -> float:
+def missed_after(world: JobSnapshot) -> float:
     """How long a member may be silent although no rank has failed. A group that trains does not need our streams: only when
     all who are heard wait for somebody is it the silent one. When nobody is heard, it is we who are cut off."""
     if not group_formed(world):
@@ -121,7 +121,7 @@ def missed_after(world: World) -> float:
     n = world.job.status.incarnation
     heard = [
         p.report
-        for p in group.members(world).values()
+        for p in group.member_pods(world).values()
         if p.agent is not None and p.agent.connected and not p.deleting and not group.is_finished(p, n)
     ]
     waiting = {r.waiting if r is not None and r.incarnation == n else False for r in heard}
@@ -130,38 +130,38 @@ def missed_after(world: World) -> float:
     return UNSEEN_SECONDS if None in waiting else LOST_SECONDS
 
 
-def silence_ends(world: World, now: datetime) -> datetime | None:
+def silence_ends(world: JobSnapshot, now: datetime) -> datetime | None:
     """When the next member counts as lost; no event will announce it."""
     limit = missed_after(world)
     if limit == math.inf:
         return None
-    views = (p.agent for p in group.members(world).values() if p.exit is None)
+    views = (p.agent for p in group.member_pods(world).values() if p.exit is None)
     left = (limit - v.silent_seconds for v in views if v is not None and not v.connected)
     soonest = min((s for s in left if s > 0), default=None)
     return now + timedelta(seconds=soonest) if soonest is not None else None
 
 
-def group_formed(world: World) -> bool:
+def group_formed(world: JobSnapshot) -> bool:
     """Whether the present incarnation has started: then every member matters."""
-    return is_true(world.job.status.conditions, Type.RUNNING)
+    return is_true(world.job.status.conditions, ConditionType.RUNNING)
 
 
-def suspects(world: World) -> tuple[Pod, ...]:
+def suspects(world: JobSnapshot) -> tuple[Pod, ...]:
     """Members that may be dead though nobody has said so yet: stream lost, or shutting down."""
     terminating = {p.uid for p in graceful_stop.find_terminating_members(world)}
     return tuple(
         p
-        for p in group.members(world).values()
+        for p in group.member_pods(world).values()
         if p.exit is None and (p.deleting or p.uid in terminating or p.agent is None or not p.agent.connected)
     )
 
 
-def leaving(world: World) -> tuple[Found, ...]:
+def leaving(world: JobSnapshot) -> tuple[Found, ...]:
     """Members that were told to end while others have their state, and the group can go on at once, with a standby or smaller: nobody waits for
     what they save."""
-    spec, there = world.job.spec, [p for p in group.members(world).values() if p.exit is None]
+    spec, there = world.job.spec, [p for p in group.member_pods(world).values() if p.exit is None]
     stay = sum(group.is_ready(p) for p in there)
-    whole = spec.tells_steps and spec.ranks_per_replica == 1 and not spec.resize_rewinds
+    whole = spec.reports_steps and spec.ranks_per_replica == 1 and not spec.resize_rewinds
     smaller = spec.min_workers is not None and stay >= spec.min_workers
     if not (whole and stay and (smaller or group.standbys(world))):
         return ()
@@ -169,15 +169,15 @@ def leaving(world: World) -> tuple[Found, ...]:
     return tuple(f for f in found if not f.is_victim)  # who only noticed another's end is no cause
 
 
-def last_savers(world: World) -> tuple[Pod, ...]:
+def last_savers(world: JobSnapshot) -> tuple[Pod, ...]:
     """Members on their way out, when no other is left: what they save now is all that remains of the steps since the last checkpoint, and a newer
     group would shut it out. Their grace period bounds it."""
-    there = (p for p in group.members(world).values() if p.exit is None and p.lost is None)
+    there = (p for p in group.member_pods(world).values() if p.exit is None and p.lost is None)
     alive = [p for p in there if p.agent is not None and p.agent.connected]
     return tuple(alive) if all(p.deleting and group.is_active(p, world.job.status.incarnation) for p in alive) else ()
 
 
-def stopped(world: World) -> tuple[Pod, ...]:
+def stopped(world: JobSnapshot) -> tuple[Pod, ...]:
     """Members that were told to end, and nobody has said by whom: of a pod that it evicts the kubelet reports the container first."""
     n = world.job.status.incarnation
     there = (p for p in group.seated(world) if p.lost is None and not p.deleting)
@@ -190,44 +190,46 @@ def _was_stopped(pod: Pod, incarnation: int) -> bool:
     return (r := pod.report) is not None and r.incarnation == incarnation and r.state is AgentState.STOPPED
 
 
-def unexplained(world: World, cause: Found) -> tuple[Pod, ...]:
+def unexplained(world: JobSnapshot, cause: Found) -> tuple[Pod, ...]:
     """The pod of the cause, when all of it was killed at once and the kubelet has not closed the matter: it names an eviction, or the
     shutdown of its node, only together with the pod's last phase."""
     killed = cause.rank is None and cause.failure_class is FailureClass.SIGNAL and cause.exit_code == _KILLED
     return tuple(p for p in group.seated(world) if killed and p.uid == cause.pod_uid and p.lingers)
 
 
-def unheard(world: World) -> tuple[Pod, ...]:
+def unheard(world: JobSnapshot) -> tuple[Pod, ...]:
     """Members whose agents are connected and have not said that anything is wrong."""
     n = world.job.status.incarnation
-    reports = ((p, p.report) for p in group.members(world).values() if p.exit is None)
+    reports = ((p, p.report) for p in group.member_pods(world).values() if p.exit is None)
     return tuple(p for p, r in reports if r is not None and r.incarnation == n and r.state is AgentState.RUNNING)
 
 
 def root_cause(found: tuple[Found, ...]) -> Found:
     """The one to blame: a lost or failed worker before its victims; one that died before one that hung, for a death is a
     fact and a hang a conclusion; of hung ones the most suspicious; then the earliest."""
-    return min(found, key=lambda f: (f.is_victim, suspicion(f.stall) if f.stall else _DIED, -f.seconds_ago, f.index))
+    return min(found, key=lambda f: (f.is_victim, blame_key(f.stall) if f.stall else _DIED, -f.seconds_ago, f.index))
 
 
-def deadlock(world: World) -> Found | None:
+def deadlock(world: JobSnapshot) -> Found | None:
     """All ranks of the group wait for each other, so none of their agents has anybody to blame: the furthest behind stands
     for all. A network that swallows packets looks like this, and ranks that disagree on what to do next."""
     n = world.job.status.incarnation
     members = {
-        at: p for at, p in group.members(world).items() if p.exit is None and p.agent is not None and p.agent.connected
+        at: p
+        for at, p in group.member_pods(world).items()
+        if p.exit is None and p.agent is not None and p.agent.connected
     }
-    reports = [members[at].report if at in members else None for at in range(len(group.seats(world.job)))]
+    reports = [members[at].report if at in members else None for at in range(len(group.member_indices(world.job)))]
     stalls = [
         r.stall if r is not None and r.incarnation == n and r.state is AgentState.RUNNING else None for r in reports
     ]
-    if not group_formed(world) or not everybody_waits(stalls):
+    if not group_formed(world) or not is_deadlocked(stalls):
         return None
-    at, stall = min(((i, s) for i, s in enumerate(stalls) if s is not None), key=lambda found: suspicion(found[1]))
-    pod, tells = members[at], world.job.spec.tells_steps
+    at, stall = min(((i, s) for i, s in enumerate(stalls) if s is not None), key=lambda found: blame_key(found[1]))
+    pod, tells = members[at], world.job.spec.reports_steps
     message = (
-        f"all ranks wait for each other after step {stall.step}, {pod.name} in its {stall.phase.word} phase: "
-        f"the network between the workers loses packets, or ranks disagree on what to do next{_stacks(world.job)}{ADVICE}"
+        f"all ranks wait for each other after step {stall.step}, {pod.name} in its {stall.phase.label} phase: "
+        f"the network between the workers loses packets, or ranks disagree on what to do next{_stacks(world.job)}{HANG_TIMEOUT_HINT}"
         if tells
         else f"no rank has computed or printed anything for {stall.seconds:.0f} s (spec.recovery.hangTimeoutSeconds): they wait "
         "for each other, or for something that does not answer"
@@ -246,16 +248,16 @@ def _stacks(job: Job) -> str:
     return f"; the stacks of all ranks are in {file} and the logs of their pods"
 
 
-def verdict(spec: Spec, found: Found) -> Verdict:
+def verdict(spec: Spec, found: Found) -> RuleAction:
     """The first rule that matches; else by class."""
     if found.failure_class is FailureClass.RUN_CHANGED:
-        return Verdict.FAIL  # No rule applies: the spec is immutable, so every restart would be refused again.
+        return RuleAction.FAIL  # No rule applies: the spec is immutable, so every restart would be refused again.
     for rule in spec.rules:
         if found.exit_code in rule.exit_codes or (rule.reason is not None and rule.reason is found.failure_class):
             return rule.action
     if found.failure_class is FailureClass.ENTRYPOINT:
-        return Verdict.FAIL
-    return Verdict.IGNORE if found.failure_class in NEVER_CHARGED else Verdict.RESTART_GROUP
+        return RuleAction.FAIL
+    return RuleAction.IGNORE if found.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
 def lost(pod: Pod) -> Found:
@@ -279,7 +281,7 @@ def _of_pod(pod: Pod, job: Job) -> Found | None:
     if pod.exit is not None and pod.exit.exit_code == 0:
         return None
     found = _dead(pod, n)
-    if group.is_failed_start_counted(pod, job.status) and verdict(job.spec, found) is not Verdict.FAIL:
+    if group.is_failed_start_counted(pod, job.status) and verdict(job.spec, found) is not RuleAction.FAIL:
         return None
     return found
 
@@ -335,12 +337,12 @@ def why_dead(pod: Pod) -> tuple[FailureClass, str]:
     return _class_of(ended.exit_code, ended.reason), message
 
 
-def _extract_traceback(ended: Exit | None) -> str | None:
+def _extract_traceback(ended: ContainerExit | None) -> str | None:
     """Return the end of the container's log if it holds the frames of a Python traceback."""
     return ended.message if ended is not None and '  File "' in ended.message else None
 
 
-def _of_init(pod: str, name: str, ended: Exit) -> tuple[FailureClass, str]:
+def _of_init(pod: str, name: str, ended: ContainerExit) -> tuple[FailureClass, str]:
     """Its small codes are its own: they mean nothing that our agent's mean."""
     by_signal = ended.exit_code > 128
     code = exits.describe(ended.exit_code) if by_signal else f"exit code {ended.exit_code}"
@@ -355,9 +357,9 @@ def _class_of(exit_code: int, reason: str) -> FailureClass:
     if reason in ("ContainerCannotRun", "StartError", "CreateContainerError"):
         return FailureClass.IMAGE
     match exit_code:
-        case exits.Exit.USER_ERROR:
+        case exits.ExitCode.USER_ERROR:
             return FailureClass.ENTRYPOINT
-        case exits.Exit.STORAGE_ERROR:
+        case exits.ExitCode.STORAGE_ERROR:
             return FailureClass.STORAGE
         case code if code > 128:
             return FailureClass.SIGNAL

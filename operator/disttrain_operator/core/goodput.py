@@ -8,7 +8,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from disttrain_operator.core.conditions import Type, find, is_true
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,30 +42,34 @@ NO_ROOM = frozenset({"Unschedulable", "SchedulingGated"})
 
 
 @dataclass(frozen=True, slots=True)
-class Ledger:
+class GoodputLedger:
     """Seconds by bucket, and what runs since when."""
 
     current: Bucket | None = None
     since: datetime | None = None
     seconds: Mapping[Bucket, float] = field(default_factory=lambda: MappingProxyType({}))
 
-    def add(self, bucket: Bucket, seconds: float) -> Ledger:
+    def add(self, bucket: Bucket, seconds: float) -> GoodputLedger:
         """With more in one bucket."""
         total = round(self.seconds.get(bucket, 0.0) + max(0.0, seconds), 3)
         return replace(self, seconds=MappingProxyType({**self.seconds, bucket: total}))
 
     @property
-    def busy(self) -> float:
+    def active_seconds(self) -> float:
         """All seconds but those for which the user had suspended the job."""
         return sum(s for b, s in self.seconds.items() if b is not Bucket.SUSPENDED)
 
     @property
     def ratio(self) -> float | None:
         """Productive share of them."""
-        return round(self.seconds.get(Bucket.PRODUCTIVE, 0.0) / self.busy, 4) if self.busy > 0 else None
+        return (
+            round(self.seconds.get(Bucket.PRODUCTIVE, 0.0) / self.active_seconds, 4)
+            if self.active_seconds > 0
+            else None
+        )
 
 
-def turn(ledger: Ledger, bucket: Bucket | None, now: datetime) -> Ledger:
+def switch_bucket(ledger: GoodputLedger, bucket: Bucket | None, now: datetime) -> GoodputLedger:
     """Close the running bucket and open another; unchanged when it is the same one."""
     if bucket is ledger.current:
         return ledger
@@ -74,16 +78,16 @@ def turn(ledger: Ledger, bucket: Bucket | None, now: datetime) -> Ledger:
     return replace(ledger, current=bucket, since=now if bucket is not None else None)
 
 
-def detected(ledger: Ledger, late: timedelta, now: datetime) -> Ledger:
+def detected(ledger: GoodputLedger, late: timedelta, now: datetime) -> GoodputLedger:
     """A failure was heard of `late` after it happened: that time was not spent on what was running."""
     if ledger.current is None or ledger.since is None or not late:
         return ledger
     late = min(late, now - ledger.since)
-    closed = turn(ledger, Bucket.DETECTING, now - late)
-    return turn(closed, Bucket.RECOVERING, now)
+    closed = switch_bucket(ledger, Bucket.DETECTING, now - late)
+    return switch_bucket(closed, Bucket.RECOVERING, now)
 
 
-def stalled(ledger: Ledger, before: Checkpoint | None, after: Checkpoint | None, now: datetime) -> Ledger:
+def stalled(ledger: GoodputLedger, before: Checkpoint | None, after: Checkpoint | None, now: datetime) -> GoodputLedger:
     """A commit says how long training has waited in its incarnation: what is new of that was not productive."""
     if after is None or (before is not None and (before.incarnation, before.step) == (after.incarnation, after.step)):
         return ledger  # the same commit, whose seconds the status has rounded
@@ -105,12 +109,12 @@ def stalled(ledger: Ledger, before: Checkpoint | None, after: Checkpoint | None,
 def bucket_of(spec: Spec, status: Status) -> Bucket | None:
     """What this status means for the clock; None when the job is over. A command is taken at its word: while it runs, it trains."""
     conditions = status.conditions
-    if is_true(conditions, Type.SUCCEEDED) or is_true(conditions, Type.FAILED):
+    if is_true(conditions, ConditionType.SUCCEEDED) or is_true(conditions, ConditionType.FAILED):
         return None
-    suspended = find(conditions, Type.SUSPENDED)
+    suspended = find(conditions, ConditionType.SUSPENDED)
     if suspended is not None and suspended.reason in ("Suspended", "Suspending"):
         return Bucket.SUSPENDED
-    running, ready = is_true(conditions, Type.RUNNING), find(conditions, Type.WORKERS_READY)
+    running, ready = is_true(conditions, ConditionType.RUNNING), find(conditions, ConditionType.WORKERS_READY)
     if status.incarnation == 0 or (not running and ready is not None and ready.reason in NO_ROOM):
         return Bucket.QUEUED
     last = status.last_recovery
@@ -118,7 +122,7 @@ def bucket_of(spec: Spec, status: Status) -> Bucket | None:
         return (
             Bucket.RECOMPUTING if last.lost_steps else Bucket.RECOVERING
         )  # lost_steps is known once state is restored
-    if not running or (spec.tells_steps and status.progress is None):
+    if not running or (spec.reports_steps and status.progress is None):
         return Bucket.STARTING
     if status.resized_at_step is not None and status.lost_steps:
         return Bucket.RECOMPUTING

@@ -12,28 +12,28 @@ from disttrain_contract.messages import AgentState, Assignment, Membership
 from disttrain_operator.core import node_health as marks
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
-from disttrain_operator.core.conditions import Type, find, is_true
-from disttrain_operator.core.model import Job, Pod, Status, World
+from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
 
 
-def in_order(job: Job) -> tuple[int, ...]:
+def default_members(job: Job) -> tuple[int, ...]:
     """The seats of a group whose pods are all new: pod i in place i."""
     return tuple(range(job.spec.workers))
 
 
-def seats(job: Job) -> tuple[int, ...]:
+def member_indices(job: Job) -> tuple[int, ...]:
     """Group position → worker index of the pod that holds it."""
-    return job.status.seats or in_order(job)
+    return job.status.seats or default_members(job)
 
 
-def wanted(world: World) -> tuple[int, ...]:
+def desired_indices(world: JobSnapshot) -> tuple[int, ...]:
     """The worker indices that should have a pod: those that have a seat, then the lowest that are free."""
-    job, taken = world.job, seats(world.job)
+    job, taken = world.job, member_indices(world.job)
     more = job.spec.workers + job.spec.standby - len(taken)
     return (*taken, *islice(free(world), max(0, more)))
 
 
-def kept(world: World) -> frozenset[int]:
+def kept(world: JobSnapshot) -> frozenset[int]:
     """Indices whose pod is long gone but for somebody's finalizer. Their names are not free, and may never be: Kueue lifts its own when the
     successor is there."""
     return frozenset(p.index for p in world.pods if is_kept(p))
@@ -45,31 +45,31 @@ def is_kept(pod: Pod) -> bool:
     return over and pod.deleting and pod.finalized and not pod.foreign
 
 
-def free(world: World) -> Iterator[int]:
+def free(world: JobSnapshot) -> Iterator[int]:
     """Indices that a new pod may have beside those of the seats, the lowest first."""
-    held = kept(world).union(seats(world.job))
+    held = kept(world).union(member_indices(world.job))
     return (i for i in count() if i not in held)
 
 
-def together(job: Job, processes: int) -> int:
+def workers_per_replica(job: Job, processes: int) -> int:
     """Workers that hold one replica of the model."""
     ranks = job.spec.ranks_per_replica
     return job.spec.workers_per_replica or ranks // gcd(ranks, processes)
 
 
-def whole(world: World, places: tuple[int, ...]) -> tuple[int, ...]:
+def whole(world: JobSnapshot, places: tuple[int, ...]) -> tuple[int, ...]:
     """As many of these seats as make whole replicas of the model.
 
     Where some are left over, replicas that are whole stay, and of the rest whoever has a part that is needed: a part that no member has
     would have to come from a checkpoint.
     """
     reported = (p.report.processes for p in world.pods if p.report is not None and not p.foreign)
-    size = together(
+    size = workers_per_replica(
         world.job, world.job.spec.processes or max(reported, default=1)
     )  # who was never heard counts as one
     if not len(places) % size:
         return places
-    old, empty = seats(world.job), _emptied(world)
+    old, empty = member_indices(world.job), _emptied(world)
     replicas = [old[at : at + size] for at in range(0, len(old), size)]
     intact = {i for replica in replicas if set(replica) <= set(places) - empty for i in replica}
     waiting = sorted(places, key=lambda i: (i in empty, i not in intact))
@@ -82,7 +82,7 @@ def whole(world: World, places: tuple[int, ...]) -> tuple[int, ...]:
     return tuple(waiting.pop(0) if i is None else i for i in chosen)
 
 
-def _emptied(world: World) -> set[int]:
+def _emptied(world: JobSnapshot) -> set[int]:
     """Whose rank has died, and has not been given its part again: the group has not gone on since."""
     last = world.job.status.last_recovery
     return {p.index for p in world.pods if last is not None and last.restored_step is None and p.name == last.pod}
@@ -90,30 +90,33 @@ def _emptied(world: World) -> set[int]:
 
 def absent(job: Job) -> int:
     """How many workers the group is short of."""
-    return max(0, job.spec.workers - len(seats(job)))
+    return max(0, job.spec.workers - len(member_indices(job)))
 
 
-def seated(world: World) -> tuple[Pod, ...]:
+def seated(world: JobSnapshot) -> tuple[Pod, ...]:
     """The pods that hold a seat, in whatever state they are."""
-    held = frozenset(seats(world.job))
+    held = frozenset(member_indices(world.job))
     return tuple(p for p in world.pods if not p.foreign and p.index in held)
 
 
-def members(world: World) -> dict[int, Pod]:
+def member_pods(world: JobSnapshot) -> dict[int, Pod]:
     """Group position → its pod, without the pods that are on their way out."""
-    doomed, place = frozenset(world.job.status.replacing), {i: at for at, i in enumerate(seats(world.job))}
+    doomed, place = frozenset(world.job.status.replacing), {i: at for at, i in enumerate(member_indices(world.job))}
     found = (p for p in seated(world) if p.uid not in doomed and not is_outdated(p, world.job))
     return {place[p.index]: p for p in sorted(found, key=lambda p: place[p.index])}
 
 
-def unseated(world: World) -> list[Pod]:
+def unseated(world: JobSnapshot) -> list[Pod]:
     """Pods that are wanted but hold no seat, in whatever state they are, by index. Those on their way out are not among them."""
-    doomed, free = frozenset(world.job.status.replacing), frozenset(wanted(world)) - frozenset(seats(world.job))
+    doomed, free = (
+        frozenset(world.job.status.replacing),
+        frozenset(desired_indices(world)) - frozenset(member_indices(world.job)),
+    )
     found = (p for p in world.pods if not p.foreign and p.index in free and p.uid not in doomed)
     return sorted(found, key=lambda p: p.index)
 
 
-def standbys(world: World) -> list[Pod]:
+def standbys(world: JobSnapshot) -> list[Pod]:
     """Those of them that can take a seat now."""
     return [p for p in unseated(world) if is_ready(p)]
 
@@ -136,7 +139,7 @@ def is_failed_start_counted(pod: Pod, status: Status) -> bool:
     workers spend its whole budget on one attempt, without any back-off.
     """
     last, report = status.last_recovery, pod.report
-    if last is None or pod.incarnation > last.incarnation or is_true(status.conditions, Type.RUNNING):
+    if last is None or pod.incarnation > last.incarnation or is_true(status.conditions, ConditionType.RUNNING):
         return False
     if pod.exit is None or not pod.dead or pod.lost is not None or pod.deleting:
         return False
@@ -171,17 +174,17 @@ def is_active(pod: Pod, incarnation: int) -> bool:
     )
 
 
-def membership(world: World) -> Membership | None:
+def membership(world: JobSnapshot) -> Membership | None:
     """The group, once everybody is there. A pure function of job and pods, so it is the same whoever computes it."""
-    job, group = world.job, members(world)
-    if len(group) < len(seats(job)):
+    job, group = world.job, member_pods(world)
+    if len(group) < len(member_indices(job)):
         return None
     if not all(is_ready(p) or is_finished(p, job.status.incarnation) for p in group.values()):
         return None
     leader = group[0]
     if leader.ip is None:
         return None
-    records_run = job.spec.tells_steps and job.spec.claim is not None
+    records_run = job.spec.reports_steps and job.spec.claim is not None
     # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
     if records_run and leader.image_digest is None and job.status.progress is None:
         return None
@@ -195,9 +198,9 @@ def membership(world: World) -> Membership | None:
     )
 
 
-def pod_of_rank(world: World, rank: int) -> Pod | None:
+def pod_of_rank(world: JobSnapshot, rank: int) -> Pod | None:
     """The member that runs it."""
-    found = members(world)
+    found = member_pods(world)
     return found.get(rank // processes_per_worker(found)) if 0 in found else None
 
 
@@ -207,19 +210,19 @@ def processes_per_worker(group: dict[int, Pod]) -> int:
     return report.processes if report is not None else 1
 
 
-def unequal(world: World) -> str | None:
+def unequal(world: JobSnapshot) -> str | None:
     """A sentence when the pods differ in ranks: such a group cannot form."""
-    counts = {p.name: p.report.processes for p in members(world).values() if p.report is not None and is_ready(p)}
+    counts = {p.name: p.report.processes for p in member_pods(world).values() if p.report is not None and is_ready(p)}
     if len(set(counts.values())) <= 1:
         return None
     words = ", ".join(f"{name} has {n}" for name, n in sorted(counts.items()))
     return f"workers differ in their number of processes ({words}): set spec.processesPerWorker or use equal nodes"
 
 
-def assignments(world: World, group: Membership | None) -> Iterator[Assign]:
+def assignments(world: JobSnapshot, group: Membership | None) -> Iterator[Assign]:
     """What each connected agent should do now. An agent that does it already is left alone."""
     job, n, planned = world.job, world.job.status.incarnation, is_planned(world.job.status)
-    for place, pod in members(world).items():
+    for place, pod in member_pods(world).items():
         if is_ready(pod) and not is_active(pod, n):
             join = Assignment(job_uid=job.uid, incarnation=n, membership=group, group_rank=place, planned=planned)
             yield Assign(pod.uid, join)
@@ -230,14 +233,14 @@ def assignments(world: World, group: Membership | None) -> Iterator[Assign]:
 
 def is_planned(status: Status) -> bool:
     """Return whether the current incarnation follows an orderly stop and is not running yet."""
-    running = find(status.conditions, Type.RUNNING)
+    running = find(status.conditions, ConditionType.RUNNING)
     orderly = ("Resized", "StatusPutBack", "GracefulRestart")
     return running is not None and running.status == "False" and running.reason in orderly
 
 
 def is_resized(status: Status) -> bool:
     """The present incarnation began with another size and without a failure, and does not run yet."""
-    running = find(status.conditions, Type.RUNNING)
+    running = find(status.conditions, ConditionType.RUNNING)
     return running is not None and (running.status, running.reason) == ("False", "Resized")
 
 
@@ -253,13 +256,13 @@ def stops(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:
             yield Assign(pod.uid, Assignment(job_uid=job.uid, incarnation=job.status.incarnation, stop=reason))
 
 
-def replacements(world: World, now: datetime) -> Iterator[CreatePod | DeletePod]:
+def replacements(world: JobSnapshot, now: datetime) -> Iterator[CreatePod | DeletePod]:
     """Delete what is dead and charged, or no longer wanted; create what is missing. A name is free only when its old pod is gone.
 
     During a back-off no pod is created, because one that fails at start would be charged at once. Failed pods stay
     until then, so that their logs can be read.
     """
-    job, indices = world.job, frozenset(wanted(world))
+    job, indices = world.job, frozenset(desired_indices(world))
     backing_off = timing.is_held(job.status, now)
     for pod in world.pods:
         if pod.foreign or pod.deleting and not is_stuck(pod):
@@ -270,17 +273,17 @@ def replacements(world: World, now: datetime) -> Iterator[CreatePod | DeletePod]
             yield DeletePod(pod.name, pod.uid, force=is_stuck(pod) or pod.exit is not None)
     if backing_off:
         return
-    held, absent_pods = frozenset(seats(job)), missing(world)
+    held, absent_pods = frozenset(member_indices(job)), missing(world)
     avoid = marks.avoided(world, now) if absent_pods else ()
     for index in absent_pods:
         if index in held or not timing.standby_is_held(job.status, now):
             yield CreatePod(index, job.status.incarnation, avoid)
 
 
-def missing(world: World) -> list[int]:
+def missing(world: JobSnapshot) -> list[int]:
     """Worker indices that should have a pod and have none; the seats first."""
     taken = {p.index for p in world.pods} | set(world.job.status.finished)
-    return [i for i in wanted(world) if i not in taken]
+    return [i for i in desired_indices(world) if i not in taken]
 
 
 def is_stuck(pod: Pod) -> bool:

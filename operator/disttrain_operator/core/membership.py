@@ -7,22 +7,22 @@ from collections.abc import Iterable
 
 from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group
-from disttrain_operator.core.model import Pod, World
+from disttrain_operator.core.model import JobSnapshot, Pod
 
 BUILT_SECONDS = 10.0
 """After which a pod's ranks are taken to be built: the whole group would wait for them."""
 
 
-def after_loss(world: World, doomed: tuple[str, ...]) -> tuple[int, ...]:
+def after_loss(world: JobSnapshot, doomed: tuple[str, ...]) -> tuple[int, ...]:
     """Each seat whose pod is lost goes to the lowest ready standby. A seat for which there is none is given up when the job is
     elastic and enough members are left; else it stays with its worker index, whose pod is made again. What is ready beyond
     that fills a group that has been smaller, since it starts again anyway. Where several workers hold one replica of the model, the
     others of a lost one wait as standbys for it to be whole again."""
-    job, old = world.job, group.seats(world.job)
+    job, old = world.job, group.member_indices(world.job)
     least = job.spec.min_workers
     usable = {
         p.index: p
-        for p in group.members(world).values()
+        for p in group.member_pods(world).values()
         if p.uid not in doomed and (least is None or group.is_ready(p) or patience(p) > 0)
     }
     spare = deque(spares(world, usable.values()))
@@ -34,7 +34,7 @@ def after_loss(world: World, doomed: tuple[str, ...]) -> tuple[int, ...]:
     return group.whole(world, (*kept, *(i for i in (*usable, *spare) if i not in kept))[: job.spec.workers])
 
 
-def spares(world: World, others: Iterable[Pod]) -> list[int]:
+def spares(world: JobSnapshot, others: Iterable[Pod]) -> list[int]:
     """Worker indices of standbys that can sit beside these, the lowest first, behind those that have had time to build their ranks. One
     with another number of processes cannot."""
     counts = {p.report.processes for p in others if p.report is not None}
@@ -49,16 +49,16 @@ def patience(pod: Pod) -> float:
     return failure.LOST_SECONDS - pod.agent.silent_seconds
 
 
-def replacing(world: World, seats: tuple[int, ...], doomed: tuple[str, ...] = ()) -> tuple[str, ...]:
+def replacing(world: JobSnapshot, seats: tuple[int, ...], doomed: tuple[str, ...] = ()) -> tuple[str, ...]:
     """UIDs of the pods to be made again: those of before, the lost ones, and members that lose their seat and cannot be told."""
     left = (p for p in group.seated(world) if p.index not in seats)
     unreachable = (p.uid for p in left if p.exit is not None or group.is_stuck(p))
     return tuple(dict.fromkeys((*world.job.status.replacing, *doomed, *unreachable)))
 
 
-def moves(world: World, seats: tuple[int, ...]) -> str:
+def moves(world: JobSnapshot, seats: tuple[int, ...]) -> str:
     """What becomes different, for people."""
-    job, old = world.job, group.seats(world.job)
+    job, old = world.job, group.member_indices(world.job)
     gone, come = [i for i in old if i not in seats], [i for i in seats if i not in old]
     name = job.name
     pairs = zip(come, gone, strict=False)

@@ -8,14 +8,14 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from math import inf
 
-from disttrain_contract.drill import Announcement, Fault
+from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Progress, Report
 from disttrain_operator.core.conditions import Condition
-from disttrain_operator.core.goodput import Ledger
+from disttrain_operator.core.goodput import GoodputLedger
 
 
-class Verdict(StrEnum):
+class RuleAction(StrEnum):
     """What is done about a failure."""
 
     FAIL = "Fail"
@@ -35,7 +35,7 @@ class CleanPodPolicy(StrEnum):
 class Rule:
     """A recovery rule: matches by exit code or by class."""
 
-    action: Verdict
+    action: RuleAction
     exit_codes: frozenset[int] = frozenset()
     reason: FailureClass | None = None
 
@@ -84,9 +84,9 @@ class Spec:
     claim: ClaimSpec | None = None
     keep: int = 3
     managed_by: str | None = None
-    avoid_marked_nodes: bool = True
+    avoid_unhealthy_nodes: bool = True
     """New pods prefer nodes that have not failed jobs."""
-    tells_steps: bool = True
+    reports_steps: bool = True
     """False: a `command`. All that is known of it is that it runs."""
     meets_seldom: bool = False
     """Ranks train by themselves in between, and a group that ends goes back to its last meeting."""
@@ -207,9 +207,9 @@ class Status:
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
-    found_step: int | None = None
+    inherited_step: int | None = None
     """Where training went on from an earlier job's checkpoint. Set until this job has committed one itself."""
-    found_path: str | None = None
+    inherited_path: str | None = None
     """Where that checkpoint is on the volume."""
     lost_steps: int | None = None
     """What the last stop has cost: set while the job is suspended, when it has failed and all have ended, or when a resized group had to go
@@ -220,7 +220,7 @@ class Status:
     last_recovery: Recovery | None = None
     node_failures: tuple[NodeFailure, ...] = ()
     """The last of them, oldest first: facts, from which all jobs together mark nodes (`marks`)."""
-    goodput: Ledger = field(default_factory=Ledger)
+    goodput: GoodputLedger = field(default_factory=GoodputLedger)
     drills: tuple[Drilled, ...] = ()
     """Oldest first. Those of `spec.drill` among them say how far that plan is carried out."""
 
@@ -240,7 +240,7 @@ class Job:
     invalid: str | None = None
     """The spec cannot be understood (an older or newer CRD): this sentence says why."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
-    drill: Announcement | None = None
+    drill: DrillMarker | None = None
     """A fire drill that somebody has announced."""
     drilled: Drilled | None = None
     """What `disttrain drill` has measured last."""
@@ -259,7 +259,7 @@ class AgentView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Exit:
+class ContainerExit:
     """How the trainer container ended, or why it never ran."""
 
     exit_code: int
@@ -290,7 +290,7 @@ class Pod:
     """Somebody else has to agree before its name is free."""
     grace_seconds: float = 0.0
     """What its containers are given to end, if it is on its way out."""
-    exit: Exit | None = None
+    exit: ContainerExit | None = None
     """Set when the trainer container has ended, or never will begin."""
     ended_seconds: float = 0.0
     """Since that was seen."""
@@ -339,7 +339,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class World:
+class JobSnapshot:
     """Everything a pass has observed about one job."""
 
     job: Job

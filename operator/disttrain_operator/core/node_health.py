@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core.model import NodeFailure, World
+from disttrain_operator.core.model import JobSnapshot, NodeFailure
 
 HALF_LIFE = timedelta(hours=1)
 """Bad hardware breaks the next job within the hour and renews its mark; a node that was rebooted or cut off for a while is
@@ -32,14 +32,14 @@ REMEMBERED = 32
 """Failures that a job keeps, the newest ones: more in eight hours is the program, or a node that is avoided anyway."""
 MAX_AVOIDED = 32
 """Nodes named in a pod, the worst ones: a preference against half the cluster helps nobody."""
-FOR_ALL = SUSPICIOUS | {FailureClass.NODE}
+SHARED_FAILURE_CLASSES = SUSPICIOUS | {FailureClass.NODE}
 """What counts for other jobs, too."""
 EVERY_NODE = "*"
 """Trusted: all nodes. Nothing is steered then."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class NodeScore:
     """What is held against one node."""
 
     node: str
@@ -48,12 +48,12 @@ class Mark:
     last: datetime
 
     @property
-    def steers(self) -> bool:
+    def is_avoided(self) -> bool:
         """New pods avoid the node."""
         return self.score >= STEERS
 
     @property
-    def lasts(self) -> timedelta:
+    def avoided_for(self) -> timedelta:
         """For how long, if nothing more happens."""
         return HALF_LIFE * max(0.0, math.log2(self.score / STEERS)) if self.score > 0 else timedelta(0)
 
@@ -64,37 +64,37 @@ def recorded(known: tuple[NodeFailure, ...], new: NodeFailure, now: datetime) ->
     return (*kept, new)[-REMEMBERED:]
 
 
-def marks(
+def score_nodes(
     jobs: Iterable[tuple[NodeFailure, ...]],
     now: datetime,
     trusted: frozenset[str] = frozenset(),
     own: tuple[NodeFailure, ...] = (),
-) -> list[Mark]:
+) -> list[NodeScore]:
     """All marks, the worst first. `jobs`: what each of them has recorded; `own`: the one that asks. What is a program's fault, if it is not
     the node's, steers that program alone."""
     scores: dict[str, float] = defaultdict(float)
     counts: Counter[str] = Counter()
     last: dict[str, datetime] = {}
-    for failures in (own, *(tuple(f for f in job if f.failure_class in FOR_ALL) for job in jobs)):
+    for failures in (own, *(tuple(f for f in job if f.failure_class in SHARED_FAILURE_CLASSES) for job in jobs)):
         fresh = tuple(f for f in failures if now - f.at < FORGOTTEN)
         for node, score in _of_one_job(fresh, now).items():
             scores[node] += score
         counts.update(f.node for f in fresh)
         for f in fresh:
             last[f.node] = max(last.get(f.node, f.at), f.at)
-    found = [Mark(node, score, counts[node], last[node]) for node, score in scores.items() if score > 0]
+    found = [NodeScore(node, score, counts[node], last[node]) for node, score in scores.items() if score > 0]
     believed = [] if EVERY_NODE in trusted else [m for m in found if m.node not in trusted]
     return sorted(believed, key=lambda m: (-m.score, m.node))
 
 
-def steering(world: World, own: tuple[NodeFailure, ...], now: datetime) -> list[Mark]:
+def steering(world: JobSnapshot, own: tuple[NodeFailure, ...], now: datetime) -> list[NodeScore]:
     """The marks that steer, if the job itself has recorded `own`."""
-    return [m for m in marks(world.others, now, world.trusted, own) if m.steers]
+    return [m for m in score_nodes(world.others, now, world.trusted, own) if m.is_avoided]
 
 
-def avoided(world: World, now: datetime) -> tuple[str, ...]:
+def avoided(world: JobSnapshot, now: datetime) -> tuple[str, ...]:
     """The nodes that new pods of the job should rather not be placed on."""
-    if not world.job.spec.avoid_marked_nodes:
+    if not world.job.spec.avoid_unhealthy_nodes:
         return ()
     return tuple(m.node for m in steering(world, world.job.status.node_failures, now)[:MAX_AVOIDED])
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import VICTIM_SECONDS
+from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS
 from disttrain_operator.core import (
     admission,
     conditions,
@@ -29,12 +29,12 @@ from disttrain_operator.core import drill as fire_drill
 from disttrain_operator.core import etcd_rollback as ahead
 from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Action, CreateClaim, CreateService, Plan
-from disttrain_operator.core.conditions import Type
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import Found
-from disttrain_operator.core.model import Pod, Status, World
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 
-def plan(world: World, now: datetime) -> Plan:
+def plan(world: JobSnapshot, now: datetime) -> Plan:
     """What the job becomes, what to do, what to say, when to look again."""
     decided = _decide(world, now)
     status = decided.status
@@ -48,12 +48,12 @@ def plan(world: World, now: datetime) -> Plan:
         seen = tuple(replace(c, observed_generation=world.job.generation) for c in status.conditions)
         status = replace(status, conditions=seen)
         ledger = goodput.stalled(status.goodput, world.job.status.checkpoint, status.checkpoint, now)
-        status = replace(status, goodput=goodput.turn(ledger, goodput.bucket_of(world.job.spec, status), now))
+        status = replace(status, goodput=goodput.switch_bucket(ledger, goodput.bucket_of(world.job.spec, status), now))
     said = narrate.events(world.job.status, status)
     return replace(decided, status=status, events=decided.events + said)
 
 
-def _decide(world: World, now: datetime) -> Plan:
+def _decide(world: JobSnapshot, now: datetime) -> Plan:
     job, status = world.job, world.job.status
     if job.deleting or job.spec.managed_by not in (None, admission.OUR_NAME):
         return Plan(status=status, reason="not ours to touch")
@@ -77,24 +77,26 @@ def _decide(world: World, now: datetime) -> Plan:
     return _go_on(world, now)
 
 
-def _admit(world: World, now: datetime) -> Plan:
+def _admit(world: JobSnapshot, now: datetime) -> Plan:
     """The first incarnation is written down before anything is made."""
     job, status = world.job, replace(world.job.status, observed_generation=world.job.generation)
     if finish.was_suspended(status):
-        status = narrate.with_condition(world, status, Type.SUSPENDED, False, "Resumed", "resumed", now)
+        status = narrate.with_condition(world, status, ConditionType.SUSPENDED, False, "Resumed", "resumed", now)
     if no := admission.refusal(world):
-        status = narrate.with_condition(world, status, Type.ADMITTED, False, no.reason, no.message, now)
+        status = narrate.with_condition(world, status, ConditionType.ADMITTED, False, no.reason, no.message, now)
         return Plan(status=status, wake_at=now + timing.CLAIM_RETRY if no.waits else None, reason=no.message)
     message = f"{job.spec.workers} workers"
-    status = narrate.with_condition(world, status, Type.ADMITTED, True, "Accepted", f"accepted: {message}", now)
+    status = narrate.with_condition(
+        world, status, ConditionType.ADMITTED, True, "Accepted", f"accepted: {message}", now
+    )
     return Plan(
-        status=replace(status, incarnation=1, start_time=now, seats=group.in_order(job)),
+        status=replace(status, incarnation=1, start_time=now, seats=group.default_members(job)),
         wake_at=now,
         reason=f"start incarnation 1 with {message}",
     )
 
 
-def _failed(world: World, found: tuple[Found, ...], now: datetime) -> Plan:
+def _failed(world: JobSnapshot, found: tuple[Found, ...], now: datetime) -> Plan:
     """Somebody failed: while only victims have spoken, wait for the culprit's word; then charge and restart."""
     cause = failure.root_cause(found)
     if cause.seconds_ago < _WHY_SECONDS and (killed := failure.unexplained(world, cause)):
@@ -106,7 +108,7 @@ def _failed(world: World, found: tuple[Found, ...], now: datetime) -> Plan:
         cause, found = lost[0], (*found, *lost)
     elif cause.is_victim and cause.seconds_ago < _WHY_SECONDS and (ended := failure.stopped(world)):
         return _wait_for(world, ended, cause, now)
-    elif cause.is_victim and cause.seconds_ago < VICTIM_SECONDS and (quiet := failure.unheard(world)):
+    elif cause.is_victim and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS and (quiet := failure.unheard(world)):
         return _any_moment(world, quiet, cause, now) or _wait_for(world, quiet, cause, now)
     if savers := failure.last_savers(world):
         return _wait_for(world, savers, cause, now)
@@ -117,7 +119,7 @@ _WHY_SECONDS = 5.0
 """The kubelet says why it has ended a pod about a second behind the end of its container."""
 
 
-_SETTLE = timedelta(seconds=VICTIM_SECONDS)
+_SETTLE = timedelta(seconds=SECONDARY_FAILURE_DELAY_SECONDS)
 """Also as often as the kubelet looks at its containers."""
 
 
@@ -125,13 +127,13 @@ _MOMENT = timedelta(seconds=0.1)
 """The culprit's word mostly comes within milliseconds of a victim's."""
 
 
-def _wait_for(world: World, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan:
+def _wait_for(world: JobSnapshot, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan:
     plan = _go_on(world, now, acting=False)
     wake = timing.earliest(plan.wake_at, now + _SETTLE)
     return replace(plan, wake_at=wake, reason=_waiting(pods, cause))
 
 
-def _any_moment(world: World, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan | None:
+def _any_moment(world: JobSnapshot, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan | None:
     """Write nothing yet: the word that is awaited would have to wait for that write. None: a moment has gone by, or
     nobody is there whose word grows older."""
     left = _MOMENT - timedelta(seconds=cause.seconds_ago)
@@ -144,20 +146,20 @@ def _waiting(pods: tuple[Pod, ...], cause: Found) -> str:
     return f"{cause.message}; waiting for news of {', '.join(p.name for p in pods)}"
 
 
-def _doomed(world: World, found: tuple[Found, ...]) -> tuple[str, ...]:
+def _doomed(world: JobSnapshot, found: tuple[Found, ...]) -> tuple[str, ...]:
     """Members that cannot be used again: ended, lost, or on their way out. A pod whose ranks failed but whose agent lives stays."""
     gone = {f.pod_uid for f in found if f.failure_class in (FailureClass.NODE, FailureClass.POD)}
     return tuple(p.uid for p in group.seated(world) if p.exit or p.lost or p.deleting or p.uid in gone)
 
 
-def _go_on(world: World, now: datetime, *, acting: bool = True) -> Plan:
+def _go_on(world: JobSnapshot, now: datetime, *, acting: bool = True) -> Plan:
     """Nothing has failed: keep the children there, the group together, the status true."""
     job, status = world.job, progress.fold(world, now)
     present = {p.uid for p in world.pods}
     status = replace(status, replacing=tuple(u for u in status.replacing if u in present))
     status = standby.replaced(world, status, now)
     status = narrate.observed(world, status, now)
-    if len(status.finished) == len(group.seats(job)):
+    if len(status.finished) == len(group.member_indices(job)):
         return finish.succeed(world, status, now)
     if (deadline := _startup(world, status)) is not None and deadline <= now:
         return finish.fail(world, status, now, "StartupDeadlineExceeded", _not_started(world, status))
@@ -193,7 +195,7 @@ def _go_on(world: World, now: datetime, *, acting: bool = True) -> Plan:
     return Plan(status=status, actions=actions, wake_at=wake, reason=_sentence(status, held, saving))
 
 
-def _children(world: World) -> tuple[Action, ...]:
+def _children(world: JobSnapshot) -> tuple[Action, ...]:
     wanted: list[Action] = [] if world.service_exists else [CreateService()]
     claim = world.job.spec.claim
     if claim is not None and claim.size is not None and world.claim is None:
@@ -201,13 +203,13 @@ def _children(world: World) -> tuple[Action, ...]:
     return tuple(wanted)
 
 
-def _startup(world: World, status: Status) -> datetime | None:
+def _startup(world: JobSnapshot, status: Status) -> datetime | None:
     """Only a job that has never run can miss its startup deadline."""
     return None if progress.has_run(status) else timing.startup_deadline(world.job)
 
 
-def _not_started(world: World, status: Status) -> str:
-    ready = conditions.find(status.conditions, Type.WORKERS_READY)
+def _not_started(world: JobSnapshot, status: Status) -> str:
+    ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     because = f": {ready.message}" if ready is not None else ""
     return f"not running within spec.startupDeadlineSeconds ({_seconds(world.job.spec.startup_deadline)} s){because}"
 
@@ -217,10 +219,10 @@ def _sentence(status: Status, held: bool, saving: tuple[Pod, ...]) -> str:
         return f"waiting for the ranks in {', '.join(p.name for p in saving)} to save and exit"
     if held:
         return "backing off before the next incarnation"
-    running = conditions.find(status.conditions, Type.RUNNING)
+    running = conditions.find(status.conditions, ConditionType.RUNNING)
     if running is not None and running.status == "True":
         return running.message
-    ready = conditions.find(status.conditions, Type.WORKERS_READY)
+    ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     return ready.message if ready is not None else "starting"
 
 

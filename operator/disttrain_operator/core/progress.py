@@ -19,10 +19,10 @@ from disttrain_contract.messages import (
 from disttrain_operator.core import budget, group
 from disttrain_operator.core import drill as fire_drill
 from disttrain_operator.core.goodput import Bucket
-from disttrain_operator.core.model import Recovery, Status, WorkerCounts, World
+from disttrain_operator.core.model import JobSnapshot, Recovery, Status, WorkerCounts
 
 
-def fold(world: World, now: datetime) -> Status:
+def fold(world: JobSnapshot, now: datetime) -> Status:
     """The job's status with counts, progress, checkpoint and recovery brought up to what is seen now."""
     status = world.job.status
     current = tuple(_reports(world))
@@ -35,18 +35,18 @@ def fold(world: World, now: datetime) -> Status:
         progress=_progress(status.progress, current),
         checkpoint=_checkpoint(status.checkpoint, tuple(_all_reports(world))),
     )
-    status = _regained(replace(status, found_step=_found(status, current)), current)
-    status = replace(status, found_path=_get_found_path(status, current))
+    status = _regained(replace(status, inherited_step=_found(status, current)), current)
+    status = replace(status, inherited_path=_get_found_path(status, current))
     charges, last = budget.refill(world.job.spec, status, now), _recovered(world, status, current, now)
     drills = fire_drill.results(fire_drill.apply_report(world, status), last, world.job.drilled)
     return replace(status, last_recovery=last, charges=charges, drills=drills)
 
 
-def _finished(world: World) -> tuple[int, ...]:
+def _finished(world: JobSnapshot) -> tuple[int, ...]:
     """A pod that has ended may be removed while others still work: with its node, say."""
     n, known = world.job.status.incarnation, world.job.status.finished
-    seen = {p.index for p in group.members(world).values() if group.is_finished(p, n)}
-    return tuple(i for i in group.seats(world.job) if i in seen or i in known)
+    seen = {p.index for p in group.member_pods(world).values() if group.is_finished(p, n)}
+    return tuple(i for i in group.member_indices(world.job) if i in seen or i in known)
 
 
 def has_run(status: Status) -> bool:
@@ -55,9 +55,9 @@ def has_run(status: Status) -> bool:
     return status.first_run is not None or bool(trained)
 
 
-def counts(world: World) -> WorkerCounts:
+def counts(world: JobSnapshot) -> WorkerCounts:
     """How many workers are how. Standbys are counted apart."""
-    job, pods = world.job, group.members(world).values()
+    job, pods = world.job, group.member_pods(world).values()
     n = job.status.incarnation
     return WorkerCounts(
         desired=0 if job.spec.suspend else job.spec.workers,
@@ -69,41 +69,41 @@ def counts(world: World) -> WorkerCounts:
     )
 
 
-def restored(world: World) -> Restore | None:
+def restored(world: JobSnapshot) -> Restore | None:
     """What the present incarnation started from."""
     return next((r.restore for r in _reports(world) if r.restore is not None), None)
 
 
-def remote_copy(world: World) -> RemoteCopy | None:
+def remote_copy(world: JobSnapshot) -> RemoteCopy | None:
     """What is known of the second tier: the present incarnation's word, rank 0's pod first."""
     return next((r.remote_copy for r in _reports(world) if r.remote_copy is not None), None)
 
 
-def checkpoint_problem(world: World) -> CheckpointProblem | None:
+def checkpoint_problem(world: JobSnapshot) -> CheckpointProblem | None:
     """Why the present incarnation cannot save, if it has tried since its last commit."""
     return next((r.checkpoint_problem for r in _reports(world) if r.checkpoint_problem is not None), None)
 
 
-def has_saved(world: World, status: Status) -> bool:
+def has_saved(world: JobSnapshot, status: Status) -> bool:
     """There is a newer commit than the one that the job knew of."""
     before, made = world.job.status.checkpoint, status.checkpoint
     return made is not None and (before is None or _age(made) > _age(before))
 
 
-def latest(world: World) -> Progress | None:
+def latest(world: JobSnapshot) -> Progress | None:
     """What the present incarnation said last about its training, as it was said."""
     return next((r.progress for r in _reports(world) if r.progress is not None), None)
 
 
-def _reports(world: World) -> Iterator[Report]:
+def _reports(world: JobSnapshot) -> Iterator[Report]:
     """Of the group of the present incarnation, rank 0's pod first."""
-    place = {index: at for at, index in enumerate(group.seats(world.job))}
+    place = {index: at for at, index in enumerate(group.member_indices(world.job))}
     for pod in sorted(group.seated(world), key=lambda p: place[p.index]):
         if (report := pod.report) is not None and report.incarnation == world.job.status.incarnation:
             yield report
 
 
-def _all_reports(world: World) -> Iterator[Report]:
+def _all_reports(world: JobSnapshot) -> Iterator[Report]:
     for pod in world.pods:
         if not pod.foreign and (report := pod.report) is not None:
             yield report
@@ -139,15 +139,15 @@ def _found(status: Status, reports: tuple[Report, ...]) -> int | None:
         return None
     found = {r.restore.source: r.restore.step for r in reports if r.restore is not None}
     stored = (found[source] for source in ("volume", "remote") if source in found)
-    return None if "none" in found else next(stored, status.found_step)
+    return None if "none" in found else next(stored, status.inherited_step)
 
 
 def _get_found_path(status: Status, reports: tuple[Report, ...]) -> str | None:
-    """Return the path of the checkpoint of `found_step`. A restore from memory keeps the known one."""
-    if status.found_step is None:
+    """Return the path of the checkpoint of `inherited_step`. A restore from memory keeps the known one."""
+    if status.inherited_step is None:
         return None
     stored = (r.restore for r in reports if r.restore is not None and r.restore.source in ("volume", "remote"))
-    return next((restore.found_path for restore in stored), status.found_path) or None
+    return next((restore.inherited_path for restore in stored), status.inherited_path) or None
 
 
 def _regained(status: Status, reports: tuple[Report, ...]) -> Status:
@@ -163,7 +163,7 @@ def _regained(status: Status, reports: tuple[Report, ...]) -> Status:
     )
 
 
-def _recovered(world: World, status: Status, reports: tuple[Report, ...], now: datetime) -> Recovery | None:
+def _recovered(world: JobSnapshot, status: Status, reports: tuple[Report, ...], now: datetime) -> Recovery | None:
     last = status.last_recovery
     if last is None or last.incarnation >= status.incarnation:
         return last
@@ -177,9 +177,9 @@ def _recovered(world: World, status: Status, reports: tuple[Report, ...], now: d
     return last
 
 
-def _goes_on(world: World, status: Status, reports: tuple[Report, ...], last: Recovery) -> bool:
+def _goes_on(world: JobSnapshot, status: Status, reports: tuple[Report, ...], last: Recovery) -> bool:
     """A step that is newer than the failure, or the last one; of a command it must do that all its ranks run."""
-    if not world.job.spec.tells_steps:
-        return status.workers.active + status.workers.succeeded == len(group.seats(world.job))
+    if not world.job.spec.reports_steps:
+        return status.workers.active + status.workers.succeeded == len(group.member_indices(world.job))
     seen = next((r.progress for r in reports if r.progress is not None), None)
     return seen is not None and (seen.step > (last.step or 0) or seen.step == seen.total_steps)

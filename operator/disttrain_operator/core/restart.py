@@ -13,9 +13,9 @@ from disttrain_operator.core import membership as seating
 from disttrain_operator.core import node_health as marks
 from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Event, Plan
-from disttrain_operator.core.conditions import Type
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import Found
-from disttrain_operator.core.model import Job, NodeFailure, Recovery, Status, Verdict, World
+from disttrain_operator.core.model import Job, JobSnapshot, NodeFailure, Recovery, RuleAction, Status
 
 MAX_CAUSE = 1000
 MAX_TRACEBACK = 4000
@@ -26,16 +26,16 @@ MAX_AGO = timedelta(seconds=60)
 """An agent's age counter is not trusted beyond that, unless the group has gone on for longer."""
 
 
-def restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
+def restart(world: JobSnapshot, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
     """The plan after a failure. `doomed`: pods that cannot be used again."""
     plan = _restart(world, cause, doomed, now)
     return replace(plan, events=(*plan.events, *_newly_avoided(world, plan.status, now)))
 
 
-def _restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
+def _restart(world: JobSnapshot, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
     spec, status = world.job.spec, fire_drill.apply_failure(world, progress.fold(world, now), cause)
     verdict, before = failure.verdict(spec, cause), status.last_recovery
-    charged = verdict is Verdict.RESTART_GROUP
+    charged = verdict is RuleAction.RESTART_GROUP
     event = _recorded(world.job, status, cause, now)
     progressed = budget.progressed(spec, status, now)
     account = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
@@ -47,7 +47,7 @@ def _restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime)
     )  # fmt: skip
     who = f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
     who = f"fire drill {event.drill}: {who}" if event.drill is not None else who
-    if verdict is Verdict.FAIL:
+    if verdict is RuleAction.FAIL:
         return finish.fail(world, status, now, cause.failure_class, f"{who}: {cause.message}")
     if charged and len(account.charges) > spec.max_failures:
         limit = f"failure {len(account.charges)}, allowed are {spec.max_failures} (spec.recovery.budget.failures)"
@@ -64,11 +64,11 @@ def _restart(world: World, cause: Found, doomed: tuple[str, ...], now: datetime)
     return _next_incarnation(world, status, what, (*doomed, *worn), delay, now)
 
 
-def _worn(world: World, before: Recovery | None, cause: Found) -> tuple[str, ...]:
+def _worn(world: JobSnapshot, before: Recovery | None, cause: Found) -> tuple[str, ...]:
     """The UID of a pod that has failed twice in a row, and not another of its name: a GPU that is gone looks like a bug, and nothing is proven
     until the program has failed in another pod. It stays when it alone has the state of training, and when the fault is outside."""
     known = world.job.status
-    alone = len(group.seats(world.job)) == 1 and known.progress is not None and known.checkpoint is None
+    alone = len(group.member_indices(world.job)) == 1 and known.progress is not None and known.checkpoint is None
     if before is None or before.pod != cause.pod or before.drill is not None or alone:
         return ()
     if cause.is_victim or cause.failure_class is FailureClass.OUTAGE:
@@ -87,10 +87,10 @@ def _both_against_node(status: Status, before: Recovery, event: Recovery, now: d
 
 
 def _against_node(
-    status: Status, event: Recovery, cause: Found, verdict: Verdict, now: datetime
+    status: Status, event: Recovery, cause: Found, verdict: RuleAction, now: datetime
 ) -> tuple[NodeFailure, ...]:
     """What the job holds against nodes from now on. A suspicion that the job's own rules tell to ignore is none."""
-    suspicious = cause.is_suspicious and verdict is not Verdict.IGNORE
+    suspicious = cause.is_suspicious and verdict is not RuleAction.IGNORE
     if cause.node is None or event.drill is not None or not (cause.node_at_fault or suspicious):
         return status.node_failures
     return marks.recorded(status.node_failures, NodeFailure(cause.node, cause.failure_class, _known_at(event)), now)
@@ -101,13 +101,13 @@ def _known_at(failed: Recovery) -> datetime:
     return failed.failed_at + timedelta(seconds=failed.detect_seconds or 0.0)
 
 
-def _newly_avoided(world: World, status: Status, now: datetime) -> Iterator[Event]:
+def _newly_avoided(world: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
     """Said when a mark begins to steer, not at every failure that renews it."""
     before = {m.node for m in marks.steering(world, world.job.status.node_failures, now)}
     for mark in marks.steering(world, status.node_failures, now):
         if mark.node not in before:
             often = "a failure" if mark.failures == 1 else f"{mark.failures} failures"
-            minutes = max(1, round(mark.lasts.total_seconds() / 60))
+            minutes = max(1, round(mark.avoided_for.total_seconds() / 60))
             message = (
                 f"{often} of late on node {mark.node}: for the next {minutes} min new worker pods prefer other nodes"
             )
@@ -136,15 +136,15 @@ def _recorded(job: Job, status: Status, cause: Found, now: datetime) -> Recovery
 
 
 def _next_incarnation(
-    world: World, status: Status, what: str, doomed: tuple[str, ...], delay: timedelta, now: datetime
+    world: JobSnapshot, status: Status, what: str, doomed: tuple[str, ...], delay: timedelta, now: datetime
 ) -> Plan:
     n, kind = status.incarnation + 1, status.last_recovery.failure_class if status.last_recovery else "Unknown"
     after = f" in {int(delay.total_seconds())} s" if delay else ""
     seats = seating.after_loss(world, doomed)
     message = f"{what}{seating.moves(world, seats)}; incarnation {n} starts{after}"
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(world) else "Restarting"
-    status = narrate.with_condition(world, status, Type.RUNNING, False, reason, message, now)
-    status = narrate.with_condition(world, status, Type.RESTARTING, True, kind, message, now)
+    status = narrate.with_condition(world, status, ConditionType.RUNNING, False, reason, message, now)
+    status = narrate.with_condition(world, status, ConditionType.RESTARTING, True, kind, message, now)
     status = replace(
         status,
         incarnation=n,

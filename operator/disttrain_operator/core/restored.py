@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from disttrain_contract.messages import Checkpoint, Restore
 
-Verdict = tuple[bool, str, str]
+ConditionUpdate = tuple[bool, str, str]
 """Of the condition RestoreVerified: status, reason, message."""
 
 
-def verdict(incarnation: int, start: Restore, recorded: Checkpoint | None) -> Verdict | None:
+def verdict(incarnation: int, start: Restore, recorded: Checkpoint | None) -> ConditionUpdate | None:
     """None when there is nothing to say: a fresh start, or `recorded` is a commit made after the restore, so that this
     was judged before."""
     if recorded is not None and recorded.incarnation >= incarnation:

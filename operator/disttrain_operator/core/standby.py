@@ -6,12 +6,12 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_operator.core import failure, group, timing
-from disttrain_operator.core.model import Pod, StandbyTrouble, Status, World
+from disttrain_operator.core.model import JobSnapshot, Pod, StandbyTrouble, Status
 
 MAX_CAUSE = 1000
 
 
-def replaced(world: World, status: Status, now: datetime) -> Status:
+def replaced(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """Standbys that are lost are written down, and made again later. The group goes on as if nothing had happened."""
     lost = [p for p in group.unseated(world) if p.exit is not None or p.lost is not None or p.deleting]
     if not lost:
@@ -37,7 +37,7 @@ def trouble(status: Status, now: datetime) -> tuple[str, str] | None:
     return "StandbyFailing", f"a standby died {often} while it waited, the workers are not affected: {found.cause}"
 
 
-def wake_at(world: World, status: Status, now: datetime) -> datetime | None:
+def wake_at(world: JobSnapshot, status: Status, now: datetime) -> datetime | None:
     """When the next thing is due that no event will announce."""
     if status.standby_trouble is not world.job.status.standby_trouble:
         return now  # written down, not acted upon yet

@@ -9,20 +9,20 @@ from datetime import datetime, timedelta
 from disttrain_contract.messages import AgentState
 from disttrain_operator.core import admission, group, progress, restored, standby, timing
 from disttrain_operator.core.actions import Event
-from disttrain_operator.core.conditions import Condition, Type, drop, find, is_true, put
-from disttrain_operator.core.model import Pod, Status, World
+from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 WARNINGS = frozenset(
     {
-        (Type.ADMITTED, "False"),
-        (Type.RESTARTING, "True"),
-        (Type.FAST_RESTART, "False"),
-        (Type.CHECKPOINTED, "False"),
-        (Type.REMOTE_COPIED, "False"),
-        (Type.RESTORE_VERIFIED, "False"),
-        (Type.STRAGGLER, "True"),
-        (Type.LEARNING, "False"),
-        (Type.FAILED, "True"),
+        (ConditionType.ADMITTED, "False"),
+        (ConditionType.RESTARTING, "True"),
+        (ConditionType.FAST_RESTART, "False"),
+        (ConditionType.CHECKPOINTED, "False"),
+        (ConditionType.REMOTE_COPIED, "False"),
+        (ConditionType.RESTORE_VERIFIED, "False"),
+        (ConditionType.STRAGGLER, "True"),
+        (ConditionType.LEARNING, "False"),
+        (ConditionType.FAILED, "True"),
     }
 )
 """Transitions that somebody should look at."""
@@ -56,14 +56,14 @@ _PAUSE = frozenset({"Suspended", "Suspending"})
 
 
 def with_condition(
-    world: World, status: Status, kind: Type, holds: bool, reason: str, message: str, now: datetime
+    world: JobSnapshot, status: Status, kind: ConditionType, holds: bool, reason: str, message: str, now: datetime
 ) -> Status:
     """Set one condition of the job."""
-    found = put(status.conditions, kind, holds, reason, message, generation=world.job.generation, now=now)
+    found = set_condition(status.conditions, kind, holds, reason, message, generation=world.job.generation, now=now)
     return replace(status, conditions=found)
 
 
-def observed(world: World, status: Status, now: datetime) -> Status:
+def observed(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """The conditions that are seen rather than decided."""
     status = _workers_ready(world, status, now)
     status = _standby_ready(world, status, now)
@@ -76,14 +76,16 @@ def observed(world: World, status: Status, now: datetime) -> Status:
     return _learning(world, status, now)
 
 
-def _workers_ready(world: World, status: Status, now: datetime) -> Status:
-    counts, seats = status.workers, frozenset(group.seats(world.job))
+def _workers_ready(world: JobSnapshot, status: Status, now: datetime) -> Status:
+    counts, seats = status.workers, frozenset(group.member_indices(world.job))
     connected, differ = counts.ready + counts.succeeded, group.unequal(world)
     if connected >= len(seats) and differ is None and group.absent(world.job):
-        return with_condition(world, status, Type.WORKERS_READY, False, "Shrunk", _shrunk(world, status, now), now)
+        return with_condition(
+            world, status, ConditionType.WORKERS_READY, False, "Shrunk", _shrunk(world, status, now), now
+        )
     if connected >= len(seats) and differ is None:
         message = f"all {len(seats)} workers are connected"
-        return with_condition(world, status, Type.WORKERS_READY, True, "WorkersReady", message, now)
+        return with_condition(world, status, ConditionType.WORKERS_READY, True, "WorkersReady", message, now)
     reason, message = (
         _no_volume(world, status, seats, now)
         or _pod_obstacle(world, seats)
@@ -93,15 +95,15 @@ def _workers_ready(world: World, status: Status, now: datetime) -> Status:
         or _not_started(world, seats, now)
         or ("WaitingForWorkers", f"{connected} of {len(seats)} workers are connected")
     )
-    return with_condition(world, status, Type.WORKERS_READY, False, reason, message, now)
+    return with_condition(world, status, ConditionType.WORKERS_READY, False, reason, message, now)
 
 
-def _no_volume(world: World, status: Status, seats: frozenset[int], now: datetime) -> tuple[str, str] | None:
+def _no_volume(world: JobSnapshot, status: Status, seats: frozenset[int], now: datetime) -> tuple[str, str] | None:
     """A StorageClass that binds late makes the volume when the scheduler has found a node; until it is there (for ten minutes, where the class
     cannot make such a volume) nobody says a word about the pod. One that finds no node has words of its own, and its claim waits for it."""
     if world.claim_refused is not None:
         return "ClaimRefused", world.claim_refused
-    claim, before = world.claim, find(status.conditions, Type.WORKERS_READY)
+    claim, before = world.claim, find(status.conditions, ConditionType.WORKERS_READY)
     if claim is None or claim.phase == "Bound" or before is None or before.status == "True":
         return None
     silent = any(p.index in seats and p.node is None and p.waiting is None and not p.foreign for p in world.pods)
@@ -110,7 +112,7 @@ def _no_volume(world: World, status: Status, seats: frozenset[int], now: datetim
     return "WaitingForVolume", f"claim {claim.name} has no volume yet: kubectl describe pvc {claim.name} says why"
 
 
-def _unheard(world: World, seats: frozenset[int]) -> tuple[str, str] | None:
+def _unheard(world: JobSnapshot, seats: frozenset[int]) -> tuple[str, str] | None:
     """An agent dials within a second of its start. Only its own log says what is in its way."""
     name = next((name for name, seconds in _silent(world, seats) if seconds >= AGENT_CALLS), None)
     if name is None:
@@ -122,7 +124,7 @@ def _unheard(world: World, seats: frozenset[int]) -> tuple[str, str] | None:
     )
 
 
-def _not_started(world: World, seats: frozenset[int], now: datetime) -> tuple[str, str] | None:
+def _not_started(world: JobSnapshot, seats: frozenset[int], now: datetime) -> tuple[str, str] | None:
     """The kubelet says ContainerCreating for ever where a Secret is missing or a volume cannot be mounted; why, only the pod's events tell."""
     there = (p for p in world.pods if p.index in seats and not p.foreign and not p.deleting and p.exit is None)
     waiting = (p for p in there if p.agent is None and p.running_seconds is None)
@@ -136,53 +138,53 @@ def _not_started(world: World, seats: frozenset[int], now: datetime) -> tuple[st
     )
 
 
-def unheard_at(world: World, now: datetime) -> datetime | None:
+def unheard_at(world: JobSnapshot, now: datetime) -> datetime | None:
     """When the next such pod is worth a word. No event will tell."""
-    left = (AGENT_CALLS - seconds for _, seconds in _silent(world, frozenset(group.seats(world.job))))
+    left = (AGENT_CALLS - seconds for _, seconds in _silent(world, frozenset(group.member_indices(world.job))))
     return min((now + timedelta(seconds=seconds) for seconds in left if seconds > 0), default=None)
 
 
-def _silent(world: World, seats: frozenset[int]) -> Iterator[tuple[str, float]]:
+def _silent(world: JobSnapshot, seats: frozenset[int]) -> Iterator[tuple[str, float]]:
     """Name of each pod that runs and whose agent was never heard, and for how many seconds."""
     for pod in (p for p in world.pods if p.index in seats and not p.foreign and p.agent is None and p.exit is None):
         if pod.running_seconds is not None:
             yield pod.name, pod.running_seconds
 
 
-def _refused(world: World) -> tuple[str, str] | None:
+def _refused(world: JobSnapshot) -> tuple[str, str] | None:
     """The API server's refusal of a pod, as a reason and a message."""
     return ("PodRefused", world.refused) if world.refused is not None else None
 
 
-def _shrunk(world: World, status: Status, now: datetime) -> str:
+def _shrunk(world: JobSnapshot, status: Status, now: datetime) -> str:
     """Why the group is small, as far as it is known."""
     why = standby.trouble(status, now) or _pod_obstacle(world, _free(world)) or _refused(world)
-    goes_on = f"the group goes on with {len(group.seats(world.job))} of {world.job.spec.workers} workers"
+    goes_on = f"the group goes on with {len(group.member_indices(world.job))} of {world.job.spec.workers} workers"
     return f"{goes_on} until more are ready (spec.elastic){f'; {why[1]}' if why is not None else ''}"
 
 
-def _free(world: World) -> frozenset[int]:
-    return frozenset(group.wanted(world)) - frozenset(group.seats(world.job))
+def _free(world: JobSnapshot) -> frozenset[int]:
+    return frozenset(group.desired_indices(world)) - frozenset(group.member_indices(world.job))
 
 
-def _standby_ready(world: World, status: Status, now: datetime) -> Status:
+def _standby_ready(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """Nothing depends on it but how long the next recovery takes."""
     asked, ready = world.job.spec.standby, status.workers.standby
     if ready is None:
-        return replace(status, conditions=drop(status.conditions, Type.STANDBY_READY))
+        return replace(status, conditions=remove_condition(status.conditions, ConditionType.STANDBY_READY))
     if ready >= asked:
         message = f"{ready} of {asked} standbys are connected"
-        return with_condition(world, status, Type.STANDBY_READY, True, "StandbyReady", message, now)
+        return with_condition(world, status, ConditionType.STANDBY_READY, True, "StandbyReady", message, now)
     reason, message = (
         standby.trouble(status, now)
         or _pod_obstacle(world, _free(world))
         or _refused(world)
         or ("WaitingForStandby", f"{ready} of {asked} standbys are connected")
     )
-    return with_condition(world, status, Type.STANDBY_READY, False, reason, message, now)
+    return with_condition(world, status, ConditionType.STANDBY_READY, False, reason, message, now)
 
 
-def _pod_obstacle(world: World, indices: frozenset[int]) -> tuple[str, str] | None:
+def _pod_obstacle(world: JobSnapshot, indices: frozenset[int]) -> tuple[str, str] | None:
     """What keeps one of these pods from starting."""
     for pod in sorted((p for p in world.pods if p.index in indices), key=lambda p: p.index):
         if pod.foreign and pod.deleting:
@@ -196,24 +198,24 @@ def _pod_obstacle(world: World, indices: frozenset[int]) -> tuple[str, str] | No
     return None
 
 
-def _running(world: World, status: Status, now: datetime) -> Status:
+def _running(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """True once every member of the incarnation has started; it stays so until the incarnation is left."""
-    n, members = status.incarnation, group.members(world).values()
+    n, members = status.incarnation, group.member_pods(world).values()
     started = [p for p in members if group.is_active(p, n) or group.is_finished(p, n) or _failed_in(p, n)]
-    before = find(status.conditions, Type.RUNNING)
+    before = find(status.conditions, ConditionType.RUNNING)
     if before is not None and before.status == "True":
         return replace(status, first_run=status.first_run or before.since)  # an older operator did not write it down
-    if len(started) < len(group.seats(world.job)):
+    if len(started) < len(group.member_indices(world.job)):
         if before is None:
             return with_condition(
-                world, status, Type.RUNNING, False, "NotStarted", "the first incarnation has not started", now
+                world, status, ConditionType.RUNNING, False, "NotStarted", "the first incarnation has not started", now
             )
         return status
     message = f"incarnation {n} runs on {len(started)} workers"
-    status = with_condition(world, status, Type.RUNNING, True, "Running", message, now)
+    status = with_condition(world, status, ConditionType.RUNNING, True, "Running", message, now)
     status = replace(status, first_run=status.first_run or now)
-    if is_true(status.conditions, Type.RESTARTING):
-        status = with_condition(world, status, Type.RESTARTING, False, "Recovered", message, now)
+    if is_true(status.conditions, ConditionType.RESTARTING):
+        status = with_condition(world, status, ConditionType.RESTARTING, False, "Recovered", message, now)
     return status
 
 
@@ -222,7 +224,7 @@ def _failed_in(pod: Pod, n: int) -> bool:
     return report is not None and report.incarnation == n and report.state is AgentState.FAILED
 
 
-def _update_fast_restart(world: World, status: Status, now: datetime) -> Status:
+def _update_fast_restart(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report pods, standbys included, whose fork server is unavailable."""
     pods = [p for p in world.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None]
     errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
@@ -230,26 +232,26 @@ def _update_fast_restart(world: World, status: Status, now: datetime) -> Status:
         _, name, error = errors[0]
         others = f" and {len(errors) - 1} more" if len(errors) > 1 else ""
         message = f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
-        return with_condition(world, status, Type.FAST_RESTART, False, "ForkServerUnavailable", message, now)
+        return with_condition(world, status, ConditionType.FAST_RESTART, False, "ForkServerUnavailable", message, now)
     # An agent that has not reconnected yet, for example after an operator restart, may still have the problem.
     unknown = not pods or any(p.ip is not None and not group.is_ready(p) for p in pods)
-    if unknown or find(status.conditions, Type.FAST_RESTART) is None:
+    if unknown or find(status.conditions, ConditionType.FAST_RESTART) is None:
         return status
     message = "no pod reports a problem with its fork server"
-    return with_condition(world, status, Type.FAST_RESTART, True, "ForkServerRecovered", message, now)
+    return with_condition(world, status, ConditionType.FAST_RESTART, True, "ForkServerRecovered", message, now)
 
 
-def _checkpointed(world: World, status: Status, now: datetime) -> Status:
+def _checkpointed(world: JobSnapshot, status: Status, now: datetime) -> Status:
     problem = progress.checkpoint_problem(world)
     if world.job.spec.claim is None or problem is None:
         return committed(world, status, now)
     message = f"step {problem.step} could not be saved, training goes on: {problem.message}"
-    return with_condition(world, status, Type.CHECKPOINTED, False, problem.reason, message, now)
+    return with_condition(world, status, ConditionType.CHECKPOINTED, False, problem.reason, message, now)
 
 
-def committed(world: World, status: Status, now: datetime) -> Status:
+def committed(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """That nobody complains is no success: ranks of a new incarnation may not have tried. Only a newer commit ends a problem."""
-    said = find(status.conditions, Type.CHECKPOINTED)
+    said = find(status.conditions, ConditionType.CHECKPOINTED)
     fails = said is not None and said.status == "False"
     if world.job.spec.claim is None or status.checkpoint is None or progress.checkpoint_problem(world) is not None:
         return status
@@ -257,29 +259,29 @@ def committed(world: World, status: Status, now: datetime) -> Status:
         return status
     message = "the newest checkpoint is in status.checkpoint.lastCommitted"
     if warning := admission.too_small(world, status.checkpoint):
-        return with_condition(world, status, Type.CHECKPOINTED, True, "ClaimTooSmall", warning, now)
-    return with_condition(world, status, Type.CHECKPOINTED, True, "Committed", message, now)
+        return with_condition(world, status, ConditionType.CHECKPOINTED, True, "ClaimTooSmall", warning, now)
+    return with_condition(world, status, ConditionType.CHECKPOINTED, True, "Committed", message, now)
 
 
-def _remote_copied(world: World, status: Status, now: datetime) -> Status:
+def _remote_copied(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """The newest word of the agents; a job without a second tier has no such condition."""
     said = progress.remote_copy(world)
     if said is None:
         return status
     if said.reason:
         message = f"step {said.step} is not copied to {said.url}, training goes on: {said.message}"
-        return with_condition(world, status, Type.REMOTE_COPIED, False, said.reason, message, now)
+        return with_condition(world, status, ConditionType.REMOTE_COPIED, False, said.reason, message, now)
     message = f"step {said.step} is at {said.url} as {said.digest[:19]}…, read back and verified"
-    return with_condition(world, status, Type.REMOTE_COPIED, True, "Copied", message, now)
+    return with_condition(world, status, ConditionType.REMOTE_COPIED, True, "Copied", message, now)
 
 
-def _restore_verified(world: World, status: Status, now: datetime) -> Status:
+def _restore_verified(world: JobSnapshot, status: Status, now: datetime) -> Status:
     start = progress.restored(world)
     said = restored.verdict(status.incarnation, start, world.job.status.checkpoint) if start is not None else None
-    return with_condition(world, status, Type.RESTORE_VERIFIED, *said, now) if said is not None else status
+    return with_condition(world, status, ConditionType.RESTORE_VERIFIED, *said, now) if said is not None else status
 
 
-def _straggler(world: World, status: Status, now: datetime) -> Status:
+def _straggler(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """Rank 0 names it, and has made sure of it; a condition appears only when there was one."""
     said = progress.latest(world)
     if said is None:
@@ -288,49 +290,53 @@ def _straggler(world: World, status: Status, now: datetime) -> Status:
         pod = group.pod_of_rank(world, slow.rank)
         where = f" on {pod.name} (node {pod.node or '?'})" if pod is not None else ""
         message = f"rank {slow.rank}{where} takes {slow.factor:g} times as long as the median rank for its own part of a step: all wait for it"
-        return with_condition(world, status, Type.STRAGGLER, True, "SlowRank", message, now)
-    if find(status.conditions, Type.STRAGGLER) is None:
+        return with_condition(world, status, ConditionType.STRAGGLER, True, "SlowRank", message, now)
+    if find(status.conditions, ConditionType.STRAGGLER) is None:
         return status
-    return with_condition(world, status, Type.STRAGGLER, False, "NoStraggler", "all ranks are about equally fast", now)
+    return with_condition(
+        world, status, ConditionType.STRAGGLER, False, "NoStraggler", "all ranks are about equally fast", now
+    )
 
 
-def _learning(world: World, status: Status, now: datetime) -> Status:
+def _learning(world: JobSnapshot, status: Status, now: datetime) -> Status:
     """Steps advance, and training changes nothing: only a person knows whether that is meant. A condition appears only when it was so."""
     said = progress.latest(world)
     if said is None:
         return status
-    if said.still_since is not None:
+    if said.unchanged_since is not None:
         message = (
-            f"not one bit of the parameters has changed since step {said.still_since}, though steps advance: the learning rate or all "
+            f"not one bit of the parameters has changed since step {said.unchanged_since}, though steps advance: the learning rate or all "
             "gradients are 0, updates are too small for the parameters' precision, or every step overflows"
         )
-        return with_condition(world, status, Type.LEARNING, False, "WeightsStandStill", message, now)
-    if find(status.conditions, Type.LEARNING) is None or not said.changes:
+        return with_condition(world, status, ConditionType.LEARNING, False, "WeightsStandStill", message, now)
+    if find(status.conditions, ConditionType.LEARNING) is None or not said.parameters_changed:
         return status
-    return with_condition(world, status, Type.LEARNING, True, "WeightsChange", "training changes the parameters", now)
+    return with_condition(
+        world, status, ConditionType.LEARNING, True, "WeightsChange", "training changes the parameters", now
+    )
 
 
 def state(status: Status) -> str:
     """One word for the printer column, from the conditions."""
     held = {c.type: c for c in status.conditions if c.status == "True"}
-    if Type.FAILED in held:
+    if ConditionType.FAILED in held:
         return "Failed"
-    if Type.SUCCEEDED in held:
+    if ConditionType.SUCCEEDED in held:
         return "Succeeded"
-    suspended = find(status.conditions, Type.SUSPENDED)
+    suspended = find(status.conditions, ConditionType.SUSPENDED)
     if suspended is not None and suspended.reason in ("Suspended", "Suspending"):
         return suspended.reason
-    admitted = find(status.conditions, Type.ADMITTED)
+    admitted = find(status.conditions, ConditionType.ADMITTED)
     if admitted is not None and admitted.status == "False":
         return admitted.reason
-    if Type.RUNNING in held:
+    if ConditionType.RUNNING in held:
         return "Running"
     if group.is_resized(status):
         return "Resizing"
-    ready = find(status.conditions, Type.WORKERS_READY)
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
     if ready is not None and ready.status == "False" and ready.reason not in QUIET:
         return ready.reason
-    return "Restarting" if Type.RESTARTING in held else "Starting"
+    return "Restarting" if ConditionType.RESTARTING in held else "Starting"
 
 
 def events(old: Status, new: Status) -> tuple[Event, ...]:
@@ -340,17 +346,17 @@ def events(old: Status, new: Status) -> tuple[Event, ...]:
 
 
 def _is_news(old: Condition | None, new: Condition) -> bool:
-    if new.reason in EVENTLESS or (new.reason in _PAUSE and new.type is not Type.SUSPENDED):
+    if new.reason in EVENTLESS or (new.reason in _PAUSE and new.type is not ConditionType.SUSPENDED):
         return False
     if old is None:
         return True
     return (old.status, old.reason) != (new.status, new.reason) or (
-        new.type is Type.RESTARTING and old.message != new.message
+        new.type is ConditionType.RESTARTING and old.message != new.message
     )
 
 
 def _event(condition: Condition) -> Event:
     warning = (condition.type, condition.status) in WARNINGS or (
-        condition.type in (Type.WORKERS_READY, Type.STANDBY_READY) and condition.status == "False"
+        condition.type in (ConditionType.WORKERS_READY, ConditionType.STANDBY_READY) and condition.status == "False"
     )
     return Event(condition.reason, condition.message, warning)

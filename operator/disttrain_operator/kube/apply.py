@@ -32,7 +32,7 @@ from disttrain_operator.kube.observe_pod import pod as observe_pod
 from disttrain_operator.manifests import claim, pod, service
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
-from disttrain_operator.manifests.pod import Stream
+from disttrain_operator.manifests.pod import AgentEndpoint
 
 AT_ONCE = 8
 """Requests of one pass under way: a quarter of all connections, so that a job of a thousand workers does not keep the others waiting."""
@@ -65,7 +65,7 @@ class Applier:
     cache: Cache
     lookups: Lookups
     assign: Callable[[str, Assignment], object]
-    stream: Callable[[], Stream]
+    stream: Callable[[], AgentEndpoint]
     clock: Callable[[], float] = time.monotonic
 
     def tell(self, actions: Iterable[Action]) -> None:
@@ -131,7 +131,7 @@ class Applier:
     async def _create_pod(self, job: Job, wanted: CreatePod, now: datetime) -> None:
         index = wanted.index
         try:
-            body = pod.pod(job, index, wanted.incarnation, self.stream(), wanted.avoid)
+            body = pod.build_pod(job, index, wanted.incarnation, self.stream(), wanted.avoid)
             made = await self.api.create(PODS, body)
         except AlreadyExists:
             made = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))

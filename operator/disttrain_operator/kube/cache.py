@@ -104,7 +104,9 @@ class Cache:
             if known is not None and known.job.uid != uid:
                 self._key_of_job.pop(known.job.uid, None)
                 self._node_failures.pop(known.job.uid, None)
-            self._jobs[key] = seen = SeenJob(observe.job(found, known.job if known is not None else None), version)
+            self._jobs[key] = seen = SeenJob(
+                observe.parse_job(found, known.job if known is not None else None), version
+            )
             self._key_of_job[uid] = key
             self._take_failures(seen.job)
         return key

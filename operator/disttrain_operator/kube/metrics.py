@@ -20,7 +20,7 @@ from disttrain_operator.core.model import Status
 FAST = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 RECOVERY = (0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800)
 
-TABLE: tuple[tuple[str, type, str, tuple[str, ...]], ...] = (
+METRIC_DEFINITIONS: tuple[tuple[str, type, str, tuple[str, ...]], ...] = (
     ("reconcile", Counter, "Passes.", ("result",)),
     ("reconcile_duration_seconds", Histogram, "How long a pass takes.", ()),
     ("workqueue_depth", Gauge, "Jobs that wait for a pass.", ()),
@@ -54,7 +54,7 @@ class Metrics:
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
-        self._all = {name: self._make(name, kind, text, found) for name, kind, text, found in TABLE}
+        self._all = {name: self._make(name, kind, text, found) for name, kind, text, found in METRIC_DEFINITIONS}
         self._refresh: list[Callable[[], None]] = []
         for kind in FailureClass:  # Prometheus sees no increase in a series that is born with a value
             self.count("job_recoveries", str(kind), by=0)

@@ -14,7 +14,7 @@ from disttrain.api.schema import MAX_SECONDS
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DrillResult
 from disttrain_contract import labels, names
-from disttrain_contract.drill import Fault, read_announcement
+from disttrain_contract.drill import Fault, parse_drill_marker
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import (
     Claim,
@@ -24,8 +24,8 @@ from disttrain_operator.core.model import (
     Job,
     PlannedDrill,
     Rule,
+    RuleAction,
     Spec,
-    Verdict,
 )
 from disttrain_operator.manifests import drills, quantity, raw, status
 from disttrain_operator.manifests import pod as pod_manifest
@@ -39,16 +39,16 @@ DEFAULTS = Spec(workers=1)
 MOST_VALUES = 10_000
 MOST_SPEC = 256 * 1024
 """Characters of a spec as JSON. Every operator has all jobs in memory, those too that wait: a few hundred of 1.4 MB would end it for everybody."""
-ANYWHERE = pod_manifest.Stream(url="")
+ANYWHERE = pod_manifest.AgentEndpoint(url="")
 
 
-def job(found: Raw, known: Job | None = None) -> Job:
+def parse_job(found: Raw, known: Job | None = None) -> Job:
     """A DistTrainJob. What cannot be understood is said in `invalid`; the rest of it is read as well as it can be.
     `known`, an earlier sight, spares reading a spec again that is still the same (and keeping it twice)."""
     meta, spec = raw.obj(found, "metadata"), raw.obj(found, "spec")
     name = raw.text(meta, "name") or ""
     said = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
-    drill, drilled = read_announcement(said), _drilled(said)
+    drill, drilled = parse_drill_marker(said), _drilled(said)
     if known is not None and known.uid == meta.get("uid") and known.raw_spec == spec:
         return replace(
             known,
@@ -103,7 +103,7 @@ def _drilled(said: str | None) -> Drilled | None:
 def _rendered(seen: Job) -> Job:
     """A spec that cannot become a pod is found here, before anything is made."""
     try:
-        pod_manifest.pod(seen, 0, 1, ANYWHERE)
+        pod_manifest.build_pod(seen, 0, 1, ANYWHERE)
     except SpecError as error:
         return replace(seen, invalid=str(error))
     return seen
@@ -146,8 +146,8 @@ def _spec(spec: Raw, name: str) -> Spec:
         claim=_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
         keep=raw.integer(checkpoint, "keep") or 3,
         managed_by=raw.text(spec, "managedBy"),
-        avoid_marked_nodes=recovery.get("avoidMarkedNodes") is not False,
-        tells_steps=raw.text(spec, "entrypoint") is not None,
+        avoid_unhealthy_nodes=recovery.get("avoidUnhealthyNodes") is not False,
+        reports_steps=raw.text(spec, "entrypoint") is not None,
         ranks_per_replica=(raw.integer(cut, "tensor") or 1) * (raw.integer(raw.obj(cut, "pipeline"), "stages") or 1),
         workers_per_replica=raw.integer(raw.obj(cut, "pipeline"), "stages") if cut.get("shard") == "hybrid" else None,
         meets_seldom=_method(spec) not in (None, "allReduce"),
@@ -170,9 +170,9 @@ def _planned(spec: Raw) -> Iterator[PlannedDrill]:
 def _rules(recovery: Raw) -> Iterator[Rule]:
     for rule in raw.objects(recovery, "rules"):
         action, reason = rule.get("action"), rule.get("onReason")
-        if action in set(Verdict):
+        if action in set(RuleAction):
             yield Rule(
-                action=Verdict(action),
+                action=RuleAction(action),
                 exit_codes=frozenset(c for c in raw.items(rule, "onExitCodes") if isinstance(c, int)),
                 reason=FailureClass(reason) if reason in set(FailureClass) else None,
             )

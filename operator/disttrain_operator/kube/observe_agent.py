@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
-from disttrain_operator.agent_server.hub import Heard
-from disttrain_operator.core.conditions import Type, is_true
+from disttrain_operator.agent_server.hub import AgentStatus
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.model import AgentView, Job, Pod
 
@@ -14,7 +14,7 @@ REDIAL_SECONDS = LEASE_SECONDS + 4.0
 """How long agents get to dial a new leader before their silence means something."""
 
 
-def agent(heard: Heard) -> AgentView | None:
+def build_agent_view(heard: AgentStatus) -> AgentView | None:
     """None until its first report. Ages are brought up to now: clocks of two machines are never compared."""
     report = heard.report
     if report is None:
@@ -30,7 +30,7 @@ def never_heard(job: Job, pod: Pod, open_seconds: float) -> AgentView | None:
     """A pod that had an agent before this operator led, and whose agent has not dialled: it has been silent since. Without
     this a node that dies together with the operator on it would be waited for for ever."""
     quiet = open_seconds - REDIAL_SECONDS
-    had_agent = is_true(job.status.conditions, Type.RUNNING) or pod.uid in job.status.replacing
+    had_agent = is_true(job.status.conditions, ConditionType.RUNNING) or pod.uid in job.status.replacing
     if quiet <= 0 or pod.exit is not None or pod.ip is None or not had_agent:
         return None
     return AgentView(report=Report(incarnation=0, state=AgentState.IDLE), connected=False, silent_seconds=quiet)

@@ -8,7 +8,7 @@ from typing import Any
 
 from disttrain_contract import labels, messages, names
 from disttrain_contract.messages import Report
-from disttrain_operator.core.model import Exit, Pod
+from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
 
@@ -76,10 +76,10 @@ def _inits(state: Raw) -> Iterator[tuple[str, Raw]]:
         yield raw.text(container, "name") or "?", raw.obj(container, "state")
 
 
-def _exit(state: Raw) -> Exit | None:
+def _exit(state: Raw) -> ContainerExit | None:
     """From the container, which never restarts; else from the init container that kept it from starting; else from the phase."""
     if _overran(state):
-        return Exit(
+        return ContainerExit(
             exit_code=1, reason="Evicted", message=(raw.text(state, "message") or "")[:MAX_MESSAGE], overran=True
         )
     ended = raw.obj(raw.obj(_container(state), "state"), "terminated")
@@ -87,22 +87,24 @@ def _exit(state: Raw) -> Exit | None:
         message = raw.text(ended, "message") or ""
         report = _last_words(message)
         code = raw.integer(ended, "exitCode")
-        return Exit(
+        return ContainerExit(
             exit_code=code if code is not None else 1,
             reason=raw.text(ended, "reason") or "",
             message="" if report is not None else _drop_agent_output(message)[-MAX_MESSAGE:],
             report=report,
         )
     if state.get("phase") == "Succeeded":
-        return Exit(exit_code=0, reason="Completed")
+        return ContainerExit(exit_code=0, reason="Completed")
     if (failed := _failed_init(state)) is not None:
         return failed
     if state.get("phase") == "Failed":
-        return Exit(exit_code=1, reason=raw.text(state, "reason") or "", message=raw.text(state, "message") or "")
+        return ContainerExit(
+            exit_code=1, reason=raw.text(state, "reason") or "", message=raw.text(state, "message") or ""
+        )
     return None
 
 
-def _failed_init(state: Raw) -> Exit | None:
+def _failed_init(state: Raw) -> ContainerExit | None:
     """Only of a pod that has failed: one that runs beside the trainer (a sidecar) is started again by the kubelet. A pod with a
     reason of its own was ended by that, and its init container with it."""
     if state.get("phase") != "Failed" or raw.text(state, "reason") or "running" in raw.obj(_container(state), "state"):
@@ -113,7 +115,7 @@ def _failed_init(state: Raw) -> Exit | None:
         return None
     name, how = min(failed, key=lambda f: raw.text(f[1], "finishedAt") or "")  # it takes those that run beside it along
     message = (raw.text(how, "message") or "")[-MAX_MESSAGE:]
-    return Exit(
+    return ContainerExit(
         exit_code=raw.integer(how, "exitCode") or 1, reason=raw.text(how, "reason") or "", message=message, init=name
     )
 

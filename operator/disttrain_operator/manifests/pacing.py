@@ -50,12 +50,12 @@ def _durable(status: Status) -> Status:
     CRD drops, too, or each pass would write it again at once."""
     wordless = tuple(replace(c, message="") for c in status.conditions)
     planned = tuple(replace(d, injected=None) for d in status.drills if d.incarnation is not None)
-    steps = replace(status, progress=None, checkpoint=None, found_step=None, lost_steps=None, resized_at_step=None)
-    return replace(steps, found_path=None, first_run=None, finished=(), drills=planned, conditions=wordless)
+    steps = replace(status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None)
+    return replace(steps, inherited_path=None, first_run=None, finished=(), drills=planned, conditions=wordless)
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class NodeScore:
     """A step that was seen, and when."""
 
     incarnation: int
@@ -67,15 +67,15 @@ class Mark:
 class Pace:
     """Two marks to measure speed from: `base` is old enough, `next_base` takes its place once it is."""
 
-    base: Mark
-    next_base: Mark
+    base: NodeScore
+    next_base: NodeScore
 
 
 def follow(pace: Pace | None, status: Status, now: datetime) -> Pace | None:
     """Take the present step into account. A new incarnation, or a step back, starts afresh."""
     if status.progress is None:
         return None
-    mark = Mark(status.incarnation, status.progress.step, now)
+    mark = NodeScore(status.incarnation, status.progress.step, now)
     if pace is None or pace.base.incarnation != mark.incarnation or mark.step < pace.next_base.step:
         return Pace(mark, mark)
     if now - pace.next_base.at >= SPEED_WINDOW:

@@ -30,7 +30,7 @@ OWN_VOLUMES = frozenset({"checkpoints", "scratch", "shared-memory", "token"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stream:
+class AgentEndpoint:
     """Where agents find the operator."""
 
     url: str
@@ -42,7 +42,7 @@ APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
 """Kubernetes up to 1.30 obeys such annotations: a pod would be less than restricted."""
 
 
-def pod(job: Job, index: int, incarnation: int, stream: Stream, avoid: Sequence[str] = ()) -> Manifest:
+def build_pod(job: Job, index: int, incarnation: int, stream: AgentEndpoint, avoid: Sequence[str] = ()) -> Manifest:
     """Worker `index`, made for `incarnation`, away from nodes that fail jobs. Raises SpecError."""
     template = raw.obj(job.raw_spec, "podTemplate")
     if any(name.startswith(APPARMOR) for name in raw.strings(template, "annotations")):
@@ -70,7 +70,7 @@ def pod(job: Job, index: int, incarnation: int, stream: Stream, avoid: Sequence[
     }
 
 
-def _spec(job: Job, index: int, stream: Stream, template: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
+def _spec(job: Job, index: int, stream: AgentEndpoint, template: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
     name = names.pod_name(job.name, index)
     spec: Manifest = {
         "restartPolicy": "Never",
@@ -158,7 +158,7 @@ def _security(chosen: Mapping[str, Any]) -> Manifest:
     return context
 
 
-def _container(job: Job, pod_name: str, index: int, stream: Stream, template: Mapping[str, Any]) -> Manifest:
+def _container(job: Job, pod_name: str, index: int, stream: AgentEndpoint, template: Mapping[str, Any]) -> Manifest:
     container: Manifest = {
         "name": names.CONTAINER,
         "image": raw.required(job.raw_spec, "image", "spec"),
@@ -190,7 +190,7 @@ def _resources(job: Job) -> Manifest:
     }
 
 
-def shared_memory(job: Job) -> str:
+def shared_memory_size(job: Job) -> str:
     """As asked for; else half the memory limit, for it counts against that limit; else 1Gi (the runtime's own is 64 MiB)."""
     asked = job.raw_spec.get("sharedMemory")
     if isinstance(asked, str | int):
@@ -203,7 +203,7 @@ def _own_volumes(job: Job) -> Iterator[Manifest]:
     if job.spec.claim is not None:
         yield {"name": "checkpoints", "persistentVolumeClaim": {"claimName": job.spec.claim.name}}
     yield {"name": "scratch", "emptyDir": {}}
-    yield {"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": shared_memory(job)}}
+    yield {"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": shared_memory_size(job)}}
     token = {"path": paths.TOKEN_FILE.name, "audience": names.TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS}
     yield {"name": "token", "projected": {"sources": [{"serviceAccountToken": token}]}}
 

@@ -39,7 +39,7 @@ HOME_ENV = {
 """The root file system is read-only and the user id has no entry in /etc/passwd: what libraries ask for is said here."""
 
 
-def run_config(job: Job) -> RunConfig:
+def build_run_config(job: Job) -> RunConfig:
     """The spec in the runtime's words."""
     spec = job.raw_spec
     return RunConfig(
@@ -109,13 +109,13 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         operator_url=operator_url,
         operator_ca=operator_ca,
         checkpoint_mount=str(paths.CHECKPOINT_MOUNT) if job.spec.claim is not None else "",
-        run=run_config(job),
+        run=build_run_config(job),
     ).to_env()
     fixed = {name: _literal(name, value) for name, value in contract.items()}
     fixed |= {name: _from_field(name, path) for name, path in FROM_THE_POD.items()}
     if job.spec.claim is not None:  # for `$(DISTTRAIN_JOB_DIR)` in spec.env: the kubelet knows what stands before it
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
-        if job.spec.tells_steps:
+        if job.spec.reports_steps:
             fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
     defaults = HOME_ENV | {"OMP_NUM_THREADS": str(threads(job)), "PYTHONUNBUFFERED": "1"}
     chosen = {name: _literal(name, value) for name, value in defaults.items()} | _users(job)

@@ -8,9 +8,9 @@ from types import MappingProxyType
 from typing import Any
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import MAX_METRICS, Best, Checkpoint, Ending, Progress
-from disttrain_operator.core.conditions import Condition, Type
-from disttrain_operator.core.goodput import Bucket, Ledger
+from disttrain_contract.messages import MAX_METRICS, BestMetric, Checkpoint, EarlyTermination, Progress
+from disttrain_operator.core.conditions import Condition, ConditionType
+from disttrain_operator.core.goodput import Bucket, GoodputLedger
 from disttrain_operator.core.model import NodeFailure, Recovery, StandbyTrouble, Status, WorkerCounts
 from disttrain_operator.manifests import drills, raw
 from disttrain_operator.manifests.meta import parse_time, rfc3339
@@ -21,8 +21,8 @@ MAX_TEXT = 32768
 """As in the CRD."""
 MAX_WHOLE = 2**53
 """Beyond this JSON readers disagree about integers; an agent that reports more is mistaken."""
-_ORDER = {kind: place for place, kind in enumerate(Type)}
-_TYPES = {str(kind): kind for kind in Type}
+_ORDER = {kind: place for place, kind in enumerate(ConditionType)}
+_TYPES = {str(kind): kind for kind in ConditionType}
 DIGITS = 6
 """Significant digits of measured numbers: `kubectl get` prints what is stored."""
 
@@ -40,15 +40,15 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         completionTime=rfc3339(status.completion_time, fraction=True) if status.completion_time else None,
         restartAfter=rfc3339(status.restart_after, fraction=True) if status.restart_after else None,
         replacing=list(status.replacing) or None,
-        seats=list(status.seats) or None,
+        members=list(status.seats) or None,
         finished=list(status.finished) or None,
         standby=_standby(status.standby_trouble),
         workers=_workers(status.workers),
         progress=_progress(status.progress, eta_seconds) if status.progress else None,
         checkpoint=_present(
             lastCommitted=_checkpoint(status.checkpoint) if status.checkpoint else None,
-            foundStep=_whole(status.found_step),
-            foundPath=status.found_path,
+            inheritedStep=_whole(status.inherited_step),
+            inheritedPath=status.inherited_path,
             lostSteps=_whole(status.lost_steps),
             resizedAtStep=_whole(status.resized_at_step),
         )
@@ -85,14 +85,14 @@ def from_wire(wire: object) -> Status:
         completion_time=parse_time(found.get("completionTime")),
         restart_after=parse_time(found.get("restartAfter")),
         replacing=tuple(u for u in raw.items(found, "replacing") if isinstance(u, str)),
-        seats=_read_seats(raw.items(found, "seats")),
+        seats=_read_seats(raw.items(found, "members")),
         finished=_read_seats(raw.items(found, "finished")),
         standby_trouble=_read_standby(raw.obj(found, "standby")),
         workers=_read_workers(raw.obj(found, "workers")),
         progress=_read_progress(raw.obj(found, "progress")),
         checkpoint=_read_checkpoint(raw.obj(raw.obj(found, "checkpoint"), "lastCommitted")),
-        found_step=raw.integer(raw.obj(found, "checkpoint"), "foundStep"),
-        found_path=raw.text(raw.obj(found, "checkpoint"), "foundPath"),
+        inherited_step=raw.integer(raw.obj(found, "checkpoint"), "inheritedStep"),
+        inherited_path=raw.text(raw.obj(found, "checkpoint"), "inheritedPath"),
         lost_steps=raw.integer(raw.obj(found, "checkpoint"), "lostSteps"),
         resized_at_step=raw.integer(raw.obj(found, "checkpoint"), "resizedAtStep"),
         recoveries=raw.integer(recovery, "count") or 0,
@@ -130,7 +130,7 @@ def _condition(condition: Condition) -> Wire:
 
 
 def _conditions(wire: Mapping[str, Any]) -> Iterator[Condition]:
-    seen: set[Type] = set()
+    seen: set[ConditionType] = set()
     for found in raw.objects(wire, "conditions"):
         since, kind = parse_time(found.get("lastTransitionTime")), _TYPES.get(str(found.get("type")))
         if kind is None or found.get("status") not in ("True", "False", "Unknown") or since is None:
@@ -199,24 +199,26 @@ def _progress(progress: Progress, eta_seconds: int | None) -> Wire:
     )
 
 
-def _best(best: Best | None) -> Wire | None:
+def _best(best: BestMetric | None) -> Wire | None:
     if best is None or measured(best.value) is None:
         return None
     return {"metric": best.metric, "value": measured(best.value), "step": _whole(best.step) or 0}
 
 
-def _read_best(wire: Mapping[str, Any]) -> Best | None:
+def _read_best(wire: Mapping[str, Any]) -> BestMetric | None:
     metric, value, step = raw.text(wire, "metric"), raw.number(wire, "value"), raw.integer(wire, "step")
-    return Best(metric=metric, value=value, step=step) if metric and value is not None and step is not None else None
+    return (
+        BestMetric(metric=metric, value=value, step=step) if metric and value is not None and step is not None else None
+    )
 
 
-def _ended(ending: Ending | None) -> Wire | None:
+def _ended(ending: EarlyTermination | None) -> Wire | None:
     return {"reason": ending.reason, "message": ending.message[:MAX_TEXT]} if ending is not None else None
 
 
-def _read_ended(wire: Mapping[str, Any]) -> Ending | None:
+def _read_ended(wire: Mapping[str, Any]) -> EarlyTermination | None:
     reason, message = raw.text(wire, "reason"), raw.text(wire, "message")
-    return Ending(reason=reason, message=message or "") if reason else None
+    return EarlyTermination(reason=reason, message=message or "") if reason else None
 
 
 def _read_progress(wire: Mapping[str, Any]) -> Progress | None:
@@ -265,7 +267,7 @@ def _read_checkpoint(wire: Mapping[str, Any]) -> Checkpoint | None:
     )
 
 
-def _goodput(ledger: Ledger) -> Wire | None:
+def _goodput(ledger: GoodputLedger) -> Wire | None:
     seconds = {f"{bucket}Seconds": ledger.seconds[bucket] for bucket in Bucket if bucket in ledger.seconds}
     found = _present(
         current=str(ledger.current) if ledger.current is not None else None,
@@ -276,11 +278,11 @@ def _goodput(ledger: Ledger) -> Wire | None:
     return found or None
 
 
-def _read_goodput(wire: Mapping[str, Any]) -> Ledger:
+def _read_goodput(wire: Mapping[str, Any]) -> GoodputLedger:
     seconds = {b: s for b in Bucket if (s := raw.number(wire, f"{b}Seconds")) is not None}
     current, since = wire.get("current"), parse_time(wire.get("since"))
     running = Bucket(current) if current in set(Bucket) and since is not None else None
-    return Ledger(running, since if running is not None else None, MappingProxyType(seconds))
+    return GoodputLedger(running, since if running is not None else None, MappingProxyType(seconds))
 
 
 def _recovery(recovery: Recovery | None) -> Wire | None:

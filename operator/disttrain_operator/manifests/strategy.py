@@ -45,7 +45,7 @@ def _synchronization(spec: Mapping[str, Any]) -> Synchronization:
         servers=raw.integer(spec, "servers"),
         every_steps=raw.integer(spec, "everySteps"),
         synchronous_steps=raw.integer(spec, "synchronousSteps"),
-        meet_every_steps=raw.integer(spec, "meetEverySteps"),
+        global_sync_every_steps=raw.integer(spec, "globalSyncEverySteps"),
         max_staleness=raw.integer(spec, "maxStaleness"),
         outer_learning_rate=raw.number(spec, "outerLearningRate"),
         outer_momentum=raw.number(spec, "outerMomentum"),

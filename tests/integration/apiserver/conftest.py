@@ -15,8 +15,8 @@ from support.harness.operator_stage import Stage
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
-    own_apiserver.needed()
-    with own_apiserver.running(tmp_path_factory.mktemp("apiserver")) as made:
+    own_apiserver.require_binaries()
+    with own_apiserver.run_server(tmp_path_factory.mktemp("apiserver")) as made:
         yield made
 
 

@@ -16,14 +16,14 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     """In the place of the one that all other stories share."""
-    own_apiserver.needed()
-    with own_apiserver.running(tmp_path_factory.mktemp("etcd"), members=3) as made:
+    own_apiserver.require_binaries()
+    with own_apiserver.run_server(tmp_path_factory.mktemp("etcd"), members=3) as made:
         yield made
 
 
 async def leader(stage: Stage) -> Member:
     async def found() -> Member | None:
-        return next((m for m in stage.server.members if m.leads()), None)
+        return next((m for m in stage.server.members if m.is_leader()), None)
 
     return await stage.player.until(found)
 
@@ -45,4 +45,4 @@ async def test_an_etcd_whose_leader_dies_and_comes_back_costs_a_job_nothing_but_
     await stage.formed("mnist", agents, incarnation=3)
     status = (await stage.player.job("mnist"))["status"]
     assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2), "each once"
-    assert operator.process.poll() is None and operator.leads, "the same operator"
+    assert operator.process.poll() is None and operator.is_leader, "the same operator"

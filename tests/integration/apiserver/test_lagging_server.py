@@ -35,8 +35,8 @@ class Pair:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    own_apiserver.needed()
-    with own_apiserver.running(tmp_path_factory.mktemp("first")) as first:
+    own_apiserver.require_binaries()
+    with own_apiserver.run_server(tmp_path_factory.mktemp("first")) as first:
         etcd = Relay([first.etcd.port])
         folder, port = tmp_path_factory.mktemp("second"), own_apiserver.free_ports(1)[0]
         command = own_apiserver.apiserver(first.folder, [f"http://127.0.0.1:{etcd.port}"], port)

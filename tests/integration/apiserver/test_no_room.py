@@ -14,7 +14,7 @@ import pytest
 from dev.cluster.paths import current_paths
 
 from support.harness.apiserver import ApiServer
-from support.harness.limits import own_group
+from support.harness.limits import temporary_cgroup
 from support.harness.operator_stage import Agent, Stage
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -92,7 +92,7 @@ async def scheduled(stage: Stage, name: str) -> Agent:
 async def test_an_operator_that_reaches_its_memory_limit_is_killed_and_the_next_one_goes_on(stage: Stage) -> None:
     first = stage.operator()
     agents = await stage.running("mnist")
-    with own_group() as group:
+    with temporary_cgroup() as group:
         group.enter(first.process.pid)
         group.limit_memory(group.memory() + 1024 * 1024)
         for number in range(200):

@@ -30,7 +30,7 @@ async def test_an_api_server_that_is_silent_for_a_moment_costs_that_moment(stage
     assert agents[0].told is not None and agents[0].told.incarnation == 1, "nobody is told what is not written"
     stage.server.api.signal(signal.SIGCONT)
     await stage.formed("mnist", agents, incarnation=2)
-    assert operator.process.poll() is None and operator.leads, "the same operator"
+    assert operator.process.poll() is None and operator.is_leader, "the same operator"
     assert (await stage.player.job("mnist"))["status"]["attempts"] == 1
 
 
@@ -44,7 +44,7 @@ async def test_an_api_server_that_is_away_ends_the_operator_and_no_training(stag
     assert "could not be renewed" in first.log.read_text()
     second = stage.operator()
     await stage.player.until(lambda: "cannot list jobs, trying again" in second.log.read_text())
-    assert second.get("/healthz") == "ok\n" and not second.leads, "it waits"
+    assert second.get("/healthz") == "ok\n" and not second.is_leader, "it waits"
     assert agents[0].told is not None and agents[0].told.stop is None
     stage.server.api.start()
     await asyncio.to_thread(stage.server.ready)

@@ -112,7 +112,9 @@ async def test_what_the_servers_fair_queueing_turns_away_is_asked_again(stage: S
             await stage.player.until(lambda: operator.count(REJECTED) >= 2, 60)
             with pytest.raises(NotFound):
                 await stage.player.api.get(PODS, "team", "mnist-1")
-            assert operator.leads and agents[0].told is not None and agents[0].told.incarnation == 2, "all else goes on"
+            assert operator.is_leader and agents[0].told is not None and agents[0].told.incarnation == 2, (
+                "all else goes on"
+            )
         await stage.player.until(lambda: stage.player.api.get(PODS, "team", "mnist-1"))
         assert operator.process.poll() is None
     finally:

@@ -11,7 +11,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Failure, Progress, Report, encode_within
 from disttrain_operator.kube.kinds import CLAIMS, LEASES, PODS, SERVICES, Raw
 from disttrain_operator.manifests import claim, pod, service
-from disttrain_operator.manifests.pod import Stream
+from disttrain_operator.manifests.pod import AgentEndpoint
 from support.harness import apiserver as own_apiserver
 from support.harness.operator_process import Agent
 from support.harness.operator_stage import Stage
@@ -35,7 +35,7 @@ async def test_the_server_takes_every_manifest_under_the_restricted_standard(sta
     seen = a_seen_job("whole", uid=job["metadata"]["uid"], **EVERYTHING)
     assert seen.invalid is None and seen.spec.claim is not None
     for kind, manifest in (
-        (PODS, pod.pod(seen, 0, 1, Stream(url="wss://operator:8443", ca="PEM"))),
+        (PODS, pod.build_pod(seen, 0, 1, AgentEndpoint(url="wss://operator:8443", ca="PEM"))),
         (SERVICES, service.service(seen)),
         (CLAIMS, claim.claim(seen, seen.spec.claim)),
     ):
@@ -89,7 +89,7 @@ async def test_a_kill_of_the_operator_changes_nothing_for_a_job_that_goes_on(sta
     before = await at_rest(stage)
     first.end(hard=True)
     second = stage.operator()
-    await stage.player.until(lambda: second.leads)
+    await stage.player.until(lambda: second.is_leader)
     await stage.player.until(lambda: "disttrain_agents_connected 2.0" in second.get("/metrics"))
     await asyncio.sleep(3)
     assert (await stage.player.job("mnist"))["metadata"]["resourceVersion"] == before
@@ -139,7 +139,7 @@ async def test_a_standby_takes_the_place_of_a_lost_pod(stage: Stage) -> None:
     await stage.formed("mnist", [agents[2], agents[1]], incarnation=2)
     assert (agents[2].told.group_rank, agents[2].told.membership.master_addr) == (0, "198.18.0.3")
     status = (await stage.player.job("mnist"))["status"]
-    assert (status["seats"], status["incarnation"], status["workers"]["summary"]) == ([2, 1], 2, "2/2")
+    assert (status["members"], status["incarnation"], status["workers"]["summary"]) == ([2, 1], 2, "2/2")
     assert len(await stage.player.pods("mnist")) == 3, "another one is made behind it"
 
 
@@ -150,7 +150,7 @@ async def test_an_elastic_job_goes_on_smaller_and_only_its_number_of_workers_may
     await stage.player.api.delete(PODS, "team", "mnist-0", lost["metadata"]["uid"], grace=0)
     await stage.formed("mnist", agents[1:], incarnation=2)
     assert agents[1].told.membership.workers == 1
-    assert (await stage.player.job("mnist"))["status"]["seats"] == [1]
+    assert (await stage.player.job("mnist"))["status"]["members"] == [1]
     for workers, answer in ((3, "patched"), (4, "must be between"), (2, "patched")):
         patch = f'{{"spec": {{"workers": {workers}}}}}'
         assert answer in stage.server.kubectl("patch", "dtj", "mnist", "-n", "team", "--type=merge", "-p", patch, check=False)  # fmt: skip
@@ -179,7 +179,7 @@ async def test_the_follower_refuses_agents_and_takes_over_at_once_after_an_order
     agents = await stage.running("mnist")
     second = stage.operator("operator-1")
     await stage.player.until(lambda: second.get("/readyz") == "ok\n")
-    assert first.leads and not second.leads, "both are ready, one leads"
+    assert first.is_leader and not second.is_leader, "both are ready, one leads"
     stranger = Agent(
         lambda: [second.stream_port], await stage.player.token(await stage.player.api.get(PODS, "team", "mnist-0"))
     )
@@ -190,7 +190,7 @@ async def test_the_follower_refuses_agents_and_takes_over_at_once_after_an_order
     assert first.end(hard=False) == 0
     lease = await stage.player.api.get(LEASES, "disttrain-system", "disttrain")
     assert lease["spec"].get("holderIdentity") != "operator-0", "it is given back: nobody waits until it runs out"
-    await stage.player.until(lambda: second.leads)
+    await stage.player.until(lambda: second.is_leader)
     await stage.player.until(lambda: "disttrain_agents_connected 2.0" in second.get("/metrics"))
     assert all(agent.told and agent.told.incarnation == 1 for agent in agents), "the group never noticed"
 
@@ -200,7 +200,7 @@ async def test_a_leader_that_was_frozen_writes_nothing_when_it_wakes(stage: Stag
     await stage.running("mnist")
     second = stage.operator("operator-1")
     first.process.send_signal(signal.SIGSTOP)
-    await stage.player.until(lambda: second.leads, 60)
+    await stage.player.until(lambda: second.is_leader, 60)
     first.process.send_signal(signal.SIGCONT)
     assert await asyncio.to_thread(first.process.wait, 60) == 1, "it ends by itself"
     assert "could not be renewed" in first.log.read_text()
@@ -210,7 +210,7 @@ async def test_a_leader_that_was_frozen_writes_nothing_when_it_wakes(stage: Stag
 
 async def test_a_token_of_no_pod_is_shown_the_door(stage: Stage) -> None:
     operator = stage.operator()
-    await stage.player.until(lambda: operator.leads)
+    await stage.player.until(lambda: operator.is_leader)
     impostor = Agent(lambda: [operator.stream_port], "operator-token")
     stage.agents.append(impostor)
     await stage.player.until(lambda: 401 in impostor.refused)

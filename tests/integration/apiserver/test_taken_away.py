@@ -40,7 +40,7 @@ async def test_a_right_that_is_taken_away_is_a_condition_and_all_goes_on_when_it
     finally:
         stage.server.apply(*rights)
     pod = await stage.player.until(lambda: stage.player.api.get(PODS, "team", "mnist-1"))
-    assert pod["metadata"]["uid"] != old and operator.leads
+    assert pod["metadata"]["uid"] != old and operator.is_leader
     assert agents[0].told is not None and agents[0].told.incarnation == 2
 
 
@@ -87,7 +87,7 @@ async def test_a_second_version_of_the_crd_changes_nothing_for_a_running_job(sta
         stage.fails(agents[1], incarnation=1)
         await stage.formed("mnist", agents, incarnation=2)
         job = stage.server.kubectl("get", "--raw", "/apis/disttrain.dev/v1beta1/namespaces/team/disttrainjobs/mnist")
-        assert '"incarnation":2' in job and operator.leads
+        assert '"incarnation":2' in job and operator.is_leader
     finally:
         stage.server.apply(crd)
 
@@ -124,7 +124,7 @@ async def test_a_namespace_that_goes_under_a_running_job_takes_it_along_and_harm
     finally:
         finalize(stage)
     await stage.player.until(lambda: 'disttrain_jobs{state="' not in operator.get("/metrics"))
-    assert operator.leads and operator.process.poll() is None
+    assert operator.is_leader and operator.process.poll() is None
     await stage.running("mnist")
 
 

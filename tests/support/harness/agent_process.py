@@ -21,9 +21,9 @@ PATIENCE = 20.0
 DRIVER = """
 import os, sys
 from pathlib import PurePosixPath as P
-from disttrain_runtime.agent.app import Places
+from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
-os._exit(run_agent(os.environ, Places(P(sys.argv[1]) / "token", P(sys.argv[1]) / "last-words"), eval(sys.argv[2])))
+os._exit(run_agent(os.environ, PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "last-words"), eval(sys.argv[2])))
 """
 
 PORT = 29501 + 100 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
@@ -45,7 +45,7 @@ def go(incarnation: int, per: int = 2) -> Assignment:
     return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members(incarnation, per))
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Not even a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
@@ -74,7 +74,7 @@ class AgentProcess:
     def __init__(self, folder: Path, run: RunConfig, url: str = "", ca: str = "", volume: Path | None = None) -> None:
         self.folder = folder
         self.out = folder / "stdout"
-        self.last_words_file = folder / "last-words"
+        self.termination_log = folder / "last-words"
         self.worker = WorkerEnv(
             job="mnist",
             job_uid="job-uid",
@@ -90,15 +90,15 @@ class AgentProcess:
             checkpoint_mount=str(volume) if volume else "",
             run=run,
         )
-        self.token("token-of-a")
-        self.last_words_file.touch()
+        self.write_token("token-of-a")
+        self.termination_log.touch()
         self._process: subprocess.Popen[bytes] | None = None
 
-    def token(self, text: str) -> None:
+    def write_token(self, text: str) -> None:
         """What the kubelet puts there."""
         (self.folder / "token").write_text(text)
 
-    def change(self, **changes: object) -> AgentProcess:
+    def configure(self, **changes: object) -> AgentProcess:
         """Before the start: another environment."""
         self.worker = replace(self.worker, **changes)  # type: ignore[arg-type]
         return self
@@ -127,27 +127,27 @@ class AgentProcess:
     @property
     def ranks(self) -> list[int]:
         """Its children that are not zombies."""
-        return [pid for pid in children(self.pid) if alive(pid)]
+        return [pid for pid in children(self.pid) if is_alive(pid)]
 
     @property
     def output(self) -> str:
         return self.out.read_text()
 
     @property
-    def last_words(self) -> Report:
+    def termination_report(self) -> Report:
         """What the kubelet would find."""
-        return decode_report(self.last_words_file.read_text())
+        return decode_report(self.termination_log.read_text())
 
     @property
     def words(self) -> dict[str, object]:
         """As raw JSON."""
-        found: dict[str, object] = json.loads(self.last_words_file.read_text())
+        found: dict[str, object] = json.loads(self.termination_log.read_text())
         return found
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
-    async def ended(self) -> int:
+    async def wait_for_exit(self) -> int:
         """Its exit code."""
         process = self._process
         assert process is not None

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from disttrain_operator.agent_server import AgentHub, Heard, PodIdentity, StreamServer
+from disttrain_operator.agent_server import AgentHub, AgentServer, AgentStatus, PodIdentity
 
 PATIENCE = 20.0
 """How long a test waits for something that must happen. Far longer than it takes, so that a busy machine passes."""
@@ -92,12 +92,12 @@ class Rig:
 
     def __post_init__(self) -> None:
         self._changed = asyncio.Event()
-        self._server: StreamServer | None = None
+        self._server: AgentServer | None = None
 
     async def start(self, port: int = 0) -> None:
         """A new hub, which knows nothing."""
         self.hub = AgentHub(authenticate=self._review, is_leader=lambda: self.leader, on_change=self._on_change)
-        self._server = StreamServer(self.hub, self.certificates.server())
+        self._server = AgentServer(self.hub, self.certificates.server())
         self.port = await self._server.start("127.0.0.1", port)
 
     async def stop(self) -> None:
@@ -111,7 +111,7 @@ class Rig:
         await self.stop()
         await self.start(self.port)
 
-    def view(self, name: str) -> Heard:
+    def view(self, name: str) -> AgentStatus:
         """What the hub knows of a pod."""
         return self.hub.report_of(pod(name).uid)
 
@@ -149,7 +149,7 @@ class Proxy:
         self._flowing = asyncio.Event(), asyncio.Event()
         self.thaw()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.dialled = 0
+        self.connection_count = 0
 
     async def start(self) -> int:
         """Its port."""
@@ -175,7 +175,7 @@ class Proxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.dialled += 1
+        self.connection_count += 1
         with suppress(OSError):
             for way in self._flowing:
                 await way.wait()

@@ -13,17 +13,17 @@ from disttrain_contract.stall import Stall
 from support.command_lines import command_line
 from support.harness.gloo_ranks import free_port
 
-Start = Callable[..., AgentProcess]
+StartAgent = Callable[..., AgentProcess]
 """An agent, started; see `start` in tests/integration/gloo/recovery/conftest.py."""
 UID = pod("a").uid
 
 
 def rank_processes(agent: AgentProcess) -> list[int]:
     """Their process numbers, in the order of their ranks: they were forked one after the other."""
-    return sorted(p for p in children(agent.pid) if b"warm_parent" not in command_line(p))
+    return sorted(p for p in children(agent.pid) if b"forkserver.server" not in command_line(p))
 
 
-def dial(start: Start, rig: Rig, *args: str, **more: Any) -> AgentProcess:
+def start_connected(start: StartAgent, rig: Rig, *args: str, **more: Any) -> AgentProcess:
     url = f"wss://localhost:{rig.port}"
     return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **more)
 
@@ -36,16 +36,16 @@ def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assign
     return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members)
 
 
-def said(rig: Rig, incarnation: int, worker: str = "a") -> Report | None:
+def latest_report(rig: Rig, incarnation: int, worker: str = "a") -> Report | None:
     report = rig.view(worker).report
     return report if report is not None and report.incarnation == incarnation else None
 
 
-async def stall_of(rig: Rig) -> Stall:
+async def wait_for_stall(rig: Rig) -> Stall:
     """Of the first group: its agent sees that all wait, and blames nobody."""
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
-    await until(lambda: (r := said(rig, 1)) and r.stall, "the stall", seconds=90)
-    report = said(rig, 1)
+    await until(lambda: (r := latest_report(rig, 1)) and r.stall, "the stall", seconds=90)
+    report = latest_report(rig, 1)
     assert report is not None and report.failure is None
-    assert report.stall is not None and report.stall.waits
+    assert report.stall is not None and report.stall.is_waiting
     return report.stall

@@ -38,7 +38,7 @@ NOBODY = "0"
 """No member of an etcd."""
 
 
-def missing() -> str | None:
+def find_missing_binaries() -> str | None:
     """Why there can be none."""
     lacking = [t for t in ("etcd", "kube-apiserver", "kubectl", "helm") if not (current_paths().bin / t).exists()]
     folder = current_paths().bin
@@ -49,9 +49,9 @@ def missing() -> str | None:
     )
 
 
-def needed() -> None:
+def require_binaries() -> None:
     """Only with our own cluster its servers are built. Elsewhere the test is skipped; here their absence is a failure."""
-    if (reason := missing()) is None:
+    if (reason := find_missing_binaries()) is None:
         return
     if environment()["KUBECONFIG"] != str(current_paths().kubeconfig):
         pytest.skip(reason)
@@ -189,15 +189,15 @@ class ApiServer:
 
 
 @contextmanager
-def running(folder: Path, members: int = 1) -> Iterator[ApiServer]:
+def run_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
     """Started, with the CRD and the chart's rights in it; ended afterwards."""
-    with bare(folder, members) as server:
+    with run_empty_server(folder, members) as server:
         _prepare(server)
         yield server
 
 
 @contextmanager
-def bare(folder: Path, members: int = 1) -> Iterator[ApiServer]:
+def run_empty_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
     """Started, with nothing of ours in it; ended afterwards."""
     port, *others = free_ports(1 + 2 * members)
     etcd = tuple(Member(folder, n, *others[2 * n : 2 * n + 2]) for n in range(members))

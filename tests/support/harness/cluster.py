@@ -41,18 +41,18 @@ default limit of 1.8 s, which would add a recovery. A real deadlock is still det
 STANDING = """
 import os, time
 from pathlib import Path
-from disttrain_runtime import pulse
+from disttrain_runtime.recovery import heartbeat
 boards = [f for f in Path("/proc/1/fd").iterdir() if os.readlink(f).startswith("/memfd:rank")]
-boards = list({b.stat().st_ino: b for b in boards if b.stat().st_size >= pulse.PAGE}.values())
+boards = list({b.stat().st_ino: b for b in boards if b.stat().st_size >= heartbeat.PAGE}.values())
 for board in boards:
-    os.truncate(board, pulse.PAGE)
+    os.truncate(board, heartbeat.PAGE)
 for process in Path("/proc").glob("[0-9]*"):
     if process.name != "1" and "/memfd:rank" in (process / "maps").read_text():
-        os.kill(int(process.name), pulse.STACK_SIGNAL)
+        os.kill(int(process.name), heartbeat.STACK_SIGNAL)
 time.sleep(0.5)
 for board in boards:
     text = board.read_bytes()
-    print(pulse.read(bytearray(text[: pulse.PAGE])), text[pulse.PAGE :].decode(errors="replace"), sep="\\n")
+    print(heartbeat.read(bytearray(text[: heartbeat.PAGE])), text[heartbeat.PAGE :].decode(errors="replace"), sep="\\n")
 """
 """In a worker: where its ranks stand, from what they leave for their agent."""
 KILL = """

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 
 import pytest
-from dev.tun import carry, leave_network, packets, plugged
+from dev.tun import create_tun, forward_packets, leave_network, read_packets
 
 NAMESPACE = "STORY_NAMESPACE"
 """Where a rank's process finds the namespace to enter."""
@@ -76,7 +76,7 @@ def _flipped(packet: bytes, tcp: int, at: int, bits: int) -> bytes:
     return bytes(changed)
 
 
-class Wire:
+class FaultyNetwork:
     """Places that are joined. `weather` may be changed at any time."""
 
     def __init__(self, places: int) -> None:
@@ -87,7 +87,9 @@ class Wire:
         for place in range(places):
             self._make(place)
         self._over = threading.Event()
-        self._carrier = threading.Thread(target=carry, args=(self._links, self._route, self._over.is_set), daemon=True)
+        self._carrier = threading.Thread(
+            target=forward_packets, args=(self._links, self._route, self._over.is_set), daemon=True
+        )
         self._carrier.start()
 
     def environment(self, place: int, leader: int) -> dict[str, str]:
@@ -113,7 +115,7 @@ class Wire:
             try:
                 leave_network()
                 self._namespaces.append(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
-                self._links.append(plugged(NAME, address(place), MTU))
+                self._links.append(create_tun(NAME, address(place), MTU))
             except OSError as error:
                 failed.append(error)
 
@@ -125,7 +127,7 @@ class Wire:
 
     def _route(self, link: int) -> Iterator[tuple[float, int, bytes]]:
         sender = self._links.index(link)
-        for receiver, packet in packets(link, len(self._links)):
+        for receiver, packet in read_packets(link, len(self._links)):
             if (sender, receiver) not in self._cut:
                 for delay, arrives in self.weather(sender, receiver, packet):
                     yield delay, self._links[receiver], arrives

@@ -10,14 +10,14 @@ from typing import Any
 
 from support.harness.gloo_ranks import DEADLINE, _context, free_port
 
-Story = Callable[..., Any]
+Scenario = Callable[..., Any]
 """(meet, …) → what the story says, picklable. Importable, not a closure.
 
 `meet()` gives a group and its connections; it may be called again when the last group was left.
 """
 
 
-def together(world: int, story: Story, *args: Any) -> list[Any]:
+def run_on_ranks(world: int, story: Scenario, *args: Any) -> list[Any]:
     """What it says on each rank, by rank. A rank that raises makes this raise, too."""
     answers: Any = _context.Queue()
     ports = [_context.Queue() for _ in range(world)]
@@ -39,23 +39,23 @@ def together(world: int, story: Story, *args: Any) -> list[Any]:
     return [found[rank] for rank in range(world)]
 
 
-def _rank(answers: Any, ports: list[Any], rank: int, world: int, story: Story, args: tuple[Any, ...]) -> None:
-    from disttrain_runtime.config import Place
-    from disttrain_runtime.distributed.abort import Connections
+def _rank(answers: Any, ports: list[Any], rank: int, world: int, story: Scenario, args: tuple[Any, ...]) -> None:
+    from disttrain_runtime.config import RankInfo
+    from disttrain_runtime.distributed.abort import GroupSockets
     from disttrain_runtime.distributed.group import Group
     from disttrain_runtime.distributed.rendezvous import form_group
     from disttrain_runtime.worker import make_deterministic
 
     groups: list[Group] = []
 
-    def meet() -> tuple[Group, Connections]:
+    def meet() -> tuple[Group, GroupSockets]:
         if rank == 0:  # chosen just before it is used: others on this machine choose, too
             port = free_port()
             for told in ports:
                 told.put(port)
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[rank].get()))
-        connections = Connections()
-        groups.append(form_group(Place(rank=rank, world_size=world, local_rank=rank), lambda: False))
+        connections = GroupSockets()
+        groups.append(form_group(RankInfo(rank=rank, world_size=world, local_rank=rank), lambda: False))
         return groups[-1], connections
 
     try:

@@ -30,19 +30,19 @@ from disttrain_contract.messages import (
     Checkpoint,
     Failure,
     FailureClass,
-    Order,
     Progress,
     RankEvent,
+    Reconfigure,
     Restore,
     decode_rank_message,
-    encode_order,
+    encode_reconfigure,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.checkpoint.fence import LOCK
-from disttrain_runtime.checkpoint.snapshot import PART
+from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from support.command_lines import command_line
 from support.harness import faulty_network as wire
-from support.harness.faulty_network import Wire
+from support.harness.faulty_network import FaultyNetwork
 
 USER = "STORY_USER"
 """In a rank's environment: the number of the user that it is."""
@@ -55,7 +55,7 @@ _context.set_forkserver_preload(["tests.support.preload"])
 
 
 @dataclass
-class Told:
+class RankMessages:
     """What a group said, rank by rank."""
 
     messages: list[tuple[int, RankEvent, Any]] = field(default_factory=list)
@@ -80,7 +80,7 @@ class Told:
         (failure,) = self.of(Failure, rank)
         return failure
 
-    def says(self, words: str) -> bool:
+    def all_failed_with(self, words: str) -> bool:
         """Whether every rank that failed by itself did with these words. Of a mistake that all make the first to meet it may be gone
         before another one has, which is its victim then."""
         own = [failure for failure in self.of(Failure) if failure.failure_class != FailureClass.NETWORK]
@@ -101,11 +101,11 @@ class Ranks:
         uid: str = "uid-1",
         regroups: bool = False,
         env: dict[str, str] | None = None,
-        wire: Wire | None = None,
+        wire: FaultyNetwork | None = None,
     ):
         """`regroups`: the ranks hear orders, as they do from an agent, so that they outlive their group. `wire`: each process
         has a place of its own there; without it, all are on loopback."""
-        self.told, self.world = Told(), world
+        self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
         self._logs, self._silent, self._regroups = logs, 0, regroups
         self._started = 0
@@ -144,18 +144,18 @@ class Ranks:
         if number == signal.SIGKILL:
             self.processes[rank].join()
 
-    def regroup(self, incarnation: int, world: int | None = None, seats: Sequence[int] = ()) -> None:
+    def regroup(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
         """What agents do: every rank that lives is told its place in the next group, the others are started anew.
 
-        `seats`: only these processes belong to it, in the order of their ranks; nobody else is told anything.
+        `members`: only these processes belong to it, in the order of their ranks; nobody else is told anything.
         """
-        self.hold(incarnation, *seats)
+        self.hold(incarnation, *members)
         self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(free_port())}
-        self.world = world or len(seats) or self.world
-        for rank, number in enumerate(seats or range(self.world)):
-            environment = self._environment(rank, number, leader=seats[0] if seats else 0)
+        self.world = world or len(members) or self.world
+        for rank, number in enumerate(members or range(self.world)):
+            environment = self._environment(rank, number, leader=members[0] if members else 0)
             if number < len(self.processes) and self.processes[number].is_alive():
-                self._order(number, Order(incarnation=incarnation, environment=environment))
+                self._order(number, Reconfigure(incarnation=incarnation, environment=environment))
             else:
                 self.processes[number : number + 1] = [self._start(number, environment)]
 
@@ -163,15 +163,15 @@ class Ranks:
         """Tell those that live, or these of them, that their group is over."""
         for number, process in enumerate(self.processes):
             if process.is_alive() and number in (who or range(len(self.processes))):
-                self._order(number, Order(incarnation=incarnation))
+                self._order(number, Reconfigure(incarnation=incarnation))
 
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """The environment of a process that is this rank now."""
         wired = self._wire.environment(number, leader) if self._wire is not None else {}
         return self._env | place(rank, self.world) | wired
 
-    def _order(self, rank: int, order: Order) -> None:
-        os.write(self._sockets[rank].fileno(), encode_order(order))
+    def _order(self, rank: int, order: Reconfigure) -> None:
+        os.write(self._sockets[rank].fileno(), encode_reconfigure(order))
 
     def ended(self) -> list[int | None]:
         """Wait for all; their exit codes (negative: a signal)."""
@@ -196,7 +196,7 @@ class Ranks:
             self._silent += 1
             return rank, None
         event, body = item
-        self.told.messages.append((rank, event, body))
+        self.reports.messages.append((rank, event, body))
         return rank, body
 
     def stacks(self) -> str:
@@ -253,17 +253,17 @@ def place(rank: int, world: int) -> dict[str, str]:
     return {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)}
 
 
-def writers_of(pid: int) -> list[int]:
+def find_writers(pid: int) -> list[int]:
     """The checkpoint writers that a rank has started."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     children = [int(child) for task in tasks for child in (task / "children").read_text().split()]
     return [child for child in children if b"checkpoint-writer" in command_line(child)]
 
 
-def writer_of(pid: int) -> int:
+def wait_for_writer(pid: int) -> int:
     """Its one writer, as soon as that is up."""
     end = time.monotonic() + DEADLINE
-    while not (found := writers_of(pid)):
+    while not (found := find_writers(pid)):
         assert time.monotonic() < end, "the rank has no writer"
         time.sleep(0.005)
     (writer,) = found
@@ -280,7 +280,7 @@ def free_port() -> int:
             return port
 
 
-class Door:
+class StepGate:
     """Stops a rank at one exact step: it waits until the story opens the door, and the story knows that it waits. A replacement, which
     counts its own steps, comes to the same door."""
 
@@ -313,7 +313,7 @@ class Door:
         self.open()
 
 
-def until_saved(job_dir: Path, step: int) -> None:
+def wait_for_checkpoint(job_dir: Path, step: int) -> None:
     """The checkpoint is there, and its writer has let go of the fence."""
     end = time.monotonic() + DEADLINE
     while not (job_dir / CHECKPOINTS / f"step-{step:08d}" / MANIFEST).exists():
@@ -323,16 +323,16 @@ def until_saved(job_dir: Path, step: int) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
 
 
-def digests(job_dir: Path, step: int) -> dict[str, str]:
+def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
     """Of each file of a checkpoint: equal digests are equal bits. Of a model that is cut, of each tensor: two runs may cut it elsewhere."""
-    found = files_of(job_dir, step)
-    if not any(name.startswith(PART) for name in found):
+    found = checkpoint_files(job_dir, step)
+    if not any(name.startswith(SHARD_KEY_PREFIX) for name in found):
         return found
     from disttrain_runtime.checkpoint.restore import assemble
-    from disttrain_runtime.checkpoint.structure import take_apart
+    from disttrain_runtime.checkpoint.structure import flatten_state
 
     folder = job_dir / CHECKPOINTS / f"step-{step:08d}"
-    _, tensors = take_apart(assemble((name, (folder / name).read_bytes()) for name in found))
+    _, tensors = flatten_state(assemble((name, (folder / name).read_bytes()) for name in found))
     return {
         f"{key}:{name}": hashlib.sha256(tensor.contiguous().numpy().tobytes()).hexdigest()
         for key, named in tensors.items()
@@ -340,7 +340,7 @@ def digests(job_dir: Path, step: int) -> dict[str, str]:
     }
 
 
-def files_of(job_dir: Path, step: int) -> dict[str, str]:
+def checkpoint_files(job_dir: Path, step: int) -> dict[str, str]:
     """The files of a checkpoint and their digests."""
     manifest = json.loads((job_dir / "checkpoints" / f"step-{step:08d}" / "manifest.json").read_text())
     return {entry["name"]: entry["sha256"] for entry in manifest["files"]}

@@ -14,7 +14,7 @@ import pytest
 from dev.cluster import cgroups
 
 
-class Group:
+class Cgroup:
     """A control group of the story's own."""
 
     def __init__(self, name: str) -> None:
@@ -58,7 +58,7 @@ class Group:
 
 
 @contextmanager
-def own_group() -> Iterator[Group]:
+def temporary_cgroup() -> Iterator[Cgroup]:
     """Gone afterwards, with all that is in it."""
     name = f"disttrain-story-{uuid.uuid4().hex[:8]}"
     try:
@@ -66,14 +66,14 @@ def own_group() -> Iterator[Group]:
     except OSError as error:
         pytest.skip(f"no control group can be made here: {error}")
     try:
-        yield Group(name)
+        yield Cgroup(name)
     finally:
         cgroups.kill(name)
         cgroups.remove(name)
 
 
 @contextmanager
-def no_descriptor_left(pid: int = 0, but: int = 0) -> Iterator[None]:
+def limit_file_descriptors(pid: int = 0, but: int = 0) -> Iterator[None]:
     """Inside, the process (this one: 0) gets no more descriptors than `but`. Its open ones are its own, wherever they are."""
     own = pid or os.getpid()
     before = resource.prlimit(own, resource.RLIMIT_NOFILE)

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from dev.tun import LARGEST_PACKET, carry, enter_network, plugged
+from dev.tun import MAX_PACKET_BYTES, create_tun, enter_network, forward_packets
 
 NAME, MTU = "far0", 1500
 TABLE = 79
@@ -43,7 +43,7 @@ class Detour:
         self._other = {ends[0]: ends[1], ends[1]: ends[0]}
         self._over = threading.Event()
         self._carrier = threading.Thread(
-            target=carry, args=(tuple(self._other), self._route, self._over.is_set), daemon=True
+            target=forward_packets, args=(tuple(self._other), self._route, self._over.is_set), daemon=True
         )
         self._carrier.start()
         _inside(pod, f"ip route add default dev {NAME} src {address} table {TABLE}")
@@ -61,7 +61,7 @@ class Detour:
             os.close(end)
 
     def _route(self, end: int) -> Iterator[tuple[float, int, bytes]]:
-        packet = os.read(end, LARGEST_PACKET)
+        packet = os.read(end, MAX_PACKET_BYTES)
         if self._chance.random() < self._loss:
             self.lost += 1
         else:
@@ -75,7 +75,7 @@ def _plugged(namespace: str, address: str) -> int:
 
     def plug() -> None:
         enter_network(namespace)
-        made.append(plugged(NAME, address, MTU))
+        made.append(create_tun(NAME, address, MTU))
 
     thread = threading.Thread(target=plug)
     thread.start()

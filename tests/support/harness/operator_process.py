@@ -64,7 +64,7 @@ class OperatorProcess:
         return next((float(value) for name, value in found if name == f"disttrain_{metric}"), 0.0)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return "disttrain_leader 1.0" in self.get("/metrics")
 
     def end(self, hard: bool = True) -> int:

@@ -70,7 +70,7 @@ class Stage:
             last = self.operators[-1]
             if last.process.poll() is not None:
                 last = self.operator()
-            return last if last.leads else None
+            return last if last.is_leader else None
 
         found: OperatorProcess = await self.player.until(look, seconds)
         return found

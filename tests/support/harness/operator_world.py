@@ -17,7 +17,7 @@ from disttrain_contract.messages import (
     Restore,
     encode_within,
 )
-from disttrain_operator.agent_server.hub import Heard
+from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.model import Status
 from disttrain_operator.kube.apply import Applier
@@ -28,7 +28,7 @@ from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import status
-from disttrain_operator.manifests.pod import Stream
+from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import NotLeading, Reconciler
 from support.fakes.kube import Crash, FakeKube, tell
 from support.raw_objects import NOW, a_raw_job
@@ -67,13 +67,13 @@ class Training:
     history: list[tuple[int, int]] = field(default_factory=list)
 
 
-class World:
+class JobSnapshot:
     """`faults[step]` happens once, when training has reached that step."""
 
     def __init__(
         self,
         workers: int = 3,
-        faults: dict[int, Callable[[World], None]] | None = None,
+        faults: dict[int, Callable[[JobSnapshot], None]] | None = None,
         steps: int = STEPS,
         **spec: object,
     ) -> None:
@@ -101,17 +101,19 @@ class World:
         lookups = Lookups(self.kube)
         self.reconciler = Reconciler(
             api=self.kube, cache=self.cache, lookups=lookups, recorder=Recorder(self.kube, "operator-0"), metrics=self.metrics,
-            applier=Applier(self.kube, self.cache, lookups, self.assign, lambda: Stream(url="ws://operator:1")),
+            applier=Applier(self.kube, self.cache, lookups, self.assign, lambda: AgentEndpoint(url="ws://operator:1")),
             heard=self.heard, leading_seconds=lambda: (self.now - self.led_at).total_seconds(),
             open_seconds=lambda: (self.now - self.led_at).total_seconds(),
             is_leader=lambda: self.leading, now=lambda: self.now,
         )  # fmt: skip
 
-    def heard(self, uid: str) -> Heard:
+    def heard(self, uid: str) -> AgentStatus:
         agent = self.agents.get(uid)
         if agent is None or not agent.dialled:
-            return Heard()
-        return Heard(report=self.report(agent), report_age=0.0, connected=True, last_heard_age=0.0, known_seconds=60.0)
+            return AgentStatus()
+        return AgentStatus(
+            report=self.report(agent), report_age=0.0, connected=True, last_heard_age=0.0, known_seconds=60.0
+        )
 
     def assign(self, uid: str, assignment: Assignment) -> bool:
         agent = self.agents.get(uid)
@@ -138,7 +140,7 @@ class World:
         self.live()
         self.now += timedelta(seconds=1)
 
-    async def until(self, done: Callable[[World], bool], rounds: int = 300) -> None:
+    async def until(self, done: Callable[[JobSnapshot], bool], rounds: int = 300) -> None:
         for _ in range(rounds):
             if done(self):
                 return
@@ -262,9 +264,9 @@ class World:
         self.kube.remove(PODS, "team", f"mnist-{index}")
 
 
-def process_fails(index: int) -> Callable[[World], None]:
+def process_fails(index: int) -> Callable[[JobSnapshot], None]:
     return lambda world: world.fail(world.by_index(index), "ValueError: bad batch")
 
 
-def pod_vanishes(index: int) -> Callable[[World], None]:
+def pod_vanishes(index: int) -> Callable[[JobSnapshot], None]:
     return lambda world: world.vanish(index)

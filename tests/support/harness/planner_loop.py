@@ -13,18 +13,18 @@ from tests.support.harness.agent_server import Rig, pod
 
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import PlannedDrill, Status, World
+from disttrain_operator.core.model import JobSnapshot, PlannedDrill, Status
 from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
 from support.harness.gloo_ranks import free_port
-from support.worlds import a_job, a_pod, starting
+from support.snapshots import make_job, make_pod, starting
 
 
 class PlannerLoop:
     """A job whose pods are local agents. Assignments are delivered; pods are never created or deleted."""
 
     def __init__(self, rig: Rig, folder: Path, run: RunConfig, *drills: PlannedDrill, workers: int = 1) -> None:
-        self.job = a_job(workers=workers, status=starting(), drills=drills)
+        self.job = make_job(workers=workers, status=starting(), drills=drills)
         self.may_drill = True
         self.agents: list[AgentProcess] = []
         self._rig = rig
@@ -33,8 +33,8 @@ class PlannerLoop:
             (folder / str(index)).mkdir()
             url = f"wss://localhost:{rig.port}"
             agent = AgentProcess(folder / str(index), run, url, rig.certificates.ca, volume=folder / "volume")
-            agent.token(f"token-of-{index}")
-            self.agents.append(agent.change(worker_index=index, workers=workers))
+            agent.write_token(f"token-of-{index}")
+            self.agents.append(agent.configure(worker_index=index, workers=workers))
 
     @property
     def status(self) -> Status:
@@ -60,11 +60,18 @@ class PlannerLoop:
 
     def _reconcile(self) -> Status:
         pods = tuple(
-            a_pod(index, uid=pod(str(index)).uid, ip="127.0.0.1", agent=observe_agent.agent(self._rig.view(str(index))))
+            make_pod(
+                index,
+                uid=pod(str(index)).uid,
+                ip="127.0.0.1",
+                agent=observe_agent.build_agent_view(self._rig.view(str(index))),
+            )
             for index in range(len(self.agents))
         )
         # At this speed the planner sends a fault as soon as it can, and the agent has to wait for the step.
-        world = World(job=self.job, pods=pods, service_exists=True, may_drill=self.may_drill, steps_per_second=1000.0)
+        world = JobSnapshot(
+            job=self.job, pods=pods, service_exists=True, may_drill=self.may_drill, steps_per_second=1000.0
+        )
         decided = plan(world, datetime.now(UTC))  # noqa: TID251
         self.job = replace(self.job, status=decided.status)
         for action in decided.actions:

@@ -36,7 +36,7 @@ def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnat
         return ranks
 
 
-def with_door(config: RunConfig, folder: Path, at: int, rank: int = 1) -> RunConfig:
+def with_pause(config: RunConfig, folder: Path, at: int, rank: int = 1) -> RunConfig:
     """One rank stops before one step."""
     return replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
 

@@ -15,14 +15,14 @@ from torch.distributed.tensor import DTensor
 
 from disttrain_contract.strategy import NONE, Parallelism, StrategyConfig
 from disttrain_runtime.distributed.buckets import Sum
-from disttrain_runtime.strategies.parallel.pipeline.balance import CHUNKS
-from disttrain_runtime.strategies.parallel.shard import Parted
-from disttrain_runtime.strategies.precision import KEY
+from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
+from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.replica import Replica
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.scenarios.strategies import Meet, Run
+from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build, build_sequences
 
 STEPS = 7
@@ -35,7 +35,7 @@ CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True)
-class Way:
+class MeshCase:
     """So many ranks, and what each of them does."""
 
     world: int
@@ -74,7 +74,7 @@ class Way:
         return replace(task, optimizer=partial(torch.optim.SGD, lr=0.1, momentum=0.9))
 
 
-def drawn(world: int, count: int, seed: str) -> Iterator[Way]:
+def drawn(world: int, count: int, seed: str) -> Iterator[MeshCase]:
     """So many different ways, all of which the API lets through."""
     random, seen = Random(f"{seed}-{world}"), set[str]()
     while len(seen) < count:
@@ -84,11 +84,11 @@ def drawn(world: int, count: int, seed: str) -> Iterator[Way]:
             yield way
 
 
-def _draw(world: int, random: Random) -> Way:
+def _draw(world: int, random: Random) -> MeshCase:
     sizes = range(1, world + 1)
     stages, tensor = random.choice([(s, t) for s in sizes for t in sizes if world % (s * t) == 0])
     sequences = tensor < 3 and random.random() < 0.4  # the transformer has 4 heads and 6 places
-    names = [name for name, _ in Way(world, StrategyConfig(), sequences=sequences).task().model.named_children()]
+    names = [name for name, _ in MeshCase(world, StrategyConfig(), sequences=sequences).task().model.named_children()]
     over = world // (tensor * stages)
     shard = random.choice((NONE, "full", "hybrid") if over == 4 else (NONE, "full")) if over > 1 else NONE
     cut = Parallelism(tensor=tensor, shard=shard, sequence=sequences and tensor == 2 and random.random() < 0.6)
@@ -101,13 +101,15 @@ def _draw(world: int, random: Random) -> Way:
         activation_checkpointing=random.random() < 0.3 and cut.schedule != "zeroBubble",
     )
     samples, batch_size = random.choice(DATA)
-    return Way(world, config, samples, batch_size, 2 if shard == "hybrid" else 1, sequences)
+    return MeshCase(world, config, samples, batch_size, 2 if shard == "hybrid" else 1, sequences)
 
 
 def _with_stages(cut: Parallelism, stages: int, names: list[str], random: Random) -> Parallelism:
-    schedule = random.choice([s for s in sorted(CHUNKS) if CHUNKS[s] * stages <= len(names)])
+    schedule = random.choice(
+        [s for s in sorted(VIRTUAL_STAGES_PER_RANK) if VIRTUAL_STAGES_PER_RANK[s] * stages <= len(names)]
+    )
     counts: list[int | None] = [None, *(m for m in range(1, 9) if fits(schedule, m, stages))]
-    runs = CHUNKS[schedule] * stages
+    runs = VIRTUAL_STAGES_PER_RANK[schedule] * stages
     split = sorted(random.sample(names[1:], runs - 1), key=names.index) if random.random() < 0.5 else []
     return replace(cut, stages=stages, schedule=schedule, microbatches=random.choice(counts), split=tuple(split))
 
@@ -119,39 +121,39 @@ def fits(schedule: str, microbatches: int, stages: int) -> bool:
     return schedule != "1f1b" or microbatches >= stages
 
 
-def trained(meet: Meet, way: Way) -> dict[str, Any] | None:
+def trained(join_group: JoinGroup, way: MeshCase) -> dict[str, Any] | None:
     """The whole model, on rank 0, as lists: tensors would travel in memory that ends with their process."""
-    run = Run(meet, way.config, way.task(), per_worker=way.per_worker)
+    run = RankTrainer(join_group, way.config, way.task(), per_worker=way.per_worker)
     if way.config.precision == "fp16":
         _scale(run, 2.0**10)  # or the first step overflows in a large piece of a batch and not in a small one
-    whole = run.train(range(way.steps)).strategy.whole()
+    whole = run.train(range(way.steps)).strategy.full_state_dict()
     run.done()
-    return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.leads else None
+    return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.is_rank_zero else None
 
 
-def trained_and_evaluated(meet: Meet, way: Way) -> dict[str, Any] | None:
+def trained_and_evaluated(join_group: JoinGroup, way: MeshCase) -> dict[str, Any] | None:
     """The same, but some samples go through the model before the first step and behind each meeting."""
-    run = Run(meet, way.config, way.task(), per_worker=way.per_worker)
-    (batch,) = training_batches(run.task, run.order, [run.order.share(0, 0, 1)], CPU)
+    run = RankTrainer(join_group, way.config, way.task(), per_worker=way.per_worker)
+    (batch,) = training_batches(run.task, run.order, [run.order.batch_slice(0, 0, 1)], CPU)
     for step in range(way.steps):
-        if not step or run.strategy.meets(step):
+        if not step or run.strategy.is_sync_step(step):
             with torch.no_grad():
                 run.strategy.evaluation_model()(batch.inputs)
         run.train(range(step, step + 1))
-    whole = run.strategy.whole()
+    whole = run.strategy.full_state_dict()
     run.done()
-    return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.leads else None
+    return {name: tensor.tolist() for name, tensor in whole["model"].items()} if run.group.is_rank_zero else None
 
 
-def trained_with_slow_ring(meet: Meet, way: Way) -> dict[str, Any] | None:
+def trained_with_slow_ring(join_group: JoinGroup, way: MeshCase) -> dict[str, Any] | None:
     """Rounds of the asynchronous ring never come back before they are waited for: what is random otherwise, is not."""
     Sum.arrived = lambda self: False  # type: ignore[method-assign]
-    return trained(meet, way)
+    return trained(join_group, way)
 
 
-def shared_by_neighbours(meet: Meet, way: Way) -> list[list[float]]:
+def shared_by_neighbours(join_group: JoinGroup, way: MeshCase) -> list[list[float]]:
     """Between two meetings: this rank's values of what tensor parallelism does not cut. Rounds come back whenever they like."""
-    run = Run(meet, way.config, way.task())
+    run = RankTrainer(join_group, way.config, way.task())
     random = Random(run.group.rank)
     Sum.arrived = lambda self: random.random() < 0.3  # type: ignore[method-assign]
     model = run.train(range(4)).strategy.model  # type: ignore[attr-defined]
@@ -160,10 +162,10 @@ def shared_by_neighbours(meet: Meet, way: Way) -> list[list[float]]:
     return found
 
 
-class SingleProcess:
+class ReferenceTrainer:
     """The textbook's loop, which knows nothing of strategies, over the batches of a replica: of all, if there is one."""
 
-    def __init__(self, way: Way, replica: int = 0, replicas: int = 1) -> None:
+    def __init__(self, way: MeshCase, replica: int = 0, replicas: int = 1) -> None:
         self.way, self.task, self._seat = way, way.task(), (replica, replicas)
         self._order = SampleOrder(seed=0, samples=way.samples, batch_size=way.batch_size)
         self._optimizer = self.task.optimizer(self.task.model.parameters())
@@ -175,16 +177,16 @@ class SingleProcess:
         take the gradient at."""
         now = self.values()
         self.put(now if at is None else at)
-        share = self._order.share(number, *self._seat)
+        share = self._order.batch_slice(number, *self._seat)
         (batch,) = training_batches(self.task, self._order, [share], CPU)
         self._optimizer.zero_grad()
-        (self.task.loss(self.task.model(batch.inputs), batch.targets) * (1.0 if share.own else 0.0)).backward()  # type: ignore[no-untyped-call]
+        (self.task.loss(self.task.model(batch.inputs), batch.targets) * (1.0 if share.num_samples else 0.0)).backward()  # type: ignore[no-untyped-call]
         self.put(now)
         if self.way.config.max_grad_norm is not None:
             nn.utils.clip_grad_norm_(self.task.model.parameters(), self.way.config.max_grad_norm)
         self._optimizer.step()
         self._schedule.step()
-        return share.own, share.total
+        return share.num_samples, share.global_batch_size
 
     def named(self) -> dict[str, Tensor]:
         """The model's state."""
@@ -199,17 +201,17 @@ class SingleProcess:
         nn.utils.vector_to_parameters(values, self.task.model.parameters())
 
 
-def one_process(way: Way) -> dict[str, Tensor]:
+def train_reference(way: MeshCase) -> dict[str, Tensor]:
     """What it trains alone."""
-    alone = SingleProcess(way)
+    alone = ReferenceTrainer(way)
     for step in range(way.steps):
         alone.step(step)
     return alone.named()
 
 
-def late_process(way: Way, staleness: int, meeting: int) -> dict[str, Tensor]:
+def train_stale_reference(way: MeshCase, staleness: int, meeting: int) -> dict[str, Tensor]:
     """The same if the gradient of step t is that of the parameters after t - staleness updates, or of those at the last meeting."""
-    alone = SingleProcess(way)
+    alone = ReferenceTrainer(way)
     versions = [alone.values()]
     for step in range(way.steps):
         alone.step(step, at=versions[max(step - staleness, step - step % meeting)])
@@ -217,60 +219,60 @@ def late_process(way: Way, staleness: int, meeting: int) -> dict[str, Tensor]:
     return alone.named()
 
 
-def overflowing(meet: Meet, way: Way, victim: int) -> tuple[list[float], bool, bool]:
+def overflowing(join_group: JoinGroup, way: MeshCase, victim: int) -> tuple[list[float], bool, bool]:
     """Two steps, then one whose gradient overflows in the part of one rank, then that again, and again from a copy made between.
 
     The scale before, after one, after two, and after the copy came back; whether this rank's part stayed as it was; whether it
     moved in a step without overflow."""
-    run = Run(meet, way.config, way.task(), per_worker=way.per_worker).train(range(2))
+    run = RankTrainer(join_group, way.config, way.task(), per_worker=way.per_worker).train(range(2))
     strategy = run.strategy
-    assert isinstance(strategy, Parted)
+    assert isinstance(strategy, ShardedStrategy)
     quiet, update = strategy.update, partial(_spoilt, strategy, strategy.update)
-    before, scales = deepcopy(strategy.part_state()), [strategy.precision.scale]
+    before, scales = deepcopy(strategy.shard_state_dict()), [strategy.precision.scale]
     strategy.update = update if run.group.rank == victim else quiet  # type: ignore[method-assign]
     run.train(range(2, 3))
     scales.append(strategy.precision.scale)
-    copy = deepcopy(strategy.part_state())
+    copy = deepcopy(strategy.shard_state_dict())
     stayed = _same(before, copy)
     run.train(range(3, 4))
     scales.append(strategy.precision.scale)
-    strategy.load_part(copy)
+    strategy.load_shard_state_dict(copy)
     scales.append(strategy.precision.scale)
     strategy.update = quiet  # type: ignore[method-assign]
     run.train(range(3, 4)).done()
-    return scales, stayed, not _same(before, strategy.part_state())
+    return scales, stayed, not _same(before, strategy.shard_state_dict())
 
 
-def too_large(meet: Meet, way: Way, victim: int) -> tuple[float, bool, bool]:
+def too_large(join_group: JoinGroup, way: MeshCase, victim: int) -> tuple[float, bool, bool]:
     """Two steps, then one in which the victim has a gradient that is finite, but beyond the range of fp16; then one without.
 
     By how much the scale fell; whether this rank's part stayed as it was, and whether it moved in the step behind."""
-    run = Run(meet, way.config, way.task(), per_worker=way.per_worker).train(range(2))
+    run = RankTrainer(join_group, way.config, way.task(), per_worker=way.per_worker).train(range(2))
     strategy = run.strategy
-    assert isinstance(strategy, Parted)
-    before, scale = deepcopy(strategy.part_state()), strategy.precision.scale
+    assert isinstance(strategy, ShardedStrategy)
+    before, scale = deepcopy(strategy.shard_state_dict()), strategy.precision.scale
     last = [p for p in strategy.model.parameters() if not p.is_meta][-1]
     large = last.register_post_accumulate_grad_hook(_enlarge)
     if run.group.rank != victim:
         large.remove()
     run.train(range(2, 3))
     large.remove()
-    stayed, fell = _same(before, strategy.part_state()), strategy.precision.scale / scale
+    stayed, fell = _same(before, strategy.shard_state_dict()), strategy.precision.scale / scale
     run.train(range(3, 4)).done()
-    return fell, stayed, not _same(before, strategy.part_state())
+    return fell, stayed, not _same(before, strategy.shard_state_dict())
 
 
 def _enlarge(parameter: Tensor) -> None:
     _local(parameter.grad).fill_(1e6)
 
 
-def _scale(run: Run, scale: float) -> None:
+def _scale(run: RankTrainer, scale: float) -> None:
     assert isinstance(run.strategy, Replica)
-    state = run.strategy.precision.state()
-    run.strategy.precision.load({KEY: {**state[KEY], "scale": scale}})
+    state = run.strategy.precision.state_dict()
+    run.strategy.precision.load_state_dict({SCALER_KEY: {**state[SCALER_KEY], "scale": scale}})
 
 
-def _spoilt(strategy: Parted, update: Callable[[], bool]) -> bool:
+def _spoilt(strategy: ShardedStrategy, update: Callable[[], bool]) -> bool:
     gradient = next(p.grad for p in strategy.model.parameters() if p.grad is not None and p.grad.numel())
     _local(gradient).fill_(torch.inf)
     return update()

@@ -16,19 +16,19 @@ from torch.distributed.tensor import DTensor
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.checkpoint import writer_process
-from disttrain_runtime.checkpoint.checkpointer import Checkpointing
+from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.config import Identity, Place, WorkerConfig
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.buddy import Buddies
-from disttrain_runtime.recovery.state_transfer import NOTHING
+from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.state_transfer import NO_STATE
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.parallel.fsdp import FullyShard
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.faulty_writer import Plan
-from support.scenarios.strategies import BrokenOff, Meet, Run, smooth
+from support.faulty_writer import WriterFault
+from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build
 
 STEPS, BROKEN = 8, 5
@@ -47,47 +47,47 @@ class Half:
         assert isinstance(made, FullyShard)
         self.strategy = made
         self.strategy.join(group)
-        self.buddies = Buddies(self.strategy, 0, time.monotonic)
+        self.buddies = BuddyReplication(self.strategy, 0, time.monotonic)
         self.buddies.join(group)
 
     def train(self, steps: range) -> Half:
         order = SampleOrder(seed=0, samples=len(self.task.train_data), batch_size=self.task.batch_size)
-        shares = (self.strategy.share(order, step) for step in steps)
+        shares = (self.strategy.select_samples(order, step) for step in steps)
         for batch in training_batches(self.task, order, shares, self.group.device):
             self.strategy.step(batch)
         return self
 
     @property
     def weights(self) -> list[list[float]]:
-        model: Mapping[str, Tensor] = self.strategy.part_state()["model"]
+        model: Mapping[str, Tensor] = self.strategy.shard_state_dict()["model"]
         return [tensor.reshape(-1).tolist() for tensor in model.values()]
 
 
 def broken_off_before_its_update(
-    meet: Meet, victims: tuple[int, ...], synchronization: Synchronization, before: int
+    join_group: JoinGroup, victims: tuple[int, ...], synchronization: Synchronization, before: int
 ) -> tuple[Any, list[list[float]], list[list[float]]]:
     """Some are broken off while they wait in step 5, which the others finish; the last rank dies. Where they go on from;
     the weights at the end, and those of a quiet run. `before`: the step of the last meeting."""
-    group, _ = meet()
-    group = replace(group, per_worker=2)
+    group, _ = join_group()
+    group = replace(group, local_world_size=2)
     quiet = Half(group, synchronization)
-    quiet.strategy.equalise()
+    quiet.strategy.broadcast_initial_state()
     expected = quiet.train(range(STEPS)).weights
     half = Half(group, synchronization)
-    half.strategy.equalise()
+    half.strategy.broadcast_initial_state()
     half.train(range(BROKEN))
     met = BROKEN + 1
     if group.rank in victims:
         half.strategy.before_update = _break
         met = before
-    with suppress(BrokenOff):
+    with suppress(InjectedAbort):
         half.train(range(BROKEN, BROKEN + 1))
     half.strategy.before_update = lambda: None
     group.barrier()  # or the end of the group would break off others, too
     leave_group()
-    group = replace(meet()[0], per_worker=2)
+    group = replace(join_group()[0], local_world_size=2)
     if group.rank == group.world_size - 1:
-        half, met = Half(group, synchronization), NOTHING
+        half, met = Half(group, synchronization), NO_STATE
     else:
         half.group = group
         half.strategy.join(group)
@@ -96,19 +96,19 @@ def broken_off_before_its_update(
     return went_on, half.train(range(BROKEN + 1, STEPS)).weights, expected
 
 
-def best_while_a_part_is_written(meet: Meet, folder: str) -> tuple[bool, tuple[int, ...]]:
+def best_while_a_part_is_written(join_group: JoinGroup, folder: str) -> tuple[bool, tuple[int, ...]]:
     """The last rank's disk is slow with its part of step 1, and step 2 has the best evaluation. Whether that is held, and what is there at last."""
-    run = Run(meet, StrategyConfig(parallelism=Parallelism(shard="full")), smooth())
+    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
     rank, world = run.group.rank, run.group.world_size
     if rank == world - 1:
-        writer_process.PROGRAM = Plan(at=1, fault="slow").program()
+        writer_process.PROGRAM = WriterFault(at=1, fault="slow").program()
     config = WorkerConfig(
-        place=Place(rank=rank, world_size=world),
-        identity=Identity(),
+        rank_info=RankInfo(rank=rank, world_size=world),
+        identity=JobIdentity(),
         job_dir=Path(folder),
         run=RunConfig(entrypoint="a:b"),
     )
-    checkpoints = Checkpointing(config, run.order, run.strategy, Reporter(None, lambda _: None, time.monotonic))
+    checkpoints = Checkpointer(config, run.order, run.strategy, Reporter(None, lambda _: None, time.monotonic))
     checkpoints.join(run.group, config.identity)
     checkpoints.restore(0.0)
     run.strategy.before_update = checkpoints.settle_copy
@@ -123,9 +123,9 @@ def best_while_a_part_is_written(meet: Meet, folder: str) -> tuple[bool, tuple[i
     return held, Volume(Path(folder)).steps()
 
 
-def bytes_held(meet: Meet, config: StrategyConfig) -> int:
+def bytes_held(join_group: JoinGroup, config: StrategyConfig) -> int:
     """Of parameters, gradients and moments, on this rank behind a step."""
-    run = Run(meet, config, smooth()).train(range(1))
+    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(1))
     parameters = list(run.strategy.model.parameters())
     moments = [value for state in run.strategy.optimizer.state.values() for value in state.values()]
     found = [t for t in (*parameters, *(p.grad for p in parameters), *moments) if isinstance(t, Tensor)]
@@ -134,14 +134,14 @@ def bytes_held(meet: Meet, config: StrategyConfig) -> int:
 
 
 def _break() -> None:
-    raise BrokenOff
+    raise InjectedAbort
 
 
-def some_copy(meet: Meet) -> bool:
+def some_copy(join_group: JoinGroup) -> bool:
     """One rank's pod was made when copies were wished for, the other's behind an edit. Whether there are any."""
-    run = Run(meet, StrategyConfig(parallelism=Parallelism(shard="full")), smooth())
+    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
     assert isinstance(run.strategy, FullyShard)
-    buddies = Buddies(run.strategy, run.group.rank and None, time.monotonic)
+    buddies = BuddyReplication(run.strategy, run.group.rank and None, time.monotonic)
     buddies.join(run.group)
     run.done()
     return buddies.due(1, 0.0)

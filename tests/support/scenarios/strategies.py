@@ -17,26 +17,26 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.buckets import Sum
 from disttrain_runtime.distributed.group import Group, leave_group
-from disttrain_runtime.distributed.rendezvous import alone
-from disttrain_runtime.recovery.state_transfer import give, take
+from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.recovery.state_transfer import recv_state, send_state
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.sync.parameter_server.push_pull import Leg
+from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.tasks.basic import Points
 
-Meet = Callable[[], tuple[Group, Connections]]
+JoinGroup = Callable[[], tuple[Group, GroupSockets]]
 M_MMAP_THRESHOLD = -3
 """Of glibc's mallopt."""
 LOOK_SECONDS = 0.0005
 """Between two looks of who is late on purpose."""
 
 
-def smooth(
+def build_deterministic_task(
     steps: int = 32,
     samples: int = 44,
     batch_size: int = 8,
@@ -57,30 +57,32 @@ def smooth(
     )
 
 
-class Run:
+class RankTrainer:
     """One rank's strategy in a real group, step by step as the training loop would do it."""
 
-    def __init__(self, meet: Meet, config: StrategyConfig, task: Task, seed: int = 0, per_worker: int = 1) -> None:
+    def __init__(
+        self, join_group: JoinGroup, config: StrategyConfig, task: Task, seed: int = 0, per_worker: int = 1
+    ) -> None:
         leave_group()  # what it did before is over
         self.task, self.order = task, SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
         device = torch.device("cpu")
         self.strategy = make_strategy(config, task, device)
-        first = next(training_batches(task, self.order, [self.order.share(0, 0, 1)], device))
-        with alone():
-            self.strategy.rehearse(first)
-        group, self.connections = meet()
-        self.group = replace(group, per_worker=per_worker)
+        first = next(training_batches(task, self.order, [self.order.batch_slice(0, 0, 1)], device))
+        with single_rank_group():
+            self.strategy.warm_up(first)
+        group, self.connections = join_group()
+        self.group = replace(group, local_world_size=per_worker)
         self.strategy.join(self.group)
-        self.strategy.equalise()
+        self.strategy.broadcast_initial_state()
 
-    def train(self, steps: range) -> Run:
+    def train(self, steps: range) -> RankTrainer:
         """These steps of the task."""
-        shares = (self.strategy.share(self.order, step) for step in steps)
+        shares = (self.strategy.select_samples(self.order, step) for step in steps)
         for batch in training_batches(self.task, self.order, shares, self.group.device):
             self.strategy.step(batch)
         return self
 
-    def done(self) -> Run:
+    def done(self) -> RankTrainer:
         """Nobody leaves before everybody is here."""
         self.group.barrier()
         return self
@@ -88,22 +90,24 @@ class Run:
     @property
     def weights(self) -> Tensor:
         """All parameters in one row."""
-        return torch.cat([p.detach().reshape(-1) for p in self.strategy.replicated()]).clone()
+        return torch.cat([p.detach().reshape(-1) for p in self.strategy.replicated_tensors()]).clone()
 
 
-def each(meet: Meet, configs: Mapping[str, Any], story: Callable[..., Any], *args: Any) -> dict[str, Any]:
+def run_each(
+    join_group: JoinGroup, configs: Mapping[str, Any], scenario: Callable[..., Any], *args: Any
+) -> dict[str, Any]:
     """One story with every configuration, one after the other: starting processes takes longer than the stories."""
-    return {name: story(meet, config, *args) for name, config in configs.items()}
+    return {name: scenario(join_group, config, *args) for name, config in configs.items()}
 
 
-def trained(meet: Meet, config: StrategyConfig, task: dict[str, Any], steps: int) -> list[float]:
+def trained(join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int) -> list[float]:
     """The weights after so many steps."""
-    return Run(meet, config, smooth(**task)).train(range(steps)).done().weights.tolist()
+    return RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps)).done().weights.tolist()
 
 
-def bytes_per_step(meet: Meet, config: StrategyConfig, task: dict[str, Any], steps: int) -> float:
+def measure_bytes_per_step(join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int) -> float:
     """What this rank's kernel has sent, without what comes once."""
-    run = Run(meet, config, smooth(**task)).train(range(steps))
+    run = RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps))
     run.group.barrier()
     before = run.connections.sent()
     run.train(range(steps, 2 * steps))
@@ -126,10 +130,10 @@ def deep(blocks: int = 12, batch_size: int = 4096, width: int = 32) -> Task:
     )
 
 
-def peak_of_a_deep_model(meet: Meet, config: StrategyConfig) -> tuple[float, float]:
+def peak_of_a_deep_model(join_group: JoinGroup, config: StrategyConfig) -> tuple[float, float]:
     """Megabytes that a step needs beyond what is there before it, and the seconds that it computes."""
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)  # so that what is freed is gone at once
-    run = Run(meet, config, deep()).train(range(1))
+    run = RankTrainer(join_group, config, deep()).train(range(1))
     Path("/proc/self/clear_refs").write_text("5")  # forget the highest so far
     before, began = _resident("VmRSS"), time.process_time()
     run.train(range(1, 2))
@@ -143,55 +147,57 @@ def _resident(field: str) -> float:
     return int(line.split()[1]) / 1000
 
 
-def again(meet: Meet, config: StrategyConfig, at: int, steps: int) -> tuple[Run, list[float]]:
+def again(join_group: JoinGroup, config: StrategyConfig, at: int, steps: int) -> tuple[RankTrainer, list[float]]:
     """A run that was trained to the end in quiet, and then anew up to step `at`; the weights of that end."""
-    run = Run(meet, config, smooth())
-    state, own = deepcopy(run.strategy.state()), deepcopy(run.strategy.own())
+    run = RankTrainer(join_group, config, build_deterministic_task())
+    state, own = deepcopy(run.strategy.state_dict()), deepcopy(run.strategy.rank_local_state())
     expected = run.train(range(steps)).weights.tolist()
-    run.strategy.load(state)
-    run.strategy.load_own([own] * run.group.world_size)
+    run.strategy.load_state_dict(state)
+    run.strategy.load_rank_local_state([own] * run.group.world_size)
     return run.train(range(at)), expected
 
 
-def broken_off(meet: Meet, config: StrategyConfig, at: int, steps: int) -> tuple[list[float], list[float]]:
+def train_with_aborted_step(
+    join_group: JoinGroup, config: StrategyConfig, at: int, steps: int
+) -> tuple[list[float], list[float]]:
     """Weights of a quiet run, and of one whose step `at` was begun twice: its gradients went round, then it was undone."""
-    quiet, expected = again(meet, config, at, steps)
+    quiet, expected = again(join_group, config, at, steps)
     update, quiet.strategy.update = quiet.strategy.update, lambda: _break()  # type: ignore[attr-defined]
-    with suppress(BrokenOff):
+    with suppress(InjectedAbort):
         quiet.train(range(at, at + 1))
     quiet.strategy.update = update  # type: ignore[attr-defined]
-    quiet.strategy.undo()
+    quiet.strategy.rollback()
     return expected, quiet.train(range(at, steps)).done().weights.tolist()
 
 
-def one_behind(
-    meet: Meet, config: StrategyConfig, at: int, steps: int, method: str = "update"
+def train_with_lagging_rank(
+    join_group: JoinGroup, config: StrategyConfig, at: int, steps: int, method: str = "update"
 ) -> tuple[list[float], list[float]]:
     """Weights of a quiet run, and of one in which the last rank had not finished step `at` when all others had: its strategy never came to
     this `method`.
 
     It is given their state, and goes on with the residual of the step in which it took part.
     """
-    run, expected = again(meet, config, at, steps)
+    run, expected = again(join_group, config, at, steps)
     late = run.group.rank == run.group.world_size - 1
     rest = getattr(run.strategy, method)
     if late:
         setattr(run.strategy, method, lambda *_: _break())
-    with suppress(BrokenOff):
+    with suppress(InjectedAbort):
         run.train(range(at, at + 1))
     setattr(run.strategy, method, rest)
     if late:
-        run.strategy.load(take(run.group, 0))
+        run.strategy.load_state_dict(recv_state(run.group, 0))
     else:
-        run.strategy.undo()
-    if run.group.leads:
-        give(run.strategy.state(), run.group, run.group.world_size - 1)
+        run.strategy.rollback()
+    if run.group.is_rank_zero:
+        send_state(run.strategy.state_dict(), run.group, run.group.world_size - 1)
     return expected, run.train(range(at + 1, steps)).done().weights.tolist()
 
 
-def stale(meet: Meet, config: StrategyConfig, steps: int) -> tuple[list[int], list[float], dict[str, float]]:
+def stale(join_group: JoinGroup, config: StrategyConfig, steps: int) -> tuple[list[int], list[float], dict[str, float]]:
     """How old the parameters of each step were while the last rank is slow; the weights at the end; the metrics."""
-    run = Run(meet, config, smooth())
+    run = RankTrainer(join_group, config, build_deterministic_task())
     ages: list[int] = []
     for step in range(steps):
         if run.group.rank == run.group.world_size - 1:
@@ -201,20 +207,20 @@ def stale(meet: Meet, config: StrategyConfig, steps: int) -> tuple[list[int], li
     return ages, run.done().weights.tolist(), dict(run.strategy.metrics())
 
 
-def overflowing(meet: Meet, config: StrategyConfig, quiet: int) -> tuple[bool, bool, bool]:
+def overflowing(join_group: JoinGroup, config: StrategyConfig, quiet: int) -> tuple[bool, bool, bool]:
     """After some steps one overflows: whether the scale fell; whether weights, and residuals, are as they were."""
-    run = Run(meet, config, smooth()).train(range(quiet))
+    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(quiet))
     strategy = run.strategy
-    weights, own = run.weights, deepcopy(strategy.own())
+    weights, own = run.weights, deepcopy(strategy.rank_local_state())
     strategy.precision._scaler = torch.amp.GradScaler("cpu", init_scale=2.0**60)  # type: ignore[attr-defined]
     run.train(range(quiet, quiet + 1)).done()
-    left = strategy.own()["residual"]
+    left = strategy.rank_local_state()["residual"]
     same = all(torch.equal(value, left[name]) for name, value in own["residual"].items())
     return strategy.precision.scale < 2.0**60, torch.equal(run.weights, weights), same  # type: ignore[attr-defined]
 
 
 def accuracies(
-    meet: Meet, config: StrategyConfig, seeds: Sequence[int], epochs: int, late: bool = False
+    join_group: JoinGroup, config: StrategyConfig, seeds: Sequence[int], epochs: int, late: bool = False
 ) -> tuple[list[float], Mapping[str, float]]:
     """On digits that training has not seen, by seed; and what the strategy says of the last seed's run.
 
@@ -224,8 +230,8 @@ def accuracies(
         be_late()
     found = []
     for seed in seeds:
-        task, images, labels = digits_task(seed, epochs)
-        run = Run(meet, config, task, seed).train(range(task.total_steps)).done()
+        task, images, labels = build_digits_task(seed, epochs)
+        run = RankTrainer(join_group, config, task, seed).train(range(task.total_steps)).done()
         model = run.strategy.evaluation_model()
         found.append(float((model(images).argmax(1) == labels).double().mean()))
     return found, dict(run.strategy.metrics())
@@ -234,18 +240,18 @@ def accuracies(
 def be_late() -> None:
     """In this process: rounds of the asynchronous ring never come back before they are waited for, and parameters from
     servers are taken in only when the rank cannot go on without them. What is random otherwise, is not."""
-    arrived = Leg._arrived
+    arrived = SyncInterval._arrived
 
-    def arrive_late(leg: Leg, number: int, row: Tensor) -> None:
+    def arrive_late(leg: SyncInterval, number: int, row: Tensor) -> None:
         while leg._pushed - leg._updates[number] <= leg._staleness and leg._pushed < leg._length:
             time.sleep(LOOK_SECONDS)
         arrived(leg, number, row)
 
     Sum.arrived = lambda self: False  # type: ignore[method-assign]
-    Leg._arrived = arrive_late  # type: ignore[method-assign]
+    SyncInterval._arrived = arrive_late  # type: ignore[method-assign]
 
 
-def digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
+def build_digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
     """Written digits, 8 × 8 (from scikit-learn): a task of 25 steps an epoch, and the images and labels that are kept apart.
 
     The learning rate suits parameters that are 4 updates old: at twice of it they swing to and fro.
@@ -266,9 +272,9 @@ def digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
     return task, inputs[1200:], targets[1200:]
 
 
-class BrokenOff(Exception):
+class InjectedAbort(Exception):
     """The group is gone."""
 
 
 def _break() -> bool:
-    raise BrokenOff
+    raise InjectedAbort

@@ -21,21 +21,21 @@ from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
 from disttrain_runtime.distributed.buckets import Sum, weighted_sum
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.compression.half import narrowing
-from disttrain_runtime.strategies.parallel.shard import Parted, add_up
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy, add_up
 from disttrain_runtime.strategies.parallel.tensor import cut_layers
 from disttrain_runtime.strategies.sync.async_ring import Rounds
 from disttrain_runtime.strategies.sync.moments import Moments
 from disttrain_runtime.task import Task
-from support.scenarios.meshes import Way
-from support.scenarios.strategies import Run
+from support.scenarios.meshes import MeshCase
+from support.scenarios.strategies import RankTrainer
 from support.tasks.parallel import Mean
 
-Meet = Callable[[], Any]
+JoinGroup = Callable[[], Any]
 
 
-def of_two(meet: Meet) -> dict[str, Any]:
+def of_two(join_group: JoinGroup) -> dict[str, Any]:
     """Several short ones in one group: starting processes takes longer."""
-    group, _ = meet()
+    group, _ = join_group()
     return {
         "left out": _left_out(group.rank),
         "single number": _single_number(group.rank),
@@ -43,9 +43,9 @@ def of_two(meet: Meet) -> dict[str, Any]:
         "tokens": _tokens(group.rank),
         "shared": _shared(),
         "frozen": _frozen(),
-        "normalised": _normalised(meet),
-        "slow": _slow(meet),
-        "woken": _woken(meet),
+        "normalised": _normalised(join_group),
+        "slow": _slow(join_group),
+        "woken": _woken(join_group),
     }
 
 
@@ -96,18 +96,18 @@ def _frozen() -> list[int]:
     return list(model(torch.tensor([1])).shape)
 
 
-def _normalised(meet: Meet) -> int:
+def _normalised(join_group: JoinGroup) -> int:
     """Two samples in a batch, which both ranks see."""
     data = TensorDataset(torch.randn(4, 6), torch.randint(6, (4,)))
     model = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
     task = Task(
         model=model, train_data=data, loss=nn.functional.cross_entropy, optimizer=torch.optim.SGD, batch_size=2, steps=2
     )
-    run = Run(meet, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
+    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
     return int(dict(run.strategy.model.named_buffers())["0.num_batches_tracked"])  # type: ignore[attr-defined]
 
 
-def _slow(meet: Meet) -> list[tuple[float, int]]:
+def _slow(join_group: JoinGroup) -> list[tuple[float, int]]:
     """A backbone that learns slowly is told apart by who its parameters are: rate and number of parameters, by group."""
     model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
     slow = {id(p) for p in model[0].parameters()}
@@ -117,20 +117,22 @@ def _slow(meet: Meet) -> list[tuple[float, int]]:
         return torch.optim.SGD([{"params": model[0].parameters(), "lr": 0.1}, {"params": rest}], lr=1.0)
 
     task = replace(_task(model, _points()), optimizer=optimizer)
-    run = Run(meet, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
+    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
     groups = run.strategy.optimizer.param_groups  # type: ignore[attr-defined]
     held = {id(p) for p in run.strategy.model.parameters()}  # type: ignore[attr-defined]
     return [(group["lr"], sum(id(p) in held for p in group["params"])) for group in groups]
 
 
-def _woken(meet: Meet) -> bool:
+def _woken(join_group: JoinGroup) -> bool:
     """Behind a layer that begins with zeros the first gradient is zero: whether powerSGD trains what is before it later."""
     model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 6))
     nn.init.zeros_(model[1].weight)
     before = model[0].weight.detach().clone()
     data = TensorDataset(torch.randn(8, 32), torch.randint(6, (8,)))
     run = (
-        Run(meet, StrategyConfig(compression=Compression(method="powerSGD")), _task(model, data)).train(range(3)).done()
+        RankTrainer(join_group, StrategyConfig(compression=Compression(method="powerSGD")), _task(model, data))
+        .train(range(3))
+        .done()
     )
     return not torch.equal(run.strategy.model[0].weight, before)  # type: ignore[attr-defined]
 
@@ -206,30 +208,30 @@ def _task(model: nn.Module, data: TensorDataset) -> Task:
     return Task(model=model, train_data=data, loss=nn.functional.cross_entropy, optimizer=sgd, batch_size=4, steps=3)
 
 
-def trained(meet: Meet, configs: dict[str, StrategyConfig], make: Callable[[], Task]) -> dict[str, Any]:
+def trained(join_group: JoinGroup, configs: dict[str, StrategyConfig], make: Callable[[], Task]) -> dict[str, Any]:
     """The whole model after three steps, each way."""
     found: dict[str, Any] = {}
     for name, config in configs.items():
         torch.manual_seed(5)
-        run = Run(meet, config, make()).train(range(3))
-        found[name] = {k: v.tolist() for k, v in run.strategy.whole().get("model", {}).items()}
+        run = RankTrainer(join_group, config, make()).train(range(3))
+        found[name] = {k: v.tolist() for k, v in run.strategy.full_state_dict().get("model", {}).items()}
         run.done()
     return found
 
 
-def replaced(meet: Meet, way: Way, folder: Path) -> tuple[list[list[float]], bool]:
+def replaced(join_group: JoinGroup, way: MeshCase, folder: Path) -> tuple[list[list[float]], bool]:
     """At their first meeting rank 1 is given what rank 3 holds, as its replacement would be. Then: its values of what tensor parallelism does not
     cut, between two meetings; and whether a mask is what it was."""
     task = way.task()
     task.model[0].register_buffer("mask", torch.full((2,), -math.inf))
-    run = Run(meet, way.config, replace(task, optimizer=partial(torch.optim.AdamW, lr=0.01)))
+    run = RankTrainer(join_group, way.config, replace(task, optimizer=partial(torch.optim.AdamW, lr=0.01)))
     strategy = run.train(range(3)).strategy
-    assert isinstance(strategy, Parted)
+    assert isinstance(strategy, ShardedStrategy)
     if run.group.rank == 3:
-        torch.save(strategy.part_state(), folder / "part")
+        torch.save(strategy.shard_state_dict(), folder / "part")
     run.done()
-    strategy.load_part(
-        torch.load(folder / "part", weights_only=False) if run.group.rank == 1 else strategy.part_state()
+    strategy.load_shard_state_dict(
+        torch.load(folder / "part", weights_only=False) if run.group.rank == 1 else strategy.shard_state_dict()
     )
     run.train(range(3, 5)).done()
     whole: list[Tensor] = [p for p in strategy.model.parameters() if not isinstance(p, DTensor)]

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from disttrain_runtime.strategies.strategy import Seat
+from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Counted, Task
 from disttrain_runtime.trainer.evaluate import evaluate
-from support.scenarios.strategies import Meet
+from support.scenarios.strategies import JoinGroup
 
 SCORES = (0.9, 0.8, 0.1, 0.7, 0.2, 0.6, 0.3)
 LABELS = (1, 0, 0, 0, 0, 1, 1)
@@ -28,23 +28,25 @@ def f1(counts: Tensor) -> Tensor:
     return 2 * counts[0] / (2 * counts[0] + counts[1] + counts[2])
 
 
-def measured(meet: Meet, samples: int) -> dict[str, float]:
+def measured(join_group: JoinGroup, samples: int) -> dict[str, float]:
     """What an evaluation on the first samples says on this rank."""
     return _evaluate(
-        meet, samples, {"accuracy": lambda o, t: (o[:, 0] > 0.5) == (t > 0.5), "f1": Counted(counts=hits, value=f1)}
+        join_group,
+        samples,
+        {"accuracy": lambda o, t: (o[:, 0] > 0.5) == (t > 0.5), "f1": Counted(counts=hits, value=f1)},
     )
 
 
-def classes(meet: Meet, padded: bool) -> dict[str, float]:
+def classes(join_group: JoinGroup, padded: bool) -> dict[str, float]:
     """Samples by label, one by one; and a division by nothing."""
     counted = Counted(
         counts=lambda o, t: torch.bincount(t.long(), minlength=2 if padded else 0),
         value=lambda total: total[0].item() / 0,
     )
-    return _evaluate(meet, 3, {"classes": counted}, 1)
+    return _evaluate(join_group, 3, {"classes": counted}, 1)
 
 
-def _evaluate(meet: Meet, samples: int, metrics: dict[str, Any], batch: int = 4) -> dict[str, float]:
+def _evaluate(join_group: JoinGroup, samples: int, metrics: dict[str, Any], batch: int = 4) -> dict[str, float]:
     model = nn.Linear(1, 1)
     nn.init.ones_(model.weight)
     nn.init.zeros_(model.bias)
@@ -59,5 +61,5 @@ def _evaluate(meet: Meet, samples: int, metrics: dict[str, Any], batch: int = 4)
         batch_size=batch,
         steps=1,
     )
-    group, _ = meet()
-    return evaluate(task, model, group, Seat(group.rank, group.world_size, group.rank), lambda phase: None)
+    group, _ = join_group()
+    return evaluate(task, model, group, DataParallelInfo(group.rank, group.world_size, group.rank), lambda phase: None)

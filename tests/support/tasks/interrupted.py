@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.replica import Replica
 from disttrain_runtime.task import Task
 from support.tasks import basic as gloo_tasks
@@ -52,7 +52,7 @@ def build(
 def staged(at: int = -1) -> Task:
     """For a pipeline. In step `at` its first stage has all its gradients, and then its group breaks though nobody dies."""
     if os.environ["RANK"] == "0":
-        _once(Parted, "update", at, before=_break_off)
+        _once(ShardedStrategy, "update", at, before=_break_off)
     return split_tasks.build(dropout=0.2)
 
 

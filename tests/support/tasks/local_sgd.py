@@ -12,9 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Loss, Task
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.tasks.basic import At, Points, wait_at
 
@@ -54,11 +53,11 @@ def build(
     )  # fmt: skip
 
 
-class Replicas:
+class SimulatedReplicas:
     """What W ranks do, in one process and one after the other, for the formula of a method to be tried on."""
 
     def __init__(self, world: int, **arguments: object) -> None:
-        reseed(0, Stream.BUILD, 0, 0)
+        reseed(0, RngStream.BUILD, 0, 0)
         self.task = build(**arguments)  # type: ignore[arg-type]
         self.order = SampleOrder(seed=0, samples=len(self.task.train_data), batch_size=self.task.batch_size)
         self.world = world
@@ -72,14 +71,14 @@ class Replicas:
     def step(self, number: int) -> None:
         """Every rank on its share; one without samples has a gradient of zero."""
         for rank, (model, optimizer) in enumerate(zip(self.models, self.optimizers, strict=True)):
-            share = self.order.share(number, rank, self.world)
+            share = self.order.batch_slice(number, rank, self.world)
             inputs, targets = zip(*(self.task.train_data[i] for i in share.indices), strict=True)
             optimizer.zero_grad()
             loss = self.task.loss(model(torch.stack(inputs)), torch.stack(targets))
-            (loss * (1.0 if share.own else 0.0)).backward()  # type: ignore[no-untyped-call]
+            (loss * (1.0 if share.num_samples else 0.0)).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             self.schedules[rank].step()
-            self.counts[rank] += share.own, share.total
+            self.counts[rank] += share.num_samples, share.global_batch_size
 
     def succeed(self, rank: int, values: Tensor) -> None:
         """A rank died, and another one has its place: with these parameters, and an optimizer that has seen nothing."""

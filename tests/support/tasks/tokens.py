@@ -13,7 +13,7 @@ from torch.utils.data import Dataset
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import evaluate
-from support.scenarios.strategies import Meet, Run
+from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.basic import At, wait_at
 
 PADDING = -100
@@ -74,11 +74,15 @@ def build(
     )
 
 
-def trained(meet: Meet, config: StrategyConfig, arguments: dict[str, Any]) -> tuple[list[float], dict[str, float]]:
+def trained(
+    join_group: JoinGroup, config: StrategyConfig, arguments: dict[str, Any]
+) -> tuple[list[float], dict[str, float]]:
     """All weights in one row, on rank 0, and what an evaluation says on each."""
     task = build(**arguments)
-    run = Run(meet, config, task).train(range(task.total_steps))
-    model = run.strategy.whole().get("model", {})
-    told = evaluate(task, run.strategy.evaluation_model(), run.group, run.strategy.seat, lambda phase: None)
+    run = RankTrainer(join_group, config, task).train(range(task.total_steps))
+    model = run.strategy.full_state_dict().get("model", {})
+    told = evaluate(task, run.strategy.evaluation_model(), run.group, run.strategy.dp_info, lambda phase: None)
     run.done()
-    return [value for tensor in model.values() for value in tensor.flatten().tolist()] if run.group.leads else [], told
+    return [
+        value for tensor in model.values() for value in tensor.flatten().tolist()
+    ] if run.group.is_rank_zero else [], told

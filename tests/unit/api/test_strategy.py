@@ -19,7 +19,7 @@ from disttrain_operator.manifests.strategy import strategy_config
 NOISE = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
 
 
-def complaints(spec: dict[str, Any]) -> list[str]:
+def validation_errors(spec: dict[str, Any]) -> list[str]:
     """What the API server would say about `spec.strategy`, with the schema's defaults filled in as it does."""
     filled = Strategy.model_validate(spec).model_dump(by_alias=True, exclude_none=True)
     found: list[str] = []
@@ -44,12 +44,15 @@ def judge(node: dict[str, Any], value: Any, found: list[str]) -> None:
 
 @pytest.mark.parametrize("method", ["none", "fp16", "bf16", "powerSGD", "topK", "sign"])
 def test_every_compression_goes_with_all_reduce(method: str) -> None:
-    assert complaints({"compression": {"method": method}, "accumulate": 2, "precision": "fp16"}) == []
+    assert validation_errors({"compression": {"method": method}, "accumulate": 2, "precision": "fp16"}) == []
 
 
 @pytest.mark.parametrize("synchronization", [{"servers": 2}, {"maxStaleness": 4}, {"servers": 1, "maxStaleness": 0}])
 def test_a_parameter_server_says_how_many_and_how_old(synchronization: dict[str, Any]) -> None:
-    assert complaints({"synchronization": {"method": "parameterServer", **synchronization}, "maxGradNorm": 1.0}) == []
+    assert (
+        validation_errors({"synchronization": {"method": "parameterServer", **synchronization}, "maxGradNorm": 1.0})
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -77,14 +80,14 @@ def test_a_parameter_server_says_how_many_and_how_old(synchronization: dict[str,
         ({"synchronization": {"servers": 2}}, "servers is for parameterServer"),
         ({"synchronization": {"maxStaleness": 2}}, "maxStaleness is for parameterServer and asyncRing"),
         (
-            {"synchronization": {"method": "gossip", "everySteps": 100, "meetEverySteps": 10}},
+            {"synchronization": {"method": "gossip", "everySteps": 100, "globalSyncEverySteps": 10}},
             "there would be nothing but meetings",
         ),
         (
             {"synchronization": {"method": "asyncRing", "everySteps": 50}},
-            "must be less than meetEverySteps (50 if unset)",
+            "must be less than globalSyncEverySteps (50 if unset)",
         ),
-        ({"synchronization": {"method": "gossip", "meetEverySteps": 1}}, "everySteps (1 if unset) must be less"),
+        ({"synchronization": {"method": "gossip", "globalSyncEverySteps": 1}}, "everySteps (1 if unset) must be less"),
         (
             {"parallelism": {"pipeline": {"stages": 1, "schedule": "zeroBubble", "microbatches": 4}}},
             "one stage is no pipeline",
@@ -93,21 +96,21 @@ def test_a_parameter_server_says_how_many_and_how_old(synchronization: dict[str,
     ],
 )
 def test_what_makes_no_sense_is_refused_with_the_reason(spec: dict[str, Any], reason: str) -> None:
-    assert any(reason in complaint for complaint in complaints(spec))
-    assert any(reason in complaint for complaint in combinations.complaints(strategy_config(spec)))
+    assert any(reason in complaint for complaint in validation_errors(spec))
+    assert any(reason in complaint for complaint in combinations.validation_errors(strategy_config(spec)))
 
 
 @pytest.mark.parametrize(
     "spec",
     [
-        {"synchronization": {"method": "gossip", "everySteps": 9, "meetEverySteps": 10}},
+        {"synchronization": {"method": "gossip", "everySteps": 9, "globalSyncEverySteps": 10}},
         {"synchronization": {"method": "modelAveraging", "everySteps": 100}},
         {"parallelism": {"pipeline": {"stages": 1}}},
         {"parallelism": {"pipeline": {"stages": 2, "schedule": "zeroBubble", "microbatches": 4}}},
     ],
 )
 def test_what_comes_near_is_let_through(spec: dict[str, Any]) -> None:
-    assert complaints(spec) == combinations.complaints(strategy_config(spec)) == []
+    assert validation_errors(spec) == combinations.validation_errors(strategy_config(spec)) == []
 
 
 HALF = {"method": "bf16", "errorFeedback": False}
@@ -134,7 +137,7 @@ def test_what_so_few_ranks_cannot_do_is_refused_by_the_api_server_and_by_torchru
     job = {"image": "x", "entrypoint": "a:b", "workers": workers, "processesPerWorker": processes, "strategy": strategy}
     said = refusals(job)
     assert len(said) == (reason is not None) and all(str(reason) in words for words in said)
-    ours = combinations.too_few_ranks(strategy_config(strategy), workers * processes)
+    ours = combinations.world_size_errors(strategy_config(strategy), workers * processes)
     assert [words.partition(" (auto is ")[0] for words in said] == [f"strategy.{words}" for words in ours]
 
 
@@ -215,7 +218,7 @@ def verdict(row: str, column: str) -> str:
     for one, other in product(WAYS[row], WAYS[column]):
         spec = merged(merged(job, one), other)
         said = refusals(spec)
-        by_ranks = combinations.complaints(strategy_config(spec.get("strategy", {})))
+        by_ranks = combinations.validation_errors(strategy_config(spec.get("strategy", {})))
         assert set(by_ranks) == REASONS.intersection(said), "ranks differ"
         found.add(NO if said else YES)
     (same,) = found

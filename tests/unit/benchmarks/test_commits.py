@@ -12,25 +12,25 @@ pytest.importorskip("torch")
 
 from benchmarks.commits import LATE, OWNER, READ, Commit, late, read
 
-from disttrain_runtime.checkpoint.fence import Fence, Holder
-from support.checkpoints import Shelf, shelf_in
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from support.checkpoints import CheckpointDir, make_checkpoint_dir
 
 pytestmark = pytest.mark.torch
 
 
-def run(script: str, shelf: Shelf, *args: str) -> str:
+def run(script: str, job: CheckpointDir, *args: str) -> str:
     """As in a worker."""
-    command = [sys.executable, "-c", script, str(shelf.volume.job_dir), *args]
+    command = [sys.executable, "-c", script, str(job.volume.job_dir), *args]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 def test_who_has_committed_what_is_read_off_the_volume_in_the_order_of_time(tmp_path: Path) -> None:
-    shelf = shelf_in(tmp_path / "mnist")
-    shelf.save(20)
-    shelf.fence = Fence(shelf.volume.job_dir, Holder("uid", 2))
-    shelf.fence.claim()
-    shelf.save(10)
-    found = read(run(READ, shelf))
+    job = make_checkpoint_dir(tmp_path / "mnist")
+    job.save(20)
+    job.fence = Fence(job.volume.job_dir, FenceHolder("uid", 2))
+    job.fence.claim()
+    job.save(10)
+    found = read(run(READ, job))
     assert [(c.step, c.incarnation) for c in found] == [(20, 1), (10, 2)]
     assert not list(late(found))
 
@@ -41,10 +41,10 @@ def test_a_commit_of_an_older_incarnation_behind_a_newer_one_is_late() -> None:
 
 
 def test_a_zombie_is_refused_and_who_still_leads_is_none(tmp_path: Path) -> None:
-    shelf = shelf_in(tmp_path / "mnist")
-    shelf.save(10)
-    old = run(OWNER, shelf)
-    assert run(LATE, shelf, old).startswith("not tried")
-    Fence(shelf.volume.job_dir, Holder("uid", 2)).claim()
-    assert run(LATE, shelf, old).startswith("refused: incarnation 1 of job uid uid was overtaken")
-    assert [(c.step, c.incarnation) for c in read(run(READ, shelf))] == [(10, 1)]
+    job = make_checkpoint_dir(tmp_path / "mnist")
+    job.save(10)
+    old = run(OWNER, job)
+    assert run(LATE, job, old).startswith("not tried")
+    Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
+    assert run(LATE, job, old).startswith("refused: incarnation 1 of job uid uid was overtaken")
+    assert [(c.step, c.incarnation) for c in read(run(READ, job))] == [(10, 1)]

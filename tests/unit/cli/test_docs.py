@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.unit.cli.conftest import Cli
 from tests.unit.cli.test_main import COMMANDS
 
-from disttrain.cli.exits import Exit
+from disttrain.cli.exits import CliExitCode
 
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "docs" / "cli.md").read_text()
@@ -30,7 +30,7 @@ def test_every_option_of_the_table_exists(cli: Cli) -> None:
 
 
 def test_the_exit_codes_are_those_of_the_program() -> None:
-    assert {int(code) for code in re.findall(r"^\| (\d+) \|", TEXT, flags=re.M)} == set(Exit)
+    assert {int(code) for code in re.findall(r"^\| (\d+) \|", TEXT, flags=re.M)} == set(CliExitCode)
 
 
 def test_the_explanation_shown_is_the_one_that_is_given(cli: Cli, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.unit.sdk.conftest import condition, job, pod
 
 from disttrain.api.status import DrillResult
 from disttrain.cli.drill import named
-from disttrain_contract.drill import Announcement, Fault, read_announcement
+from disttrain_contract.drill import DrillMarker, Fault, parse_drill_marker
 
 OPERATOR = {"app.kubernetes.io/component": "operator"}
 RUNNING = condition("Running", "True")
@@ -324,9 +324,9 @@ def test_the_job_is_told_that_it_is_a_drill_before_it_happens_and_for_as_long_as
     world.api.on_delete = lambda *_: world.recovers()
     assert cli("drill", "mnist", "--fault", fault, "--yes").code == 0
     before, during, after = announcements(world)
-    assert before is None and read_announcement(after) is None
+    assert before is None and parse_drill_marker(after) is None
     assert (left(world).fault, left(world).recover_seconds, left(world).lost_steps) == (Fault(fault), 0.31, 0)
-    assert read_announcement(during) == Announcement(Fault(fault), 4, "mnist-1")
+    assert parse_drill_marker(during) == DrillMarker(Fault(fault), 4, "mnist-1")
     verbs = [method for method, path, _ in world.api.requests if method != "GET" or path.endswith("/exec")]
     assert verbs[0] == verbs[-1] == "PATCH", "before the fault, and behind it"
 

@@ -12,7 +12,7 @@ from tests.unit.sdk.conftest import condition, job
 
 from disttrain.cli import follow
 from disttrain.cli.follow import FollowView, panel
-from disttrain.sdk import Job, JobSeen, Tick
+from disttrain.sdk import Job, JobUpdated, Tick
 
 NOW = datetime(2030, 1, 1, 0, 1, 23, tzinfo=UTC)
 STATUS = {
@@ -32,8 +32,8 @@ STATUS = {
 }
 
 
-def seen(**status: object) -> JobSeen:
-    return JobSeen(Job(job() | {"status": status}))
+def seen(**status: object) -> JobUpdated:
+    return JobUpdated(Job(job() | {"status": status}))
 
 
 def terminal() -> Console:
@@ -75,7 +75,7 @@ def test_a_job_that_nobody_looks_at_says_so_once(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(follow, "UNSEEN_SECONDS", -1.0)
     console = terminal()
     with FollowView(console) as view:
-        view.show(JobSeen(Job(job())))
+        view.show(JobUpdated(Job(job())))
         view.show(Tick())
         view.show(Tick())
     assert text_of(console).count("is the operator installed and well?") == 1

@@ -124,7 +124,7 @@ def test_logs_go_on_in_the_pod_that_replaces_a_deleted_one(kubeconfig: Path, cli
 
 def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
     client.submit(job("paused", COUNT.format(steps=2000)))
-    client.wait("paused", until=lambda j: j.holds("Running"), timeout=120)
+    client.wait("paused", until=lambda j: j.is_condition_true("Running"), timeout=120)
     follower = start(kubeconfig, client, "follow", "paused")
     assert follower.stdout is not None
     follower.stdout.readline()

@@ -60,7 +60,9 @@ def test_describe_shows_the_model_of_a_job_that_trained_zero_steps(api: FakeApi,
     path = "/checkpoints/mnist/checkpoints/step-00000060"
     api.put(JOBS, build_task())
     succeeded = [condition("Succeeded", "True", "NothingToTrain")]
-    api.status("mnist", state="Succeeded", conditions=succeeded, checkpoint={"foundStep": 60, "foundPath": path})
+    api.status(
+        "mnist", state="Succeeded", conditions=succeeded, checkpoint={"inheritedStep": 60, "inheritedPath": path}
+    )
     out = cli("describe", "mnist").out
     assert "step 60, from an earlier job" in out and f"the trained model: claim mnist-checkpoints, {path}" in out
 

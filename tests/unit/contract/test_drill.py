@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from disttrain_contract.drill import Announcement, Fault, read_announcement
+from disttrain_contract.drill import DrillMarker, Fault, parse_drill_marker
 
 
 def test_what_is_announced_is_read() -> None:
-    told = Announcement(Fault.EVICT, 3, "mnist-1")
-    assert read_announcement(told.encode()) == told
+    told = DrillMarker(Fault.EVICT, 3, "mnist-1")
+    assert parse_drill_marker(told.encode()) == told
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ def test_what_is_announced_is_read() -> None:
      '{"fault":"evict","incarnation":1,"pod":null}'],
 )  # fmt: skip
 def test_what_anybody_else_has_written_is_no_announcement(text: str | None) -> None:
-    assert read_announcement(text) is None
+    assert parse_drill_marker(text) is None

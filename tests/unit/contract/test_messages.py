@@ -159,7 +159,7 @@ def test_an_agent_that_talks_too_much_is_cut_short() -> None:
     assert len(read.failure.message) == m.MAX_TEXT
     assert len(read.failure.traceback) == m.MAX_TRACEBACK and read.failure.traceback.endswith("END")
     assert len(read.restore.skipped) == m.MAX_SKIPPED
-    assert m.bounded(read) == read
+    assert m.truncate_report(read) == read
 
 
 @given(st.integers(0, 9000), st.integers(0, 2000), st.integers(0, 40), st.sampled_from("a\u00e9\U0001f600\n"))

@@ -35,8 +35,8 @@ def test_it_comes_out_as_it_went_in(strategy: StrategyConfig) -> None:
 
 
 def test_a_run_of_an_operator_that_knows_nothing_of_it_is_plain() -> None:
-    assert strategy_from_json({}) == StrategyConfig() and StrategyConfig().replicas_only
-    assert not WHOLE.replicas_only
+    assert strategy_from_json({}) == StrategyConfig() and StrategyConfig().is_replicated
+    assert not WHOLE.is_replicated
 
 
 def test_a_method_that_is_not_known_is_none_wherever_the_model_lies() -> None:

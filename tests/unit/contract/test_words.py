@@ -14,8 +14,8 @@ from disttrain_contract import exits, names, paths
         (exits.from_signal(9), "exit code 137 (SIGKILL)"),
         (exits.from_signal(64), "exit code 192 (SIGRTMAX)"),
         (exits.from_signal(33), "exit code 161 (signal 33)"),
-        (exits.Exit.USER_ERROR, "exit code 64 (the job cannot run as written)"),
-        (exits.Exit.STORAGE_ERROR, "exit code 74 (the checkpoint volume cannot be used)"),
+        (exits.ExitCode.USER_ERROR, "exit code 64 (the job cannot run as written)"),
+        (exits.ExitCode.STORAGE_ERROR, "exit code 74 (the checkpoint volume cannot be used)"),
     ],
 )
 def test_an_exit_code_reads_as_a_person_would_say_it(code: int, words: str) -> None:

@@ -10,7 +10,7 @@ from dev.demo.report import report
 from dev.demo.story import Outcome, Story
 from tests.unit.sdk.conftest import condition, job
 
-from disttrain.sdk import Client, Job, JobGone, JobSeen
+from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
 
 RECOVERY = {"count": 1, "last": {"restoredStep": 180, "source": "survivor", "lostSteps": 0, "recoverSeconds": 1.5}}
 
@@ -76,9 +76,9 @@ class Told:
     def __init__(self, *jobs: Job | None) -> None:
         self._jobs = jobs
 
-    def watch(self, name: str) -> Iterator[JobSeen | JobGone]:
+    def watch(self, name: str) -> Iterator[JobUpdated | JobDeleted]:
         for found in self._jobs:
-            yield JobSeen(found) if found is not None else JobGone(Job(job(name)))
+            yield JobUpdated(found) if found is not None else JobDeleted(Job(job(name)))
         raise AssertionError("the story waits for more")
 
 

@@ -33,5 +33,5 @@ def test_a_line_never_wraps():
 
 
 def test_times_are_short_to_read():
-    assert progress.elapsed_text(8.24) == "8.2 s"
-    assert progress.elapsed_text(187) == "3 min 07 s"
+    assert progress.format_elapsed(8.24) == "8.2 s"
+    assert progress.format_elapsed(187) == "3 min 07 s"

@@ -60,8 +60,8 @@ def test_digits_are_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [0, 0], ranks.output()
-    assert ranks.told.progress.metrics["accuracy"] > 0.9
-    assert ranks.told.progress.total_steps == 150
+    assert ranks.reports.progress.metrics["accuracy"] > 0.9
+    assert ranks.reports.progress.total_steps == 150
 
 
 @pytest.mark.more
@@ -83,7 +83,7 @@ def test_others_learn_within_seconds_more_than_chance_knows(
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [0, 0], ranks.output()
-    assert ranks.told.progress.metrics["accuracy"] > 1.3 * chance
+    assert ranks.reports.progress.metrics["accuracy"] > 1.3 * chance
 
 
 @pytest.mark.more

@@ -33,7 +33,7 @@ def build(name: str) -> Task:
 
 def first_batch(task: Task) -> Batch:
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
-    return next(training_batches(task, order, [order.share(0, 0, 1)], torch.device("cpu")))
+    return next(training_batches(task, order, [order.batch_slice(0, 0, 1)], torch.device("cpu")))
 
 
 @pytest.mark.matrix

@@ -7,9 +7,11 @@ import re
 from prometheus_client import Counter
 from tests.unit.helm.conftest import Render, one
 
-from disttrain_operator.kube.metrics import PREFIX, TABLE
+from disttrain_operator.kube.metrics import METRIC_DEFINITIONS, PREFIX
 
-METRICS = {PREFIX + name + ("_total" if kind is Counter else ""): labels for name, kind, _, labels in TABLE}
+METRICS = {
+    PREFIX + name + ("_total" if kind is Counter else ""): labels for name, kind, _, labels in METRIC_DEFINITIONS
+}
 
 
 def test_every_alert_uses_metrics_and_labels_that_the_operator_has(render: Render) -> None:

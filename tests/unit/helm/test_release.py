@@ -60,8 +60,8 @@ def call(kubeconfig: Path, method: str, path: str, **request: Any) -> Any:
 @pytest.fixture(scope="module")
 def alone(helm: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Helm]:
     """On an API server of its own: nothing runs there."""
-    own_apiserver.needed()
-    with own_apiserver.bare(tmp_path_factory.mktemp("api")) as server:
+    own_apiserver.require_binaries()
+    with own_apiserver.run_empty_server(tmp_path_factory.mktemp("api")) as server:
         yield Helm(helm, server.kubeconfig("admin"), "disttrain-system")
 
 

@@ -11,7 +11,7 @@ import pytest
 from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import Privacy, StrategyConfig
-from disttrain_runtime.config import Identity, Place, WorkerConfig, from_command_line, from_env
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig, from_command_line, from_env
 from disttrain_runtime.errors import EntrypointError
 
 RUN = RunConfig(entrypoint="digits.task:build", checkpoint=CheckpointConfig(every_steps=10))
@@ -26,14 +26,14 @@ def agent_env(**more: str) -> dict[str, str]:
 
 def test_what_the_agent_says_is_what_the_rank_gets() -> None:
     config = from_env(agent_env(**{contract.REPORT_FD: "9"}))
-    assert config.place == Place(rank=2, world_size=3)
-    assert config.identity == Identity(job="mnist", job_uid="u-1", incarnation=4)
+    assert config.rank_info == RankInfo(rank=2, world_size=3)
+    assert config.identity == JobIdentity(job="mnist", job_uid="u-1", incarnation=4)
     assert (config.run, config.job_dir, config.report_fd) == (RUN, Path("/checkpoints/mnist"), 9)
 
 
 def test_a_newcomer_needs_only_an_entry_point() -> None:
     config = from_command_line(["--entrypoint", "digits.task:build", "--", "--epochs", "3"], {})
-    assert (config.place, config.job_dir, config.run.args) == (Place(), None, ("--epochs", "3"))
+    assert (config.rank_info, config.job_dir, config.run.args) == (RankInfo(), None, ("--epochs", "3"))
 
 
 def test_a_strategy_on_the_command_line_is_in_the_words_of_the_contract() -> None:
@@ -53,8 +53,8 @@ def test_more_servers_than_ranks_are_refused_at_the_start_and_not_when_a_node_wa
     words = ["--entrypoint", "a:b", "--strategy", said]
     with pytest.raises(EntrypointError, match="servers is more than there are ranks"):
         from_command_line(words, {"WORLD_SIZE": "2"})
-    assert from_command_line(words, {"WORLD_SIZE": "3"}).place.world_size == 3
-    assert from_command_line(words, {"WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "1"}).place.world_size == 2
+    assert from_command_line(words, {"WORLD_SIZE": "3"}).rank_info.world_size == 3
+    assert from_command_line(words, {"WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "1"}).rank_info.world_size == 2
 
 
 def test_under_torchrun_its_restarts_are_incarnations() -> None:
@@ -66,16 +66,16 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
         "TORCHELASTIC_RUN_ID": "r",
     }
     config = from_command_line(["--entrypoint", "a:b", "--checkpoints", "/tmp/x", "--every-steps", "5"], env)
-    assert config.identity == Identity(job="local", job_uid="r", incarnation=3)
-    assert config.place == Place(rank=1, world_size=2, local_rank=1)
+    assert config.identity == JobIdentity(job="local", job_uid="r", incarnation=3)
+    assert config.rank_info == RankInfo(rank=1, world_size=2, local_rank=1)
 
 
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
         ({"run": RunConfig(command=("python",))}, "no entrypoint"),
-        ({"place": Place(rank=3, world_size=3)}, "RANK=3 does not fit WORLD_SIZE=3"),
-        ({"identity": Identity(incarnation=0)}, "incarnation must be at least 1"),
+        ({"place": RankInfo(rank=3, world_size=3)}, "RANK=3 does not fit WORLD_SIZE=3"),
+        ({"identity": JobIdentity(incarnation=0)}, "incarnation must be at least 1"),
         (
             {"run": RunConfig(entrypoint="a:b", checkpoint=CheckpointConfig(every_steps=1, every_seconds=1))},
             "exclude each other",
@@ -103,8 +103,8 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
 )
 def test_a_contradiction_is_named(changes: dict[str, object], complaint: str) -> None:
     good: dict[str, object] = {
-        "place": Place(),
-        "identity": Identity(),
+        "place": RankInfo(),
+        "identity": JobIdentity(),
         "run": RUN,
         "job_dir": Path("/checkpoints/mnist"),
     }

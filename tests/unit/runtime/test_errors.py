@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from disttrain_contract.messages import MAX_TRACEBACK
-from disttrain_runtime.errors import EntrypointError, FencedError, PeerStoppedError, StorageError, TaskError, judge
+from disttrain_runtime.errors import (
+    EntrypointError,
+    FencedError,
+    PeerStoppedError,
+    StorageError,
+    TaskError,
+    classify_failure,
+)
 
 GLOO = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.7]:31337"
 
@@ -41,12 +48,12 @@ class OutOfMemoryError(RuntimeError):
     ],
 )
 def test_blame_goes_where_it_belongs(error: BaseException, failure_class: str, exit_code: int) -> None:
-    verdict = judge(error)
+    verdict = classify_failure(error)
     assert (verdict.failure_class, verdict.exit_code) == (failure_class, exit_code)
 
 
 def test_who_was_overtaken_tells_by_which_incarnation() -> None:
-    assert judge(FencedError("overtaken", 4)).overtaken_by == 4
+    assert classify_failure(FencedError("overtaken", 4)).fenced_by == 4
 
 
 def test_an_error_that_wraps_a_lost_peers_is_a_victims_too() -> None:
@@ -57,12 +64,12 @@ def test_an_error_that_wraps_a_lost_peers_is_a_victims_too() -> None:
         except RuntimeError as cause:
             raise RuntimeError("Failed to run stage backward") from cause
     except RuntimeError as error:
-        assert judge(error).failure_class == "Network"
+        assert classify_failure(error).failure_class == "Network"
 
 
 def test_the_message_is_the_tracebacks_last_line() -> None:
-    assert judge(KeyError("weights")).message == "KeyError: 'weights'"
-    assert judge(StorageError("the volume is full")).message == "the volume is full"
+    assert classify_failure(KeyError("weights")).message == "KeyError: 'weights'"
+    assert classify_failure(StorageError("the volume is full")).message == "the volume is full"
 
 
 def test_what_a_loader_process_has_caught_is_said_without_its_traceback() -> None:
@@ -70,19 +77,19 @@ def test_what_a_loader_process_has_caught_is_said_without_its_traceback() -> Non
         "Caught TaskError in DataLoader worker process 0.\nOriginal Traceback (most recent call last):\n"
         '  File "data.py", line 1, in f\ndisttrain_runtime.errors.TaskError: Task: a collated batch is odd\n'
     )
-    assert judge(caught).message == "Task: a collated batch is odd"
+    assert classify_failure(caught).message == "Task: a collated batch is odd"
 
 
 def test_a_traceback_is_given_only_when_it_shows_the_users_code() -> None:
-    assert judge(EntrypointError("there is no module")).traceback == ""
-    assert "TaskError: batch_size" in judge(TaskError("batch_size")).traceback
+    assert classify_failure(EntrypointError("there is no module")).traceback == ""
+    assert "TaskError: batch_size" in classify_failure(TaskError("batch_size")).traceback
     try:
         try:
             raise ZeroDivisionError("in the user's module")
         except ZeroDivisionError as cause:
             raise EntrypointError("importing raised") from cause
     except EntrypointError as error:
-        assert "in the user's module" in judge(error).traceback
+        assert "in the user's module" in classify_failure(error).traceback
 
 
 def test_a_long_traceback_keeps_its_end() -> None:
@@ -93,6 +100,6 @@ def test_a_long_traceback_keeps_its_end() -> None:
 
     with pytest.raises(ValueError, match="bottom") as caught:
         deeper(400)
-    text = judge(ValueError("x" * 2 * MAX_TRACEBACK)).traceback
+    text = classify_failure(ValueError("x" * 2 * MAX_TRACEBACK)).traceback
     assert len(text) == MAX_TRACEBACK
-    assert judge(caught.value).traceback.rstrip().endswith("ValueError: at the bottom of it")
+    assert classify_failure(caught.value).traceback.rstrip().endswith("ValueError: at the bottom of it")

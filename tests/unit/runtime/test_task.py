@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.task import Task, call, nothing
+from disttrain_runtime.task import Task, call_model, zero_loss
 from disttrain_runtime.trainer.evaluate import _wide
 
 pytestmark = pytest.mark.torch
@@ -73,16 +73,16 @@ def test_a_mistake_is_named(changes: dict[str, Any], complaint: str) -> None:
 def test_a_mapping_of_inputs_becomes_keyword_arguments() -> None:
     model = nn.Bilinear(2, 3, 1)
     inputs = {"input1": torch.ones(4, 2), "input2": torch.ones(4, 3)}
-    assert torch.equal(call(model, inputs), model(**inputs))
+    assert torch.equal(call_model(model, inputs), model(**inputs))
 
 
 def test_where_nothing_counts_the_loss_is_zero_and_gradients_are_too_whatever_the_outputs_are() -> None:
     weight = torch.ones(3, requires_grad=True)
-    loss = nothing({"logits": (weight * torch.inf, weight.sum()), "length": 3, "ids": torch.arange(3)})
+    loss = zero_loss({"logits": (weight * torch.inf, weight.sum()), "length": 3, "ids": torch.arange(3)})
     torch.autograd.backward(loss)
     assert loss.item() == 0 and weight.grad is not None
     with pytest.raises(TaskError, match="the model must give tensors"):
-        nothing(object())
+        zero_loss(object())
 
 
 def test_class_weights_are_what_the_loss_averages_over() -> None:
@@ -107,7 +107,7 @@ class Answer:
 
 def test_a_dataclass_of_tensors_is_as_good_as_a_dict() -> None:
     logits = torch.ones(2, 3, requires_grad=True)
-    nothing(Answer(logits)).backward()
+    zero_loss(Answer(logits)).backward()
     assert logits.grad is not None and not logits.grad.any()
     widened = _wide(Answer(logits.bfloat16()))
     assert widened.logits.dtype is torch.float32 and widened.words == "none"

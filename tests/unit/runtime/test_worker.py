@@ -21,15 +21,15 @@ import torch
 
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Failure, Order, decode_rank_message, encode_order
+from disttrain_contract.messages import Failure, Reconfigure, decode_rank_message, encode_reconfigure
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.config import from_env
 from disttrain_runtime.distributed import rendezvous
-from disttrain_runtime.distributed.abort import Connections
-from disttrain_runtime.errors import NoGpuError, judge
-from disttrain_runtime.recovery.heartbeat import Pulse
-from disttrain_runtime.recovery.state_transfer import NOTHING
+from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.errors import NoGpuError, classify_failure
+from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.recovery.state_transfer import NO_STATE
 from disttrain_runtime.trainer.loop import Training
 from disttrain_runtime.worker import Worker, main
 
@@ -42,10 +42,10 @@ def test_a_run_that_this_image_does_not_understand_is_refused(capsys: pytest.Cap
 
 
 def test_gpus_that_torch_cannot_use_are_no_reason_to_train_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rendezvous, "visible_gpus", lambda _: 8)
+    monkeypatch.setattr(rendezvous, "count_visible_gpus", lambda _: 8)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(NoGpuError, match=r"8 GPUs.*can use none of them"):
-        rendezvous.device_of(cast(Any, SimpleNamespace(local_rank=0)))
+        rendezvous.select_device(cast(Any, SimpleNamespace(local_rank=0)))
 
 
 def test_a_contradiction_in_the_command_line_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
@@ -106,12 +106,12 @@ RUN = json.dumps(asdict(RunConfig(entrypoint="a:b")))
 
 def test_who_fails_before_it_has_any_state_names_no_step() -> None:
     """Else a job that was refused its checkpoints would have ended at step -1."""
-    worker = Worker(from_env({contract.RUN: RUN}), Pulse.from_env({}))
-    worker.training = cast(Training, SimpleNamespace(step=NOTHING))
-    assert worker._failure(judge(ValueError("foreign"))).step is None
+    worker = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({}))
+    worker.training = cast(Training, SimpleNamespace(step=NO_STATE))
+    assert worker._failure(classify_failure(ValueError("foreign"))).step is None
 
 
-class Counted(Connections):
+class Counted(GroupSockets):
     """Connections of a group that only count how often they are cut."""
 
     cuts = 0
@@ -127,7 +127,7 @@ class Counted(Connections):
 
 def test_an_order_that_is_heard_while_the_next_group_begins_cuts_only_the_old_one() -> None:
     """The listening thread has seen that the old group is over; before it acts, the rank's own thread is in the next one."""
-    worker = Worker(from_env({contract.RUN: RUN}), Pulse.from_env({}))
+    worker = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({}))
     old, new = Counted(), Counted()
     worker._connections = old
     moved = threading.Thread(target=worker._connect, args=(new,))
@@ -145,13 +145,13 @@ def test_an_order_that_is_heard_while_the_next_group_begins_cuts_only_the_old_on
 
 @pytest.mark.parametrize(("over", "lost", "cuts"), [(True, True, 1), (True, False, 0), (False, True, 0)])
 def test_only_a_group_that_is_over_and_has_lost_a_rank_is_cut_at_once(over: bool, lost: bool, cuts: int) -> None:
-    worker, group = Worker(from_env({contract.RUN: RUN}), Pulse.from_env({})), Counted()
+    worker, group = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({})), Counted()
     worker._connect(group)
     worker._is_replaced, group.lost = lambda: over, lambda: lost  # type: ignore[method-assign]
-    worker.pulse.enter(Phase.SAVING)
+    worker.heartbeat.enter(Phase.SAVING)
     worker._bring_out()
     assert group.cuts == 0, "who is gone in a last save may be done with it"
-    worker.pulse.enter(Phase.BACKWARD)
+    worker.heartbeat.enter(Phase.BACKWARD)
     assert worker._bring_out() == (lost or not over)
     assert group.cuts == cuts
 
@@ -166,14 +166,14 @@ def test_an_order_that_lies_there_before_the_rank_is_ready_is_heard(monkeypatch:
 
     monkeypatch.setattr(threading.Thread, "start", quick)
     ours, theirs = socket.socketpair()
-    ours.sendall(encode_order(Order(incarnation=2)))
+    ours.sendall(encode_reconfigure(Reconfigure(incarnation=2)))
     config = from_env({contract.RUN: RUN, contract.INCARNATION: "1", contract.REPORT_FD: str(theirs.fileno())})
-    worker = Worker(config, Pulse.from_env({}))
+    worker = Worker(config, Heartbeat.from_env({}))
     end = time.monotonic() + 20
     while not worker._is_replaced():
         assert time.monotonic() < end
         time.sleep(0.005)
-    ours.sendall(encode_order(Order(incarnation=2, environment={"RANK": "0"})))
+    ours.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment={"RANK": "0"})))
     assert worker.orders is not None
     order = worker.orders.wait(1, lambda: time.monotonic() > end)
     assert order is not None and order.environment == {"RANK": "0"}

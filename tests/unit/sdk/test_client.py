@@ -274,8 +274,8 @@ def test_the_public_surface_is_frozen() -> None:
     import disttrain.sdk
 
     assert sorted(disttrain.sdk.__all__) == [
-        "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "FieldError", "Happened", "Happening", "Invalid", "Job", "JobGone",
-        "JobSeen", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "Worker",
+        "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "FieldError", "EventOccurred", "Event", "Invalid", "Job", "JobDeleted",
+        "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "Worker",
     ]  # fmt: skip
     assert until(lambda: all(hasattr(disttrain.sdk, name) for name in disttrain.sdk.__all__))
 

@@ -8,7 +8,7 @@ import pytest
 from tests.unit.sdk.conftest import condition, pod
 from tests.unit.sdk.conftest import job as manifest
 
-from disttrain.sdk.drill.state import Course, Moment, Order, candidates, obstacle, readiness
+from disttrain.sdk.drill.state import Course, DrillOptions, Moment, candidates, obstacle, readiness
 from disttrain.sdk.job import Job, Worker
 from disttrain_contract.drill import Fault
 
@@ -107,7 +107,7 @@ def test_a_dead_operator_is_over_when_another_one_tells_of_new_steps() -> None:
 
 
 def test_the_fault_waits_for_the_step_and_for_new_ones_since_the_last_time() -> None:
-    order = Order(fault=Fault.KILL_RANK, at_step=10)
+    order = DrillOptions(fault=Fault.KILL_RANK, at_step=10)
     assert not readiness(order, job(20), -1), "it does not run"
     assert not readiness(order, job(9, RUNNING), -1)
     assert readiness(order, job(10, RUNNING), -1)
@@ -130,7 +130,7 @@ def test_a_fault_that_can_wait_beside_its_rank_is_sent_there_ahead_of_the_step(
     seen = job(20, RUNNING)
     if eta is not None:
         seen.raw["status"]["progress"]["etaSeconds"] = eta
-    assert readiness(Order(fault=fault, at_step=60), Job(seen.raw), -1) is ready
+    assert readiness(DrillOptions(fault=fault, at_step=60), Job(seen.raw), -1) is ready
 
 
 @pytest.mark.parametrize(
@@ -145,13 +145,13 @@ def test_a_fault_that_can_wait_beside_its_rank_is_sent_there_ahead_of_the_step(
     ],
 )
 def test_a_drill_that_could_say_nothing_is_refused(fault: Fault, seen: Job, says: str) -> None:
-    said = obstacle(Order(fault=fault), seen)
+    said = obstacle(DrillOptions(fault=fault), seen)
     assert says in said and bool(says) == bool(said)
 
 
 def test_a_step_that_is_never_followed_by_another_is_refused() -> None:
-    assert "has only 100 steps" in obstacle(Order(fault=Fault.KILL_RANK, at_step=100), job(5))
-    assert not obstacle(Order(fault=Fault.KILL_RANK, at_step=99), job(5))
+    assert "has only 100 steps" in obstacle(DrillOptions(fault=Fault.KILL_RANK, at_step=100), job(5))
+    assert not obstacle(DrillOptions(fault=Fault.KILL_RANK, at_step=99), job(5))
 
 
 def test_the_likeliest_pod_is_looked_in_first_and_pods_that_do_not_run_never() -> None:
@@ -162,7 +162,7 @@ def test_the_likeliest_pod_is_looked_in_first_and_pods_that_do_not_run_never() -
     workers.append(Worker(going))
 
     def order_of(rank: int | None = None, worker: int | None = None, processes: int = 1) -> list[int]:
-        order = Order(fault=Fault.KILL_RANK, rank=rank, worker=worker)
+        order = DrillOptions(fault=Fault.KILL_RANK, rank=rank, worker=worker)
         return [w.index for w in candidates(order, job(spec={"processesPerWorker": processes}), workers)]
 
     assert order_of() == [1, 0, 3], "3 is a standby: spec.workers is 3"
@@ -172,8 +172,8 @@ def test_the_likeliest_pod_is_looked_in_first_and_pods_that_do_not_run_never() -
 
 def test_a_standby_that_took_a_place_is_looked_in_before_the_pod_that_lost_it() -> None:
     raw = job().raw
-    seated = Job({**raw, "status": {**raw["status"], "seats": [0, 3, 2]}})
+    seated = Job({**raw, "status": {**raw["status"], "members": [0, 3, 2]}})
     workers = [Worker(pod("mnist", n)) for n in range(4)]
-    looked = [w.index for w in candidates(Order(fault=Fault.KILL_RANK, rank=1), seated, workers)]
+    looked = [w.index for w in candidates(DrillOptions(fault=Fault.KILL_RANK, rank=1), seated, workers)]
     assert looked == [3, 2, 0, 1]
-    assert candidates(Order(fault=Fault.KILL_POD), seated, workers)[0].index == 2
+    assert candidates(DrillOptions(fault=Fault.KILL_POD), seated, workers)[0].index == 2

@@ -58,7 +58,7 @@ def test_lines_of_all_pods_are_merged_by_time(running: FakeApi, client: Client) 
 
 
 def test_once_places_have_moved_a_rank_may_have_run_in_any_pod(running: FakeApi, client: Client) -> None:
-    running.status("mnist", seats=[1, 0])
+    running.status("mnist", members=[1, 0])
     running.print("mnist-0", "[rank 0] a")
     running.print("mnist-1", "[rank 0] b")
     assert texts(list(client.logs("mnist", ranks=frozenset({0})))) == [(0, "a"), (0, "b")]
@@ -201,7 +201,7 @@ def test_a_rank_is_followed_to_the_pod_that_has_its_place_when_the_group_shrinks
     seen: list[LogLine] = []
     follow(client, seen, ranks=frozenset({0}))
     until(lambda: seen)
-    running.status("mnist", seats=[1])
+    running.status("mnist", members=[1])
     running.print("mnist-1", "[rank 2] of before", "[rank 0] after")
     until(lambda: len(seen) == 2)
     assert texts(seen) == [(0, "before"), (0, "after")]
@@ -247,7 +247,7 @@ def test_a_group_that_shrinks_elsewhere_opens_no_more_streams(
     thread = follow(client, seen, ranks=frozenset({0}))
     running.print("mnist-0", "[rank 0] before")
     until(lambda: seen)
-    running.status("mnist", seats=[0])
+    running.status("mnist", members=[0])
     running.status("mnist", conditions=[condition("Succeeded", "True")])
     running.print("mnist-0", "[rank 0] bye")
     thread.join(10)

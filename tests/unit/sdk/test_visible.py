@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.sdk.conftest import condition, event, job
 
-from disttrain.sdk.job import Happening, Job, Worker
+from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.visible import all_visible, visible
 
 CLEAR = "\x1b[2J\x1b]0;owned\x07"
@@ -42,7 +42,7 @@ def test_a_jobs_status_its_events_and_its_pods_are_safe_to_show() -> None:
         failed.message,
         last.last.cause,
         last.last.traceback,
-        Happening(event(raw, CLEAR, CLEAR)).message,
+        Event(event(raw, CLEAR, CLEAR)).message,
         Worker(waiting).summary,
     )
     for text in told:

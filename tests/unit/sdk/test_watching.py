@@ -16,9 +16,9 @@ from tests.support.apiserver_errors import status_body
 from tests.support.fakes.api import JOBS, FakeApi, until
 from tests.unit.sdk.conftest import event, job, pod
 
-from disttrain.sdk import Client, JobGone, JobSeen, Unreachable, watching
+from disttrain.sdk import Client, JobDeleted, JobUpdated, Unreachable, watching
 from disttrain.sdk.connection import connect
-from disttrain.sdk.updates import Happened
+from disttrain.sdk.updates import EventOccurred
 from disttrain.sdk.watching import Change, Sight, Watch
 
 JOBS_PATH = "/apis/disttrain.dev/v1alpha1/namespaces/ml/disttrainjobs"
@@ -145,18 +145,18 @@ def test_a_follower_hears_the_job_its_events_and_its_pods_warnings(api: FakeApi,
         heard: list[object] = [next(stream)]
         api.put("events", event(mine, "Accepted", "accepted: 3 workers"))
         api.put("events", event(pod("mnist", 1), "BackOff", "cannot pull", kind="Warning"))
-        while sum(isinstance(u, Happened) for u in heard) < 2:
+        while sum(isinstance(u, EventOccurred) for u in heard) < 2:
             heard.append(next(stream))
         api.remove(JOBS, "mnist")
         heard += list(stream)
-    events = [u.event.message for u in heard if isinstance(u, Happened)]
+    events = [u.event.message for u in heard if isinstance(u, EventOccurred)]
     assert sorted(events) == ["accepted: 3 workers", "cannot pull"]
-    events = [u.event.message for u in heard if isinstance(u, Happened)]
+    events = [u.event.message for u in heard if isinstance(u, EventOccurred)]
     assert sorted(events) == ["accepted: 3 workers", "cannot pull"] or set(events) <= {
         "accepted: 3 workers",
         "cannot pull",
     }
-    assert isinstance(heard[0], JobSeen) and isinstance(heard[-1], JobGone)
+    assert isinstance(heard[0], JobUpdated) and isinstance(heard[-1], JobDeleted)
 
 
 def test_somebody_who_may_not_see_events_still_sees_the_job(api: FakeApi, client: Client) -> None:
@@ -165,7 +165,7 @@ def test_somebody_who_may_not_see_events_still_sees_the_job(api: FakeApi, client
         api.fail("GET", "/events", 403, status_body(403, "Forbidden", "no", kind="events"))
     with closing(client.watch("mnist", tick=0.05)) as stream:
         threading.Timer(0.3, lambda: api.status("mnist", state="Running")).start()
-        states = (u.job.state for u in stream if isinstance(u, JobSeen))
+        states = (u.job.state for u in stream if isinstance(u, JobUpdated))
         assert next(s for s in states if s == "Running")
 
 

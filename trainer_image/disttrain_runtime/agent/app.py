@@ -15,25 +15,24 @@ from threading import Thread
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
-from disttrain_contract.drill import SILENCE, SILENT_SECONDS, DrillReport, Strike
+from disttrain_contract.drill import PARTITION_SECONDS, PARTITION_SIGNAL, DrillReport, DrillRequest
 from disttrain_contract.env import IMAGE_DIGEST, WorkerEnv
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
     AgentState,
     Assignment,
     Failure,
-    Holding,
+    GroupAborted,
     Membership,
-    Order,
     Progress,
     RankBody,
     RankEvent,
+    Reconfigure,
     Report,
 )
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as d
 from disttrain_runtime.agent.cgroup import memory_group
-from disttrain_runtime.agent.devices import processes_per_worker, visible_gpus
 from disttrain_runtime.agent.diagnose import Death, cannot_start, diagnose
 from disttrain_runtime.agent.forkserver.client import Warm
 from disttrain_runtime.agent.launch import (
@@ -58,6 +57,7 @@ from disttrain_runtime.agent.watchdog import detection as hang
 from disttrain_runtime.agent.watchdog.monitor import Alarm, Watch
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.run_record import build_record
+from disttrain_runtime.system.devices import count_visible_gpus, processes_per_worker
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.stream import Stream
@@ -73,7 +73,7 @@ SCRIPT_ROOM = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class PodPaths:
     """Files that the kubelet puts into the pod."""
 
     token_file: PurePosixPath = paths.TOKEN_FILE
@@ -83,7 +83,7 @@ class Places:
 class App:
     """One agent, on one event loop, in the main thread."""
 
-    def __init__(self, worker: WorkerEnv, places: Places, environment: Mapping[str, str]) -> None:
+    def __init__(self, worker: WorkerEnv, places: PodPaths, environment: Mapping[str, str]) -> None:
         self._worker = worker
         self._places = places
         self._environment = environment
@@ -98,7 +98,7 @@ class App:
         self._agent = d.Agent()
         self._told = Told()
         self._drill: DrillReport | None = None
-        self._processes = processes_per_worker(worker.run.processes_per_worker, visible_gpus(environment))
+        self._processes = processes_per_worker(worker.run.processes_per_worker, count_visible_gpus(environment))
         self._memory = OomKills(memory_group())
         self._timer: asyncio.TimerHandle | None = None
         self._leaving: asyncio.Future[int] = self._loop.create_future()
@@ -127,7 +127,9 @@ class App:
         """Until the pod's work is over; the exit code. `early`: signals that came before we could listen."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._apply, d.Terminated())
-        self._loop.add_signal_handler(SILENCE, time.sleep, SILENT_SECONDS)  # a fire drill: nothing gets in or out
+        self._loop.add_signal_handler(
+            PARTITION_SIGNAL, time.sleep, PARTITION_SECONDS
+        )  # a fire drill: nothing gets in or out
         self._loop.set_exception_handler(self._defect)
         dialing = asyncio.create_task(self._stream.run()) if self._stream else None
         if self._worker.worker_index >= self._worker.workers:
@@ -179,7 +181,7 @@ class App:
         self._changed(urgent=True)
 
     def _make_watch(self) -> Watch:
-        run, spinning = self._worker.run, visible_gpus(self._environment) > 0
+        run, spinning = self._worker.run, count_visible_gpus(self._environment) > 0
         rules = hang.Rules(timeout=run.hang_timeout_seconds, spinning=spinning, scripts=run.entrypoint is None)
         alarm = Alarm(self._output.stacks, self._hung, self._killed, lambda: self._changed(urgent=True))
         return Watch(rules, lambda: self._supervisor.ranks, alarm)
@@ -241,7 +243,7 @@ class App:
                 self._move(members, group_rank)
                 self._start_when_ready(members, group_rank)
             case d.Hold(incarnation):
-                self._supervisor.hold(Order(incarnation=incarnation))
+                self._supervisor.hold(Reconfigure(incarnation=incarnation))
             case d.Terminate(spare):
                 self._watch.over()
                 self._output.say("asking the ranks to end")
@@ -259,7 +261,7 @@ class App:
                 if not self._leaving.done():
                     self._leaving.set_result(code)
 
-    def _break(self, drill: Strike, incarnation: int) -> None:
+    def _break(self, drill: DrillRequest, incarnation: int) -> None:
         """On a thread of its own."""
         from disttrain_runtime.agent.fault_injection import carry_out  # hardly any agent needs it
 
@@ -292,9 +294,9 @@ class App:
             if spec.local_rank in self._agent.live:
                 self._supervisor.move(spec, self._order(members, group_rank, spec))
 
-    def _order(self, members: Membership, group_rank: int, spec: RankSpec) -> Order:
+    def _order(self, members: Membership, group_rank: int, spec: RankSpec) -> Reconfigure:
         place = place_environment(self._worker, members, group_rank, spec.local_rank)
-        return Order(incarnation=members.incarnation, environment=place)
+        return Reconfigure(incarnation=members.incarnation, environment=place)
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
         """What new ranks will stand on: the job's directory, and the process that they are forked from."""
@@ -388,7 +390,7 @@ class App:
             return  # of the group before: a group's first word is what it starts from
         first = self._told.progress is None  # the first step of a group is what everybody waits for
         self._told = self._told.hear(spec.local_rank, body)
-        if isinstance(body, Holding):
+        if isinstance(body, GroupAborted):
             if body.incarnation == self._agent.incarnation:
                 self._apply(d.RankHolds(spec.local_rank, body.failure))
         elif isinstance(body, Failure):

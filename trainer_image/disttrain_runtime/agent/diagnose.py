@@ -7,14 +7,14 @@ import re
 import signal
 from dataclasses import dataclass, replace
 
-from disttrain_contract.exits import Exit, describe, from_signal
+from disttrain_contract.exits import ExitCode, describe, from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.last_traceback import LastTraceback, find, without_progress_bars
 from disttrain_runtime.agent.torchrun import NETWORK, first_death
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL
-from disttrain_runtime.recovery.outages import from_outside, is_read_only_by_choice
+from disttrain_runtime.recovery.outages import classify_external_error, is_read_only_mount_error
 
 _MEMORY = re.compile(
     r"^(MemoryError\b|torch\.(cuda\.)?OutOfMemoryError\b|.*DefaultCPUAllocator: can't allocate memory)"
@@ -85,7 +85,7 @@ def cannot_start(rank: int, local_rank: int, program: str, error: OSError | Valu
         code, kind = FAILED, FailureClass.CODE
         advice = "the pod has used up what it may have of processes, descriptors or memory"
     else:
-        code, kind, advice = int(Exit.USER_ERROR), FailureClass.ENTRYPOINT, "check spec.command and the image"
+        code, kind, advice = int(ExitCode.USER_ERROR), FailureClass.ENTRYPOINT, "check spec.command and the image"
     return Failure(
         rank=rank,
         local_rank=local_rank,
@@ -108,20 +108,20 @@ def _judge(death: Death, trace: LastTraceback | None) -> Failure:
     if _lacked_memory(death, trace.message if trace else death.stderr):
         return _out_of_memory(death, code, text)
     if trace is None and (problem := _not_a_program(death, code)):
-        return _failure(death, int(Exit.USER_ERROR), FailureClass.ENTRYPOINT, problem)
+        return _failure(death, int(ExitCode.USER_ERROR), FailureClass.ENTRYPOINT, problem)
     last = trace.message if trace else "" if death.status in _SUDDEN else _last_line(death.stderr)
     kind = _class_of(death, code, last)
     message = f"{describe(code)}: {last}" if last and (trace is None or death.status < 0) else last
-    if is_read_only_by_choice(last):
+    if is_read_only_mount_error(last):
         message += "; write below $DISTTRAIN_JOB_DIR, which outlives the pod, or below /tmp"
     return _failure(death, code, kind, message or describe(code), text)
 
 
 def _class_of(death: Death, code: int, last: str) -> FailureClass:
-    outside = from_outside(last)
-    if code == Exit.STORAGE_ERROR or outside is FailureClass.STORAGE:
+    outside = classify_external_error(last)
+    if code == ExitCode.STORAGE_ERROR or outside is FailureClass.STORAGE:
         return FailureClass.STORAGE
-    if code == Exit.USER_ERROR:
+    if code == ExitCode.USER_ERROR:
         return FailureClass.ENTRYPOINT
     if _MEMORY.search(last):
         return FailureClass.OOM

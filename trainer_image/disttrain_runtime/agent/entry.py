@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Report
-from disttrain_runtime.agent.app import App, Places
+from disttrain_runtime.agent.app import App, PodPaths
 from disttrain_runtime.agent.launch import rank_command
 from disttrain_runtime.agent.termination import defect, misconfigured, write_last_words
 from disttrain_runtime.agent.writer import write_stdout
 
 
-def run_agent(environment: Mapping[str, str], places: Places, early_signals: Sequence[int] = ()) -> int:
+def run_agent(environment: Mapping[str, str], places: PodPaths, early_signals: Sequence[int] = ()) -> int:
     """The agent's whole life; its exit code. `early_signals` arrived while it was being imported.
 
     The event loop is left as it is: the process ends here, and waiting for threads that hang on a dead volume or
@@ -32,7 +32,7 @@ def run_agent(environment: Mapping[str, str], places: Places, early_signals: Seq
     return loop.run_until_complete(_live(worker, places, environment, early_signals))
 
 
-async def _live(worker: WorkerEnv, places: Places, environment: Mapping[str, str], early: Sequence[int]) -> int:
+async def _live(worker: WorkerEnv, places: PodPaths, environment: Mapping[str, str], early: Sequence[int]) -> int:
     try:
         app = App(worker, places, environment)
     except ImportError as error:  # of what only an agent with an operator needs
@@ -48,7 +48,7 @@ async def _live(worker: WorkerEnv, places: Places, environment: Mapping[str, str
         app.drain()
 
 
-def _broken(report: Report, places: Places) -> int:
+def _broken(report: Report, places: PodPaths) -> int:
     failure = report.failure
     if failure is None:
         raise ValueError("a broken agent says what broke")

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from disttrain_contract import env
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.system import process as kernel
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ def execute(spec: RankSpec, ends: Ends) -> int:
         stderr=ends.err,
         pass_fds=(ends.report,),
         start_new_session=True,
-        preexec_fn=partial(kernel.die_with_parent, os.getpid()),
+        preexec_fn=partial(kernel.kill_on_parent_exit, os.getpid()),
     )
     return disowned(process)
 

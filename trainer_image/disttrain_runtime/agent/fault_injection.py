@@ -29,22 +29,22 @@ from pathlib import Path, PurePosixPath
 
 from disttrain_contract import env, paths
 from disttrain_contract.drill import (
-    AFTER,
     AT_STEP_SECONDS,
     CONTINUE_RANK,
-    SILENCE,
-    SILENT_SECONDS,
+    FORK_SERVER,
+    PARTITION_SECONDS,
+    PARTITION_SIGNAL,
     SPARE,
-    WARM_PARENT,
+    STEP_SEPARATOR,
+    DrillExitCode,
     DrillReport,
-    Exit,
+    DrillRequest,
     Fault,
-    Strike,
 )
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.kernel import stat_fields
 from disttrain_runtime.recovery import heartbeat as pulse
 from disttrain_runtime.system import syscalls
+from disttrain_runtime.system.process import stat_fields
 
 AGENT = 1
 """The first process of the container."""
@@ -54,7 +54,7 @@ SIGNALS = {
     CONTINUE_RANK: signal.SIGCONT,
 }
 _NAMED = re.compile(r"rank-(\d+)")
-_NO_RANK = frozenset({SPARE, WARM_PARENT})
+_NO_RANK = frozenset({SPARE, FORK_SERVER})
 _PARENT, _SESSION = 4 - 3, 6 - 3  # in `stat_fields`
 """Fields of /proc/PID/stat, counted from behind the name, which may contain blanks."""
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -156,7 +156,7 @@ def send(
 
 
 def _describe_target(rank: int, step: int) -> str:
-    return f"rank {rank}{AFTER}{step}" if step else f"rank {rank}"
+    return f"rank {rank}{STEP_SEPARATOR}{step}" if step else f"rank {rank}"
 
 
 def _reached(rank: Rank, handle: int, at_step: int, patience: float, is_cancelled: Callable[[], bool]) -> int:
@@ -185,7 +185,7 @@ def has_left_group(phase: Phase, highest_step: int) -> bool:
     A state transfer is no evidence of that: the ranks of a sharded model send buddy copies while they train. A
     rendezvous is evidence only if the rank has trained before it.
     """
-    return phase is Phase.REGROUPING or (phase is Phase.MEETING and highest_step > 0)
+    return phase is Phase.RECONFIGURING or (phase is Phase.RENDEZVOUS and highest_step > 0)
 
 
 def _page(pid: int) -> int | None:
@@ -197,9 +197,9 @@ def _page(pid: int) -> int | None:
     return None
 
 
-def _beat(page: int) -> pulse.Beat:
+def _beat(page: int) -> pulse.HeartbeatRecord:
     beat = pulse.read(bytearray(os.pread(page, pulse.PAGE, 0)))
-    return beat if beat is not None else pulse.Beat(step=0, phase=Phase.STARTING, since=0.0)
+    return beat if beat is not None else pulse.HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
 def cut_off(agent: int, seconds: float, say: Callable[[str], None]) -> None:
@@ -209,7 +209,7 @@ def cut_off(agent: int, seconds: float, say: Callable[[str], None]) -> None:
         raise NotHere("no rank runs here")
     try:
         _signal_all(handles, signal.SIGSTOP)
-        os.kill(agent, SILENCE)
+        os.kill(agent, PARTITION_SIGNAL)
         say(f"{len(handles)} ranks and their agent")
         time.sleep(seconds)
     finally:
@@ -225,7 +225,10 @@ def _signal_all(handles: Sequence[int], number: signal.Signals) -> None:
 
 
 def carry_out(
-    drill: Strike, log: Callable[[str], None], report: Callable[[DrillReport], None], is_cancelled: Callable[[], bool]
+    drill: DrillRequest,
+    log: Callable[[str], None],
+    report: Callable[[DrillReport], None],
+    is_cancelled: Callable[[], bool],
 ) -> None:
     """Inject a planned fault from within the agent. Blocks until the fault's step, or for the length of a partition.
 
@@ -243,7 +246,7 @@ def carry_out(
     agent = os.getpid()
     try:
         if drill.fault is Fault.PARTITION:
-            cut_off(agent, SILENT_SECONDS, log)
+            cut_off(agent, PARTITION_SECONDS, log)
         else:
             send(agent, drill.rank, SIGNALS[drill.fault], on_signal, drill.at_step, inf, is_cancelled)
     except (RankExited, GroupEnded) as problem:
@@ -303,16 +306,16 @@ def main(argv: Sequence[str], environment: Mapping[str, str], agent: int = AGENT
         if asked.fault == Fault.FILL_DISK:
             fill(volume(environment), asked.claim_bytes, asked.seconds, _say)
         elif asked.fault == Fault.PARTITION:
-            cut_off(agent, SILENT_SECONDS, _say)
+            cut_off(agent, PARTITION_SECONDS, _say)
         else:
             send(agent, asked.rank, SIGNALS[asked.fault], _print_target, asked.at_step)
     except NotHere as problem:
         sys.stderr.write(f"{problem}\n")
-        return Exit.NOT_HERE
+        return DrillExitCode.NOT_HERE
     except (Impossible, OSError) as problem:
         sys.stderr.write(f"{problem}\n")
-        return Exit.IMPOSSIBLE
-    return Exit.DONE
+        return DrillExitCode.IMPOSSIBLE
+    return DrillExitCode.DONE
 
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:

@@ -13,7 +13,7 @@ from disttrain_contract import env, paths
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
 from disttrain_contract.topology import rank_env, rank_of
-from disttrain_contract.torchrun import is_torchrun, torchrun_env, with_place
+from disttrain_contract.torchrun import add_torchrun_options, is_torchrun, torchrun_env
 from disttrain_runtime.agent.forkserver.script import can_run, parse
 
 WORKER_MODULE = "disttrain_runtime.worker"
@@ -25,7 +25,7 @@ SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", "torch._dynamo")
 """The same for a program that is not ours. Of torch only what is the same whoever imports it, and when."""
 SPARE = -1
 """In place of the rank of a process that has none yet."""
-KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
+MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
 """glibc gives what a step frees back to the kernel and asks for it again in the next one, thousands of page faults later:
 with its defaults up to a third of a step on a CPU, and more or less of it by the luck of addresses. The first is never reached;
 the second is the largest that glibc takes, and larger tensors have huge pages."""
@@ -97,7 +97,7 @@ def rank_specs(worker: WorkerEnv, members: Membership, group_rank: int, base: Ma
             known = environment | place
             words = tuple(_expanded(word, known) for word in argv)
         if launcher:
-            words = with_place(words, place)
+            words = add_torchrun_options(words, place)
         specs.append(RankSpec(rank, local_rank, words, environment | within))
     return specs
 
@@ -150,7 +150,7 @@ def _defaults(processes: int) -> dict[str, str]:
         # torch asks for huge pages: a state of 40 MB is 20 page faults to take up instead of 10,000, and as many to give back,
         # which is what stands between SIGKILL and the moment survivors hear of it.
         "THP_MEM_ALLOC_ENABLE": "1",
-        **KEEP_MEMORY,
+        **MALLOC_ENV,
         # Same as torchrun: several processes with a thread per core each would fight for the cores.
         **({"OMP_NUM_THREADS": "1"} if processes > 1 else {}),
     }

@@ -12,15 +12,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from disttrain_contract import env
-from disttrain_contract.messages import Order, RankBody, RankEvent, encode_order
-from disttrain_runtime.agent import kernel, process_tree
+from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode_reconfigure
+from disttrain_runtime.agent import process_tree
 from disttrain_runtime.agent.execute import Ends, Launch
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.lines import LineBuffer, Tail
 from disttrain_runtime.agent.pipe import RankPipe
 from disttrain_runtime.agent.watchdog import main_thread
 from disttrain_runtime.agent.watchdog.heartbeat_page import Board
-from disttrain_runtime.recovery.heartbeat import Beat
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.system import process as kernel
 
 _CHUNK = 64 * 1024
 _LAST_WORDS = 1024 * 1024
@@ -60,7 +61,7 @@ class RankProcess:
         self._pipe = RankPipe()
         self.board = Board()
         """Where the rank leaves its signs of life."""
-        self._beat_at_order: Beat | None = None
+        self._beat_at_order: HeartbeatRecord | None = None
         self._awaits_death = False
         self._outputs: dict[int, LineBuffer] = {}
         self.paused = True
@@ -120,11 +121,11 @@ class RankProcess:
         """It has not moved since it was given one: its group is over, and it does not know."""
         return self._beat_at_order is not None and self._beat_at_order == self.board.beat()
 
-    def order(self, order: Order) -> None:
+    def order(self, order: Reconfigure) -> None:
         """Tell it where it belongs now. A rank that does not read is found out otherwise; an order never blocks us."""
         self._beat_at_order = self.board.beat()
         with suppress(OSError):
-            self._socket.send(encode_order(order))
+            self._socket.send(encode_reconfigure(order))
 
     def pause(self) -> None:
         """Read no more output: the rank blocks when its pipe is full, as it would on a terminal. Reports still flow."""
@@ -161,7 +162,7 @@ class RankProcess:
             self._socket, their_socket = socket.socketpair()
             ours.callback(self._socket.close)
             theirs.callback(their_socket.close)
-            spec = replace(self.spec, environment={**self.spec.environment, env.PULSE: self.board.path})
+            spec = replace(self.spec, environment={**self.spec.environment, env.HEARTBEAT_FILE: self.board.path})
             pid = launch(spec, Ends(out[1], err[1], their_socket.fileno()))
             ours.pop_all()
         self._socket.setblocking(False)

@@ -9,7 +9,7 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Failure,
-    Holding,
+    GroupAborted,
     Progress,
     RankBody,
     RemoteCopy,
@@ -45,7 +45,7 @@ class Told:
                 return replace(self, remote_copy=body)
             case Restore():
                 return replace(self, restore=body)
-            case Holding():
+            case GroupAborted():
                 return self
             case Failure():
                 return replace(self, failures={local_rank: body, **self.failures})

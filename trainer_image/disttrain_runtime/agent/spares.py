@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.oom import OomKills
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.system import process as kernel
 
 SPARE_SECONDS = 2.0
 """From the start of ranks until a spare is made behind them: it must not take the processor from what they do first."""

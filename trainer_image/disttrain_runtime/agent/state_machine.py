@@ -12,12 +12,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from disttrain_contract.drill import Strike
-from disttrain_contract.exits import Exit
+from disttrain_contract.drill import DrillRequest
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     REASSIGN_WAIT_SECONDS,
-    VICTIM_SECONDS,
+    SECONDARY_FAILURE_DELAY_SECONDS,
     AgentState,
     Assignment,
     Failure,
@@ -195,7 +195,7 @@ class Leave:
 class Break:
     """Make a fault in this pod: the job has planned it."""
 
-    drill: Strike
+    drill: DrillRequest
 
 
 Action = Start | Hold | Terminate | Kill | Leave | Break
@@ -235,7 +235,7 @@ def _having_heard(agent: Agent, local_rank: int) -> Agent:
 def _tell_at(agent: Agent, now: float) -> float | None:
     if agent.state is not AgentState.FAILED or not _is_victim(agent.failure) or agent.leaving is not None:
         return None
-    due = agent.failed_at + VICTIM_SECONDS
+    due = agent.failed_at + SECONDARY_FAILURE_DELAY_SECONDS
     return due if agent.live - agent.spoken and now < due else None
 
 
@@ -407,9 +407,9 @@ def _tick(rules: Rules, agent: Agent, now: float) -> Step:
 def _leave(agent: Agent) -> Step:
     """A failure outlives a stop: the pod's last word is what went wrong."""
     if agent.state is AgentState.FINISHED:
-        code = int(Exit.DONE)
+        code = int(ExitCode.DONE)
     elif agent.failure is not None:
         code = agent.failure.exit_code
     else:
-        agent, code = replace(agent, state=AgentState.STOPPED), int(Exit.STOPPED)
+        agent, code = replace(agent, state=AgentState.STOPPED), int(ExitCode.STOPPED)
     return replace(agent, leaving=code, kill_at=None), (Leave(code),)

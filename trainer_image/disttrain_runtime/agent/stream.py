@@ -25,9 +25,9 @@ from disttrain_contract.messages import (
     PROGRESS_SECONDS,
     Assignment,
     Report,
-    bounded,
     decode_assignment,
     encode_within,
+    truncate_report,
 )
 from disttrain_contract.names import STREAM_PATH
 
@@ -156,7 +156,7 @@ class Stream:
         clock = asyncio.get_running_loop().time
         sent: Report | None = None
         while True:
-            flush, report = self._flush, bounded(self._report())
+            flush, report = self._flush, truncate_report(self._report())
             if sent is None or flush is not None or _ageless(report) != _ageless(sent):
                 await connection.send(encode_within(report, MAX_MESSAGE_BYTES))
                 sent, sent_at = report, clock()

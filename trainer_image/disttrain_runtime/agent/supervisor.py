@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from disttrain_contract.messages import Order
-from disttrain_runtime.agent import kernel
+from disttrain_contract.messages import Reconfigure
 from disttrain_runtime.agent.execute import execute
 from disttrain_runtime.agent.forkserver.client import Warm
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import Listener, RankProcess
+from disttrain_runtime.system import process as kernel
 
 
 class Supervisor:
@@ -73,7 +73,7 @@ class Supervisor:
         """Ranks that wait for a place."""
         return len(self._spares)
 
-    def adopt(self, spec: RankSpec, order: Order) -> bool:
+    def adopt(self, spec: RankSpec, order: Reconfigure) -> bool:
         """Give a spare a place, if there is one."""
         pid = next((pid for pid, spare in self._spares.items() if not spare.killed), None)
         if pid is None:
@@ -84,12 +84,12 @@ class Supervisor:
         spare.order(order)
         return True
 
-    def hold(self, order: Order) -> None:
+    def hold(self, order: Reconfigure) -> None:
         """Tell every rank that its group is over."""
         for rank in self._ranks.values():
             rank.order(order)
 
-    def move(self, spec: RankSpec, order: Order) -> None:
+    def move(self, spec: RankSpec, order: Reconfigure) -> None:
         """Tell a live rank its place in another group."""
         for rank in self._ranks.values():
             if rank.spec.local_rank == spec.local_rank:

@@ -11,12 +11,12 @@ import signal
 from dataclasses import dataclass
 
 from disttrain_runtime.agent.last_traceback import HEADER, tracebacks
-from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_VICTIM_TEXTS
+from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_PEER_FAILURE_TEXTS
 
 NETWORK = re.compile(
     r"Connection (closed|reset) by peer|Broken pipe|DistNetworkError|DistStoreError|ncclSystemError|NCCL watchdog|Socket Timeout"
     r"|gloo.*(Timed out|timeout|unreachable|refused)|The client socket has (failed|timed out)|"
-    + "|".join((GLOO_CLOSED_AFTER_TIMEOUT, *NCCL_VICTIM_TEXTS))
+    + "|".join((GLOO_CLOSED_AFTER_TIMEOUT, *NCCL_PEER_FAILURE_TEXTS))
 )
 """What torch, gloo and NCCL say when *another* rank died: such a rank is a victim, not a cause."""
 _VERDICT = "torch.distributed.elastic.multiprocessing.errors.ChildFailedError"

@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from disttrain_contract.env import CheckpointConfig, ResumePolicy, RunConfig, WorkerEnv
-from disttrain_runtime.agent.app import Places
+from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
 
 DEFAULT_CHECKPOINT_STEPS = 100
 
 
-def trial_environment(arguments: Sequence[str]) -> dict[str, str]:
+def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     """What the operator would give to the only worker of such a job."""
     parser = argparse.ArgumentParser(prog="python -m disttrain_runtime.agent.trial", description=__doc__)
     parser.add_argument("--entrypoint", metavar="MODULE:BUILD", help="a task; what follows -- are its arguments")
@@ -74,8 +74,8 @@ def main() -> None:
     """Never returns."""
     import sys
 
-    environment = dict(os.environ) | trial_environment(sys.argv[1:])
-    os._exit(run_agent(environment, Places()))
+    environment = dict(os.environ) | build_trial_environment(sys.argv[1:])
+    os._exit(run_agent(environment, PodPaths()))
 
 
 if __name__ == "__main__":

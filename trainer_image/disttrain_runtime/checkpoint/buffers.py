@@ -15,9 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.block import Block
-from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SUFFIX, File, Snapshot
-from disttrain_runtime.checkpoint.structure import take_apart
+from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SUFFIX, SharedMemory, Snapshot, SnapshotFile
+from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.checkpoint.tensor_file import Layout, lay_out
 
 Copy = tuple[Tensor, Tensor]
@@ -30,7 +29,7 @@ class ChangedError(Exception):
     """State changed while it was copied."""
 
 
-class Buffers:
+class SnapshotBuffers:
     """One block per file, laid out like the file. Made and touched once: a page fault costs four times a copy."""
 
     def __init__(self) -> None:
@@ -41,21 +40,21 @@ class Buffers:
     ) -> Capture:
         """Copy the state. When this returns, training may change its tensors, but for those of the quiet top-level keys that are
         not `restless`: they are copied beside it, until `Capture.finish`."""
-        structure, groups = take_apart(state)
+        structure, groups = flatten_state(state)
         places = {tensor.data_ptr() for tensor in restless}
         on_gpu = any(t.is_cuda for tensors in groups.values() for t in tensors.values())
-        files = {STRUCTURE: File(structure)}
+        files = {STRUCTURE: SnapshotFile(structure)}
         now: list[Copy] = []
         later: list[Copy] = []
         for key, tensors in groups.items():
             name, layout = f"{key}{SUFFIX}", lay_out(tensors)
-            files[name] = File(layout.header)
+            files[name] = SnapshotFile(layout.header)
             if layout.bytes:
                 buffer = self._buffer(name, layout.bytes, pinned=on_gpu)
                 waits = key in quiet and not on_gpu  # a GPU copies by itself, and fast
                 for place, tensor in _placed(layout, tensors, buffer.flat):
                     (later if waits and tensor.data_ptr() not in places else now).append((place, tensor))
-                files[name] = File(layout.header, buffer.block)
+                files[name] = SnapshotFile(layout.header, buffer.block)
         for name in self._held.keys() - files.keys():  # of a rank that had another number
             self._held.pop(name).close()
         if on_gpu:
@@ -115,7 +114,7 @@ class _Buffer:
     """A block as a tensor."""
 
     def __init__(self, size: int, *, pinned: bool) -> None:
-        self.block = Block.make(size)
+        self.block = SharedMemory.make(size)
         self.flat = torch.frombuffer(self.block.map, dtype=torch.uint8).zero_()  # the faults come here, not in a save
         self._pinned = pinned
         if pinned:  # the GPU copies by itself into memory that cannot move

@@ -8,17 +8,17 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from disttrain_contract.exits import Exit
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, RejectedError, decode
 from disttrain_runtime.checkpoint.restore import assemble, read_entry
 from disttrain_runtime.checkpoint.tensor_file import save
-from disttrain_runtime.checkpoint.volume import Folder
+from disttrain_runtime.checkpoint.volume import CheckpointReader
 
 
 def export(checkpoint: Path, target: Path) -> None:
     """Every byte is checked before it is used. Raises RejectedError, ValueError or OSError."""
-    with Folder(checkpoint) as folder:
+    with CheckpointReader(checkpoint) as folder:
         manifest, _ = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
         state = assemble((entry.name, read_entry(folder, entry)) for entry in manifest.files)
     save(state["model"], target)
@@ -34,9 +34,9 @@ def main(arguments: Sequence[str]) -> int:
         export(given.checkpoint, given.target)
     except (RejectedError, ValueError, KeyError, OSError) as error:
         sys.stderr.write(f"{given.checkpoint}: {error}\n")
-        return Exit.USER_ERROR
+        return ExitCode.USER_ERROR
     sys.stdout.write(f"{given.target}\n")
-    return Exit.DONE
+    return ExitCode.DONE
 
 
 if __name__ == "__main__":

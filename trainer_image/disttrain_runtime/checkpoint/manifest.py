@@ -67,6 +67,19 @@ class Sampling:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointMetadata:
+    """What the manifest says beside the files."""
+
+    job: str
+    step: int
+    world_size: int
+    epoch: int
+    position: int
+    sampling: Sampling
+    fingerprint: Fingerprint
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
     """All that is known about a checkpoint without opening its tensors."""
 
@@ -87,7 +100,7 @@ class Manifest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expectation:
+class ExpectedCheckpoint:
     """What this run can load."""
 
     job: str
@@ -122,7 +135,7 @@ def decode(data: bytes) -> tuple[Manifest, str]:
     return manifest, digest
 
 
-def check(manifest: Manifest, expected: Expectation, step: int) -> None:
+def check(manifest: Manifest, expected: ExpectedCheckpoint, step: int) -> None:
     """Raise when it is another step's, another job's or another task's; the text says what differs and how to mend it."""
     if manifest.step != step:
         raise RejectedError(f"its manifest is of step {manifest.step}: the folder was renamed or copied")

@@ -24,7 +24,7 @@ from disttrain_runtime.checkpoint.run_record import (
     decode_record,
     encode_record,
 )
-from disttrain_runtime.checkpoint.volume import REPLACING, Folder, Volume
+from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
 from disttrain_runtime.errors import RunChangedError
 
 _PARTIAL = ".partial-"
@@ -82,7 +82,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
     """
     job_dir = volume.job_dir
     archive = job_dir / paths.PREVIOUS_RUNS / f"before-{run.job_uid}"
-    with fence.held():
+    with fence.locked():
         if not _is_own(read_record(job_dir), run):
             has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.METRICS))
             if not archive.exists() and (_has_checkpoints(volume) or has_files):
@@ -99,7 +99,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
 
 def finish_archives(job_dir: Path, fence: Fence) -> None:
     """Complete or roll back an archive that a crash interrupted, whichever job began it. Raises OSError, FencedError."""
-    with fence.held():
+    with fence.locked():
         for partial in list((job_dir / paths.PREVIOUS_RUNS).glob(f"{_PARTIAL}*")):
             if os.path.lexists(partial / paths.CHECKPOINTS):
                 _finish_archive(job_dir, partial)
@@ -109,7 +109,7 @@ def finish_archives(job_dir: Path, fence: Fence) -> None:
 
 def write_record(job_dir: Path, fence: Fence, run: RunRecord) -> None:
     """Record this job's run unless it has done so before. Raises OSError, FencedError."""
-    with fence.held():
+    with fence.locked():
         if not _is_own(read_record(job_dir), run):
             replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
 
@@ -151,7 +151,7 @@ def _list_steps(volume: Volume) -> tuple[int, ...]:
 
 def _read_job_uid(volume: Volume, step: int) -> str | None:
     try:
-        with Folder(volume.path(step)) as folder:
+        with CheckpointReader(volume.path(step)) as folder:
             return decode(folder.read(paths.MANIFEST, at_most=MAX_BYTES))[0].job_uid
     except RejectedError:
         return None

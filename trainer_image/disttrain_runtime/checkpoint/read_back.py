@@ -17,7 +17,7 @@ from typing import BinaryIO
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.durable import CHUNK
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, FileEntry, RejectedError, UnreadableError, decode
-from disttrain_runtime.checkpoint.volume import Folder
+from disttrain_runtime.checkpoint.volume import CheckpointReader
 
 MARK = "read-back"
 """An empty file beside the others: they were read after they had been written, and were what the manifest says. It goes with them, and
@@ -41,7 +41,7 @@ class ReadBack:
     def passes(self, path: Path, step: int) -> bool:
         """Read it all. False: there is no time for it now. Raises RejectedError when it is not what was written,
         and its UnreadableError when nobody can say."""
-        with Folder(path) as folder:
+        with CheckpointReader(path) as folder:
             manifest, _ = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
             if manifest.step != step:
                 raise RejectedError(f"its manifest is of step {manifest.step}")
@@ -57,7 +57,7 @@ class ReadBack:
             if large:
                 self.rests_until = time.monotonic() + (time.monotonic() - began) / SHARE
         if through:
-            mark(path)
+            mark_verified(path)
         return through
 
     def _compare(self, file: BinaryIO, entry: FileEntry, large: bool) -> bool:
@@ -77,7 +77,7 @@ class ReadBack:
         return True
 
 
-def mark(path: Path) -> None:
+def mark_verified(path: Path) -> None:
     """This checkpoint was read, and is good. Without room for the mark it is read again."""
     with suppress(OSError):
         (path / MARK).touch()

@@ -13,7 +13,7 @@ from torch import Tensor
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
-    Expectation,
+    ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
     ForeignError,
@@ -23,15 +23,15 @@ from disttrain_runtime.checkpoint.manifest import (
     check,
     decode,
 )
-from disttrain_runtime.checkpoint.slices import join
-from disttrain_runtime.checkpoint.snapshot import PART, STRUCTURE, SUFFIX
-from disttrain_runtime.checkpoint.structure import put_together
+from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX, STRUCTURE, SUFFIX
+from disttrain_runtime.checkpoint.structure import unflatten_state
 from disttrain_runtime.checkpoint.tensor_file import parse
-from disttrain_runtime.checkpoint.volume import Folder, Volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
+class VerifiedCheckpoint:
     """A checkpoint whose every byte was checked."""
 
     manifest: Manifest
@@ -40,10 +40,10 @@ class Verified:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The outcome of the search."""
 
-    verified: Verified | None
+    verified: VerifiedCheckpoint | None
     skipped: tuple[str, ...] = ()
     """A sentence for each newer one."""
     rejected: frozenset[int] = frozenset()
@@ -55,7 +55,7 @@ class Found:
     source: str = "volume"
 
 
-def newest(volume: Volume, expected: Expectation) -> Found:
+def find_latest(volume: Volume, expected: ExpectedCheckpoint) -> SearchResult:
     """Look from the newest to the oldest; the first that verifies wins."""
     skipped: list[str] = []
     foreign: list[str] = []
@@ -63,7 +63,9 @@ def newest(volume: Volume, expected: Expectation) -> Found:
     rejected: set[int] = set()
     for step in volume.steps():
         try:
-            return Found(verify(volume.path(step), step, expected), tuple(skipped), frozenset(rejected), tuple(foreign))
+            return SearchResult(
+                verify(volume.path(step), step, expected), tuple(skipped), frozenset(rejected), tuple(foreign)
+            )
         except RejectedError as error:
             skipped.append(f"step {step}: {error}")
             rejected.add(step)
@@ -71,12 +73,12 @@ def newest(volume: Volume, expected: Expectation) -> Found:
                 foreign.append(skipped[-1])
             elif isinstance(error, UnreadableError):
                 unreadable.append(skipped[-1])
-    return Found(None, tuple(skipped), frozenset(rejected), tuple(foreign), tuple(unreadable))
+    return SearchResult(None, tuple(skipped), frozenset(rejected), tuple(foreign), tuple(unreadable))
 
 
-def verify(path: Path, step: int, expected: Expectation) -> Verified:
+def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
     """Read one checkpoint; what its manifest does not name is not looked at. Raises RejectedError, whatever is wrong."""
-    with Folder(path) as folder:
+    with CheckpointReader(path) as folder:
         manifest, digest = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
         check(manifest, expected, step)
         files = {entry.name: read_entry(folder, entry) for entry in manifest.files}
@@ -86,7 +88,7 @@ def verify(path: Path, step: int, expected: Expectation) -> Verified:
         raise RejectedError(f"its contents cannot be read: {error}") from error
     except MemoryError as error:
         raise UnreadableError("there is not enough memory for its contents") from error
-    return Verified(manifest, digest, files)
+    return VerifiedCheckpoint(manifest, digest, files)
 
 
 def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
@@ -102,9 +104,9 @@ def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
             structures.append(data)
     if not structures:
         raise ValueError(f"{STRUCTURE} is missing")
-    state = {key: value for data in structures for key, value in put_together(data, tensors).items()}
-    parts = sorted((key for key in state if key.startswith(PART)), key=lambda key: (len(key), key))
-    return join([state.pop(key) for key in parts]) | state
+    state = {key: value for data in structures for key, value in unflatten_state(data, tensors).items()}
+    parts = sorted((key for key in state if key.startswith(SHARD_KEY_PREFIX)), key=lambda key: (len(key), key))
+    return merge_shards([state.pop(key) for key in parts]) | state
 
 
 def _require(state: Mapping[str, Any], fingerprint: Fingerprint) -> None:
@@ -116,7 +118,7 @@ def _require(state: Mapping[str, Any], fingerprint: Fingerprint) -> None:
         raise ValueError("the model's tensors are not those that its manifest names")
 
 
-def read_entry(folder: Folder, entry: FileEntry) -> bytes:
+def read_entry(folder: CheckpointReader, entry: FileEntry) -> bytes:
     """One file, checked. Raises RejectedError."""
     data = folder.read(entry.name, size=entry.bytes)
     if hashlib.sha256(data).hexdigest() != entry.sha256:

@@ -13,12 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from disttrain_runtime.checkpoint.block import Block
-from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
-from disttrain_runtime.checkpoint.sharded import Joint
-from disttrain_runtime.checkpoint.snapshot import File, Snapshot
-from disttrain_runtime.checkpoint.writer import Facts
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, Fingerprint, ParameterShape, Sampling
+from disttrain_runtime.checkpoint.sharded import ShardedTarget
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 
 _LENGTHS = struct.Struct("<QQ")
 _MAX_BLOCKS = 253
@@ -30,9 +28,9 @@ class SaveRequest:
     """One save, complete in itself: the writer process remembers nothing."""
 
     job_dir: Path
-    holder: Holder
+    holder: FenceHolder
     claimant: str
-    heir: bool = False
+    lazy_claim: bool = False
     """See Fence."""
     keep: int
     rejected: tuple[int, ...]
@@ -40,15 +38,15 @@ class SaveRequest:
     """Steps with the best evaluations: the first that is on the volume stays."""
     began: float
     """By the monotonic clock, which all processes of a machine share."""
-    facts: Facts
+    metadata: CheckpointMetadata
     snapshot: Snapshot
-    joint: Joint | None = None
+    sharded: ShardedTarget | None = None
     """None: this rank writes all there is."""
 
     @property
     def fence(self) -> Fence:
         """The fence from the asking rank's point of view."""
-        return Fence(self.job_dir, self.holder, self.claimant, heir=self.heir)
+        return Fence(self.job_dir, self.holder, self.claimant, lazy_claim=self.lazy_claim)
 
     def send(self, line: socket.socket) -> None:
         """Raises OSError when nobody is there to read it."""
@@ -83,44 +81,44 @@ def _read(line: socket.socket, length: int) -> bytes:
 
 
 def _plain(request: SaveRequest) -> dict[str, Any]:
-    facts, sampling, print_ = request.facts, request.facts.sampling, request.facts.fingerprint
+    metadata, sampling, print_ = request.metadata, request.metadata.sampling, request.metadata.fingerprint
     return {
         "job_dir": str(request.job_dir),
         "holder": [request.holder.job_uid, request.holder.incarnation],
         "claimant": request.claimant,
-        "heir": request.heir,
+        "lazy_claim": request.lazy_claim,
         "keep": request.keep,
         "rejected": request.rejected,
         "best": request.best,
         "began": request.began,
-        "facts": [facts.job, facts.step, facts.world_size, facts.epoch, facts.position],
+        "facts": [metadata.job, metadata.step, metadata.world_size, metadata.epoch, metadata.position],
         "sampling": [sampling.seed, sampling.randomness, sampling.samples, sampling.batch_size],
         "parameters": [(p.name, p.dtype, p.shape) for p in print_.parameters],
         "optimizer": print_.optimizer,
         "schedule": print_.schedule,
-        "joint": (request.joint.name, request.joint.part) if request.joint else None,
+        "joint": (request.sharded.name, request.sharded.part) if request.sharded else None,
         "files": [(name, len(f.head), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()],
     }
 
 
 def _build(plain: Mapping[str, Any], heads: bytes, fds: list[int]) -> SaveRequest:
-    files: dict[str, File] = {}
+    files: dict[str, SnapshotFile] = {}
     at, blocks = 0, iter(fds)
     for name, head, body in plain["files"]:
-        files[name] = File(heads[at : at + head], Block.attach(next(blocks), body) if body else None)
+        files[name] = SnapshotFile(heads[at : at + head], SharedMemory.attach(next(blocks), body) if body else None)
         at += head
     job, step, world_size, epoch, position = plain["facts"]
     seed, randomness, samples, batch_size = plain["sampling"]
     return SaveRequest(
         job_dir=Path(plain["job_dir"]),
-        holder=Holder(*plain["holder"]),
+        holder=FenceHolder(*plain["holder"]),
         claimant=plain["claimant"],
-        heir=plain["heir"],
+        lazy_claim=plain["lazy_claim"],
         keep=plain["keep"],
         rejected=tuple(plain["rejected"]),
         best=tuple(plain["best"]),
         began=plain["began"],
-        facts=Facts(
+        metadata=CheckpointMetadata(
             job=job,
             step=step,
             world_size=world_size,
@@ -136,5 +134,5 @@ def _build(plain: Mapping[str, Any], heads: bytes, fds: list[int]) -> SaveReques
             ),
         ),
         snapshot=Snapshot(files),
-        joint=Joint(*plain["joint"]) if plain["joint"] else None,
+        sharded=ShardedTarget(*plain["joint"]) if plain["joint"] else None,
     )

@@ -17,20 +17,20 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.buffers import Buffers, Capture, ChangedError
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.buffers import Capture, ChangedError, SnapshotBuffers
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
 from disttrain_runtime.checkpoint.save_request import SaveRequest
-from disttrain_runtime.checkpoint.sharded import Joint
+from disttrain_runtime.checkpoint.sharded import ShardedTarget
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import Facts
 from disttrain_runtime.checkpoint.writer_main import FENCED
 from disttrain_runtime.checkpoint.writer_process import WriterDiedError, WriterProcess
 from disttrain_runtime.errors import FencedError
-from disttrain_runtime.system.background_writer import Scribe
+from disttrain_runtime.system.background_writer import BackgroundWriter
 
-Event = Checkpoint | CheckpointProblem
-SILENT_SECONDS = 600.0
+SaveEvent = Checkpoint | CheckpointProblem
+PARTITION_SECONDS = 600.0
 """A save that takes longer would be ended as hung if training waited for it."""
 LOOK_SECONDS = 0.1
 """Between two looks at whether waiting still makes sense."""
@@ -42,10 +42,10 @@ class _Begun:
     """A save as it was when it was due."""
 
     capture: Capture
-    facts: Facts
-    holder: Holder
+    metadata: CheckpointMetadata
+    holder: FenceHolder
     began: float
-    joint: Joint | None
+    sharded: ShardedTarget | None
 
 
 class Saver:
@@ -67,40 +67,40 @@ class Saver:
         """That what is called quiet is so."""
         self._begun: _Begun | None = None
         """A save whose copy may not be complete yet."""
-        self._buffers, self._writer, self._claims = Buffers(), WriterProcess(), Scribe()
+        self._buffers, self._writer, self._claims = SnapshotBuffers(), WriterProcess(), BackgroundWriter()
         self._flight: int | None = None
         """The step that is being written."""
         self._hurried = False
         """The writer knows that it is waited for."""
         self._asked, self._complained, self._took = 0.0, False, 0.0
         """When it was asked; whether it was said that it does not answer; what the last save took."""
-        self.best: tuple[int, ...] | None = ()
+        self.best_steps: tuple[int, ...] | None = ()
         """Steps with the best evaluations: retention keeps the first of them that is there. None: it is not known, and no good one is deleted."""
-        self.committed = committed
+        self.committed_step = committed
         """The step of the newest checkpoint known to be good."""
         self.stalled_seconds = 0.0
         """What training has waited for checkpoints in this incarnation."""
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """A save is under way."""
         return self._begun is not None or (self._flight is not None and not self._writer.answered())
 
-    def free_within(self, seconds: float, over: Callable[[], bool]) -> bool:
+    def wait_until_idle(self, seconds: float, over: Callable[[], bool]) -> bool:
         """Wait for the save under way, but not longer, and not for a group that is `over`."""
         end = time.monotonic() + seconds
         if self._flight is not None:
-            self.hurry()
-            with self.stall():
+            self.expedite()
+            with self.measure_stall():
                 while not self._writer.answered(LOOK_SECONDS) and time.monotonic() < end and not over():
                     pass
-        return not self.busy
+        return not self.is_busy
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Another save is due, or training waits: nothing that is on the disk already need be read again now."""
         if self._flight is not None and not self._hurried and not self._writer.answered():
             self._hurried = True
-            self._writer.hurry()
+            self._writer.expedite()
 
     @property
     def writer_pid(self) -> int | None:
@@ -113,24 +113,24 @@ class Saver:
         return self._fence
 
     @property
-    def newest(self) -> int | None:
+    def latest_step(self) -> int | None:
         """The step that was saved last, written already or not yet."""
         if self._begun is not None:
-            return self._begun.facts.step
-        return self._flight if self._flight is not None else self.committed
+            return self._begun.metadata.step
+        return self._flight if self._flight is not None else self.committed_step
 
-    def claim(self, holder: Holder) -> bool:
+    def claim(self, holder: FenceHolder) -> bool:
         """The group was formed anew around this rank: go on under its number. A save under way stays good, because
         it is still this process that holds the fence. A volume that does not answer is not waited for; gives whether it has.
 
         Raises FencedError when an even newer incarnation holds it.
         """
-        self._fence = self._fence.renewed(holder)
+        self._fence = self._fence.with_holder(holder)
         self.stalled_seconds = 0.0
         with suppress(OSError, FencedError):  # of the claim before, which may have hung until now
-            self._claims.complain()
+            self._claims.raise_pending_error()
         try:
-            return self._claims.do(partial(self._fence.claim, anew=False)) and self._claims.wait()
+            return self._claims.submit(partial(self._fence.claim, allow_takeover=False)) and self._claims.wait()
         except OSError:  # the older claim still keeps everybody else out; the next save says what is wrong
             return True
 
@@ -141,13 +141,13 @@ class Saver:
         except OSError:
             return None
 
-    def follow(self, holder: Holder) -> None:
+    def set_holder(self, holder: FenceHolder) -> None:
         """Of a rank that only writes parts: belong to this group, and claim nothing."""
-        self._fence = self._fence.renewed(holder)
+        self._fence = self._fence.with_holder(holder)
 
     def prepare(self, state: Mapping[str, Any]) -> None:
         """Make the buffers and the process before they are needed: the first save stalls no longer than the others."""
-        with self.stall():
+        with self.measure_stall():
             with suppress(OSError):  # no room for a process: the first save tries again, and says so
                 self._writer.start()
             self._buffers.capture(state).finish()
@@ -155,96 +155,103 @@ class Saver:
     def save(
         self,
         state: Mapping[str, Any],
-        facts: Facts,
+        metadata: CheckpointMetadata,
         quiet: Collection[str] = (),
         restless: Iterable[Tensor] = (),
-        joint: Joint | None = None,
-    ) -> list[Event]:
+        sharded: ShardedTarget | None = None,
+    ) -> list[SaveEvent]:
         """Take a copy of the state and begin to write it. Gives what has ended since: see `poll`.
 
-        `quiet`: top-level keys that may be copied beside training; who names some calls `settle_copy` before they change. `restless`: tensors
-        in them that may not. `joint`: this is a part, and another rank commits.
+        `quiet`: top-level keys that may be copied beside training; who names some calls `wait_for_copy` before they change. `restless`: tensors
+        in them that may not. `sharded`: this is a part, and another rank commits.
         """
         events, quiet = self.finish(), quiet if self._trusts else ()
-        with self.stall():
+        with self.measure_stall():
             began = time.monotonic()
             capture = self._buffers.capture(state, quiet, restless)
-            self._begun = _Begun(capture, facts, self._fence.holder, began, joint)
+            self._begun = _Begun(capture, metadata, self._fence.holder, began, sharded)
         if not quiet:
-            events += self.settle_copy()
+            events += self.wait_for_copy()
         return events if self._asynchronous else events + self.finish()
 
-    def commit(self, facts: Facts, joint: Joint, began: float) -> list[Event]:
+    def commit_shards(self, metadata: CheckpointMetadata, sharded: ShardedTarget, began: float) -> list[SaveEvent]:
         """Make one checkpoint of the parts that several ranks have written."""
-        return self.finish() + self._hand_over(Snapshot({}), facts, self._fence.holder, began, joint)
+        return self.finish() + self._hand_over(Snapshot({}), metadata, self._fence.holder, began, sharded)
 
-    def settle_copy(self) -> list[Event]:
+    def wait_for_copy(self) -> list[SaveEvent]:
         """The state is about to change: wait until its copy is complete, and hand it to the writer."""
         if self._begun is None:
             return []
         begun, self._begun = self._begun, None
-        with self.stall():
+        with self.measure_stall():
             try:
                 snapshot = begun.capture.finish()
             except ChangedError as error:
                 self._trusts = False  # once is enough: from now on everything is copied at once
-                return [CheckpointProblem(step=begun.facts.step, reason="StateChanged", message=f"{error}; {_AT_ONCE}")]
-            return self._hand_over(snapshot, begun.facts, begun.holder, begun.began, begun.joint)
+                return [
+                    CheckpointProblem(step=begun.metadata.step, reason="StateChanged", message=f"{error}; {_AT_ONCE}")
+                ]
+            return self._hand_over(snapshot, begun.metadata, begun.holder, begun.began, begun.sharded)
 
     def _hand_over(
-        self, snapshot: Snapshot, facts: Facts, holder: Holder, began: float, joint: Joint | None
-    ) -> list[Event]:
+        self,
+        snapshot: Snapshot,
+        metadata: CheckpointMetadata,
+        holder: FenceHolder,
+        began: float,
+        sharded: ShardedTarget | None,
+    ) -> list[SaveEvent]:
         request = SaveRequest(
             job_dir=self._volume.job_dir,
             holder=holder,
             claimant=self._fence.claimant,
-            heir=self._fence.heir,
-            keep=self._keep if self.best is not None else sys.maxsize,
+            lazy_claim=self._fence.lazy_claim,
+            keep=self._keep if self.best_steps is not None else sys.maxsize,
             rejected=self._rejected,
-            best=self.best or (),
+            best=self.best_steps or (),
             began=began,
-            facts=facts,
+            metadata=metadata,
             snapshot=snapshot,
-            joint=joint,
+            sharded=sharded,
         )
         try:
             self._writer.ask(request)
         except (WriterDiedError, OSError) as error:
-            return [_lost(facts.step, error)]
-        self._flight, self._hurried = facts.step, False
+            return [_lost(metadata.step, error)]
+        self._flight, self._hurried = metadata.step, False
         self._asked, self._complained = time.monotonic(), False
         return []
 
-    def poll(self) -> list[Event]:
+    def poll(self) -> list[SaveEvent]:
         """The outcome of a save that has ended, once. Raises FencedError when a newer incarnation owns the job."""
-        return self.silence() if self.busy else self.finish()
+        return self.check_timeout() if self.is_busy else self.finish()
 
     @property
-    def patience(self) -> float:
+    def slow_save_seconds(self) -> float:
         """Seconds after which a save that has not ended is worth a word: it is written, then read again."""
-        return max(SILENT_SECONDS, 3 * self._took)
+        return max(PARTITION_SECONDS, 3 * self._took)
 
-    def silence(self) -> list[Event]:
+    def check_timeout(self) -> list[SaveEvent]:
         """A volume that hangs gives no error, and a job whose saves never end is unprotected: that is said once, and the next commit ends it."""
         waited = time.monotonic() - self._asked
-        if self._flight is None or self._complained or waited < self.patience or self._writer.answered():
+        if self._flight is None or self._complained or waited < self.slow_save_seconds or self._writer.answered():
             return []
         self._complained = True
         message = f"the volume has not taken it for {waited:.0f} s: it hangs, or is too slow for this state"
         return [CheckpointProblem(step=self._flight, reason="IOError", message=message)]
 
-    def finish(self) -> list[Event]:
+    def finish(self) -> list[SaveEvent]:
         """Wait for the save under way, and give its outcome."""
-        if events := self.settle_copy():
+        if events := self.wait_for_copy():
             return events
         if self._flight is None:
             return []
-        self.hurry()
-        with self.stall():
+        self.expedite()
+        with self.measure_stall():
             event = self._outcome(self._flight)
         self._flight = None
         if isinstance(event, Checkpoint):
-            self.committed, self._took = event.step, event.seconds
+            self.committed_step, self._took = event.step, event.seconds
             self._rejected = tuple(step for step in self._rejected if step != event.step)
             return [replace(event, stalled_seconds=round(self.stalled_seconds, 3))]
         if event.reason == FENCED:
@@ -260,7 +267,7 @@ class Saver:
         self._writer.close()
         self._buffers.release()
 
-    def _outcome(self, step: int) -> Event:
+    def _outcome(self, step: int) -> SaveEvent:
         try:
             answer = self._writer.answer()
         except WriterDiedError as error:
@@ -271,7 +278,7 @@ class Saver:
         return answer
 
     @contextmanager
-    def stall(self) -> Iterator[None]:
+    def measure_stall(self) -> Iterator[None]:
         """While inside, training waits for a checkpoint."""
         began = time.monotonic()
         try:

@@ -10,13 +10,16 @@ from __future__ import annotations
 import errno
 import json
 import re
+import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from disttrain_contract.messages import CheckpointProblem
 from disttrain_runtime.checkpoint.durable import replace_file, write_file
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
+    CheckpointMetadata,
     FileEntry,
     Manifest,
     RejectedError,
@@ -25,7 +28,7 @@ from disttrain_runtime.checkpoint.manifest import (
     encode,
 )
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, Snapshot
-from disttrain_runtime.checkpoint.volume import Folder
+from disttrain_runtime.checkpoint.volume import CheckpointReader
 
 _NAME = re.compile(r".*-[0-9a-f]{16}-of-(\d{1,6})")
 
@@ -39,16 +42,35 @@ class PartError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Joint:
+class ShardedTarget:
     """What a rank must know of a checkpoint that others write, too."""
 
     name: str
-    """Of the folder: see `name_of`."""
+    """Of the folder: see `make_draft_name`."""
     part: int | None = None
     """This rank's. None: this is the request to commit."""
 
 
-def name_of(step: int, number: int, parts: int) -> str:
+@dataclass(slots=True)
+class ShardedSave:
+    """As it was when it was due."""
+
+    name: str
+    metadata: CheckpointMetadata
+    began: float
+    missed: bool = False
+    """It was said that it does not come to its end."""
+
+    def check_timeout(self, patience: float) -> list[CheckpointProblem]:
+        """A part that does not come to the disk, be it that of another rank: only its node's way there may hang. Said once."""
+        if self.missed or time.monotonic() - self.began < patience:
+            return []
+        self.missed = True
+        message = f"a rank's part has not come to the volume for {patience:.0f} s: from its node the volume hangs, or is too slow for this state"
+        return [CheckpointProblem(step=self.metadata.step, reason="IOError", message=message)]
+
+
+def make_draft_name(step: int, number: int, parts: int) -> str:
     """New for each save by its number, which has 64 bits; says how many parts make a whole."""
     return f"{step:08d}-{number:016x}-of-{parts}"
 
@@ -99,7 +121,7 @@ def forget(draft: Path) -> None:
 
 def _read(draft: Path, part: int) -> Manifest:
     try:
-        with Folder(draft) as folder:
+        with CheckpointReader(draft) as folder:
             data = folder.read(_note(draft, part).name, at_most=MAX_BYTES)
         _raise_refusal(data)
         return decode(data)[0]

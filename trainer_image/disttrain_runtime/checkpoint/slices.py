@@ -12,7 +12,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Slice:
+class TensorSlice:
     """A box out of a larger tensor."""
 
     values: Tensor
@@ -23,7 +23,7 @@ class Slice:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class DimSplit:
     """One dimension is divided over so many ranks, and this is the place among them. As `torch.chunk` divides: the last may get less."""
 
     dimension: int
@@ -31,7 +31,7 @@ class Cut:
     place: int
 
 
-def box(shape: Sequence[int], cuts: Sequence[Cut]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def compute_slice_bounds(shape: Sequence[int], cuts: Sequence[DimSplit]) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Offsets and sizes of what is left of a tensor after these cuts, each one made in what the one before has left."""
     offsets, sizes = [0] * len(shape), list(shape)
     for cut in cuts:
@@ -43,7 +43,7 @@ def box(shape: Sequence[int], cuts: Sequence[Cut]) -> tuple[tuple[int, ...], tup
     return tuple(offsets), tuple(sizes)
 
 
-def join(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def merge_shards(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """The state of which these are the parts: dicts are merged, slices put in their places; what else several have is alike.
 
     Raises ValueError when slices do not make a whole.
@@ -55,7 +55,7 @@ def join(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _joined(found: Sequence[Any]) -> Any:
-    if all(isinstance(value, Slice) for value in found):
+    if all(isinstance(value, TensorSlice) for value in found):
         return _whole(found)
     if all(isinstance(value, Mapping) for value in found):
         keys = dict.fromkeys(key for part in found for key in part)
@@ -63,7 +63,7 @@ def _joined(found: Sequence[Any]) -> Any:
     return found[0]
 
 
-def _whole(slices: Sequence[Slice]) -> Tensor:
+def _whole(slices: Sequence[TensorSlice]) -> Tensor:
     """Places are compared before memory is taken: a file may say anything."""
     shape = slices[0].shape
     boxes = {(s.offsets, tuple(s.values.shape)): s for s in slices if s.values.numel()}
@@ -77,7 +77,7 @@ def _whole(slices: Sequence[Slice]) -> Tensor:
 
 
 def _are_tiles(boxes: Collection[tuple[tuple[int, ...], tuple[int, ...]]], shape: tuple[int, ...]) -> bool:
-    """They cover all and overlap nowhere. Each dimension is divided in one way for all (see `box`), so they must be all combinations."""
+    """They cover all and overlap nowhere. Each dimension is divided in one way for all (see `compute_slice_bounds`), so they must be all combinations."""
     if not boxes or any(not len(offsets) == len(sizes) == len(shape) for offsets, sizes in boxes):
         return not boxes and prod(shape) == 0
     combinations = 1

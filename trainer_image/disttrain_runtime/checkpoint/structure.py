@@ -10,27 +10,27 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.slices import Slice
+from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.errors import TaskError
 
 MAX_DEPTH = 64
 """Real state nests about five deep; a bomb nests thousands."""
 
 
-def take_apart(state: Mapping[str, Any]) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
+def flatten_state(state: Mapping[str, Any]) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
     """A JSON structure with the tensors' places, and for each top-level key its tensors by name."""
     tensors: dict[str, dict[str, Tensor]] = {}
     tree = {key: _encode(value, (), tensors.setdefault(key, {}), key) for key, value in state.items()}
     return json.dumps(tree, allow_nan=False).encode(), {key: found for key, found in tensors.items() if found}
 
 
-def tensors_in(state: Mapping[str, Any]) -> list[Tensor]:
+def collect_tensors(state: Mapping[str, Any]) -> list[Tensor]:
     """All of them."""
-    _, groups = take_apart(state)
+    _, groups = flatten_state(state)
     return [tensor for tensors in groups.values() for tensor in tensors.values()]
 
 
-def put_together(structure: bytes, tensors: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Any]:
+def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Any]:
     """The inverse. Raises ValueError when the two do not fit together."""
     try:
         tree = json.loads(structure)
@@ -46,7 +46,7 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top: 
             name += "'"
         tensors[name] = value.detach()
         return {"tensor": name}
-    if isinstance(value, Slice):
+    if isinstance(value, TensorSlice):
         return {"slice": [_encode(value.values, path, tensors, top), value.offsets, value.shape]}
     if value is None or isinstance(value, (bool, str)) or type(value) is int:
         return value
@@ -77,7 +77,7 @@ def _decode(node: Any, tensors: Mapping[str, Tensor], depth: int) -> Any:
             return tensors[value]
         case "slice":
             part, offsets, shape = value
-            return Slice(tensors[part["tensor"]], _numbers(offsets), _numbers(shape))
+            return TensorSlice(tensors[part["tensor"]], _numbers(offsets), _numbers(shape))
         case "float":
             return float(value)
         case "dict" | "counter":

@@ -25,7 +25,7 @@ from disttrain_runtime.errors import TaskError
 ALIGNMENT = 8
 """The format's: the data begins at a multiple of it, so that a file can be mapped."""
 
-NAMES = {
+DTYPE_NAMES = {
     torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",
     torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8", torch.bool: "BOOL",
     torch.uint64: "U64", torch.uint32: "U32", torch.uint16: "U16", torch.uint8: "U8",
@@ -59,7 +59,7 @@ def lay_out(tensors: Mapping[str, Tensor]) -> Layout:
     slots: list[Slot] = []
     end = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0])):
-        if tensor.dtype not in NAMES or tensor.layout != torch.strided:
+        if tensor.dtype not in DTYPE_NAMES or tensor.layout != torch.strided:
             raise TaskError(
                 f"tensor {name} cannot be saved: safetensors has no place for {tensor.dtype}, {tensor.layout}"
             )
@@ -87,7 +87,7 @@ def parse(data: bytes) -> dict[str, Tensor]:
 
 def _header(slots: list[Slot]) -> bytes:
     entries = {
-        s.name: {"dtype": NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
+        s.name: {"dtype": DTYPE_NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
         for s in slots
     }
     text = json.dumps(entries, separators=(",", ":")).encode()

@@ -40,19 +40,19 @@ class Volume:
         """Where the checkpoint of a step is, or would be."""
         return self.checkpoints / step_dir_name(step)
 
-    def draft(self, step: int) -> Path:
+    def create_draft(self, step: int) -> Path:
         """A new folder to write a checkpoint in."""
         path = self.checkpoints / f"{WRITING}{step:08d}-{uuid.uuid4().hex[:8]}"
         path.mkdir()
         return path
 
-    def joint_draft(self, name: str) -> Path:
+    def open_sharded_draft(self, name: str) -> Path:
         """The folder of that name, in which several ranks write one."""
         path = self.checkpoints / f"{WRITING}{name}"
         path.mkdir(exist_ok=True)
         return path
 
-    def drafts(self) -> list[Path]:
+    def list_drafts(self) -> list[Path]:
         """Folders that are written, or were when somebody died."""
         return sorted(self.checkpoints.glob(f"{WRITING}*"))
 
@@ -62,7 +62,7 @@ class Volume:
         steps = (int(match[1]) for match in found if match and match[0] == step_dir_name(int(match[1])))
         return tuple(sorted(steps, reverse=True))
 
-    def put(self, draft: Path, step: int) -> None:
+    def commit(self, draft: Path, step: int) -> None:
         """The commit: one rename, made durable. What stood there before, which may be good, goes when the new one is there."""
         target = self.path(step)
         old = target.rename(target.with_name(f"{REPLACING}{step:08d}")) if os.path.lexists(target) else None
@@ -72,14 +72,14 @@ class Volume:
         except OSError:
             with suppress(OSError):
                 self.discard(target)  # perhaps not on the disk: counts as lost
-            self.give_back()
+            self.recover_replaced()
             raise
         if old is not None:
             self.try_discard(old)
 
-    def prove(self) -> None:
+    def check_rename_support(self) -> None:
         """A commit is the rename of a folder, which mounts of buckets may refuse: better known now than at the end. Raises OSError."""
-        probe = self.draft(0)
+        probe = self.create_draft(0)
         write_file(probe / "probe", [b"\n"])  # an empty folder they do rename
         try:
             self.try_discard(self.set_aside(probe))
@@ -88,7 +88,7 @@ class Volume:
             advice = "folders cannot be renamed there, as in many mounted buckets; a bucket belongs into spec.checkpoint.remote"
             raise OSError(error.errno, f"{error.strerror}: {advice}") from error
 
-    def give_back(self) -> None:
+    def recover_replaced(self) -> None:
         """Finish what a commit over another checkpoint of its step left undone: the old one has its name again, if no new one has.
         Only for the holder of the fence."""
         for old in list(self.checkpoints.glob(f"{REPLACING}*")):
@@ -121,13 +121,13 @@ class Volume:
 
     def sweep(self, spare: Path | None = None) -> None:
         """Remove what earlier incarnations left half-done, but for this draft. Only for the holder of the fence."""
-        self.give_back()
+        self.recover_replaced()
         for path in list(self.checkpoints.iterdir()):
             if path.name.startswith((WRITING, REMOVING)) and path != spare:
                 self.try_discard(path)
 
 
-class Folder:
+class CheckpointReader:
     """One checkpoint, opened for reading. No link is followed, so nothing outside of it can be reached."""
 
     def __init__(self, path: Path) -> None:
@@ -136,7 +136,7 @@ class Folder:
         except OSError as error:
             raise _kind(error)(f"its folder cannot be opened ({error.strerror})") from error
 
-    def __enter__(self) -> Folder:
+    def __enter__(self) -> CheckpointReader:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -16,11 +16,10 @@ from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.durable import sync_directory, write_file
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import (
+    CheckpointMetadata,
     FileEntry,
-    Fingerprint,
     Manifest,
     RejectedError,
-    Sampling,
     UnreadableError,
     encode,
 )
@@ -41,21 +40,8 @@ REASONS = {
 """What a person must look after; everything else is `IOError`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
-    """What the manifest says beside the files."""
-
-    job: str
-    step: int
-    world_size: int
-    epoch: int
-    position: int
-    sampling: Sampling
-    fingerprint: Fingerprint
-
-
 @dataclass(frozen=True, slots=True)
-class Committed:
+class CommittedCheckpoint:
     """A checkpoint that is on the disk."""
 
     step: int
@@ -64,25 +50,27 @@ class Committed:
     bytes: int
 
 
-def write(volume: Volume, fence: Fence, snapshot: Snapshot, facts: Facts) -> Committed:
+def write_checkpoint(
+    volume: Volume, fence: Fence, snapshot: Snapshot, metadata: CheckpointMetadata
+) -> CommittedCheckpoint:
     """Write, flush, and commit under the fence. On an error nothing is left behind, and nothing was committed.
 
     Raises OSError (a full, read-only or broken disk) or FencedError (a newer incarnation owns the job).
     """
-    draft = volume.draft(facts.step)
+    draft = volume.create_draft(metadata.step)
     with _whole_or_nothing(volume, draft):
         entries = [FileEntry(name, *write_file(draft / name, file.parts)) for name, file in snapshot.files.items()]
-        return _commit(volume, fence, draft, _manifest(facts, fence, entries))
+        return _commit(volume, fence, draft, _manifest(metadata, fence, entries))
 
 
-def write_own(draft: Path, part: int, snapshot: Snapshot, facts: Facts, fence: Fence) -> int:
+def write_shard(draft: Path, part: int, snapshot: Snapshot, metadata: CheckpointMetadata, fence: Fence) -> int:
     """One rank's part of a checkpoint to which others write, too. Gives its bytes. Raises OSError."""
     entries = write_part(draft, part, snapshot)
-    vouch(draft, part, _manifest(facts, fence, entries))
+    vouch(draft, part, _manifest(metadata, fence, entries))
     return sum(entry.bytes for entry in entries)
 
 
-def unite(volume: Volume, fence: Fence, draft: Path) -> Committed:
+def commit_sharded(volume: Volume, fence: Fence, draft: Path) -> CommittedCheckpoint:
     """Commit what several ranks have written, as `write` does. Raises PartError when it is not all there."""
     try:
         return _commit(volume, fence, draft, collect(draft))
@@ -91,13 +79,13 @@ def unite(volume: Volume, fence: Fence, draft: Path) -> Committed:
         raise
 
 
-def finish_others(volume: Volume, fence: Fence) -> list[Committed]:
+def commit_orphaned_drafts(volume: Volume, fence: Fence) -> list[CommittedCheckpoint]:
     """Before the newest checkpoint is looked for: commit those of which all parts were written, and nobody was left to do it.
 
     Only what this job wrote, and nothing older than what is there. Raises OSError when there is no other, and leaves the parts, FencedError.
     """
     done = []
-    for draft in volume.drafts():
+    for draft in volume.list_drafts():
         if parts_of(draft) is None:
             continue
         try:
@@ -118,7 +106,7 @@ def finish_others(volume: Volume, fence: Fence) -> list[Committed]:
 def _drop(volume: Volume, fence: Fence, draft: Path) -> None:
     """Remove what several ranks have written, unless this one was overtaken: the new owner may be committing it."""
     with suppress(OSError, FencedError):
-        with fence.held(claims=False):  # the room for an heir's claim may be what this takes
+        with fence.locked(claims=False):  # the room for an heir's claim may be what this takes
             trash = volume.set_aside(draft)
         volume.try_discard(trash)
 
@@ -132,7 +120,7 @@ def _whole_or_nothing(volume: Volume, draft: Path) -> Iterator[None]:
         raise
 
 
-def told(found: Committed, incarnation: int, began: float) -> Checkpoint:
+def make_checkpoint_event(found: CommittedCheckpoint, incarnation: int, began: float) -> Checkpoint:
     """What the job hears of it. `began`: by the monotonic clock."""
     return Checkpoint(
         step=found.step,
@@ -145,16 +133,16 @@ def told(found: Committed, incarnation: int, began: float) -> Checkpoint:
     )
 
 
-def _commit(volume: Volume, fence: Fence, draft: Path, manifest: Manifest) -> Committed:
+def _commit(volume: Volume, fence: Fence, draft: Path, manifest: Manifest) -> CommittedCheckpoint:
     data, digest = encode(manifest)
     (draft / MANIFEST).unlink(missing_ok=True)  # of a commit that failed
     write_file(draft / MANIFEST, [data])
     sync_directory(draft)
-    with fence.held():
-        volume.put(draft, manifest.step)
+    with fence.locked():
+        volume.commit(draft, manifest.step)
     with suppress(OSError):
         forget(volume.path(manifest.step))  # until here somebody else could have finished this
-    return Committed(
+    return CommittedCheckpoint(
         manifest.step, digest, volume.path(manifest.step), sum(e.bytes for e in manifest.files) + len(data)
     )
 
@@ -180,7 +168,7 @@ def retire(
     try:
         with suppress(OSError, FencedError):
             goes, damage = _passed(volume, latest, rejected, keep, best, reader or ReadBack())
-            with fence.held():
+            with fence.locked():
                 for step in goes:
                     with suppress(OSError):
                         trash.append(volume.set_aside(volume.path(step)))
@@ -218,15 +206,15 @@ def _passed(
 _LACKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 
 
-def reason(error: OSError) -> str:
+def classify_os_error(error: OSError) -> str:
     """The CamelCase reason of a checkpoint problem."""
     return REASONS.get(error.errno or 0, "IOError")
 
 
-def explain(error: OSError, volume: Volume) -> str:
+def describe_os_error(error: OSError, volume: Volume) -> str:
     """What is wrong with the volume, and how to mend it."""
     place = volume.job_dir
-    match reason(error):
+    match classify_os_error(error):
         case "DiskFull" if error.errno == errno.EDQUOT:
             return f"the quota of the checkpoint volume is used up (at {place}): ask for a larger one or lower checkpoint.keep"
         case "DiskFull":
@@ -242,17 +230,17 @@ def explain(error: OSError, volume: Volume) -> str:
             return f"the checkpoint volume at {place} failed ({error.strerror or error}): check the storage behind the claim"
 
 
-def _manifest(facts: Facts, fence: Fence, entries: list[FileEntry]) -> Manifest:
+def _manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[FileEntry]) -> Manifest:
     return Manifest(
-        job=facts.job,
+        job=metadata.job,
         job_uid=fence.holder.job_uid,
         incarnation=fence.holder.incarnation,
-        step=facts.step,
-        world_size=facts.world_size,
-        epoch=facts.epoch,
-        position=facts.position,
-        sampling=facts.sampling,
-        fingerprint=facts.fingerprint,
+        step=metadata.step,
+        world_size=metadata.world_size,
+        epoch=metadata.epoch,
+        position=metadata.position,
+        sampling=metadata.sampling,
+        fingerprint=metadata.fingerprint,
         files=tuple(entries),
     )
 

@@ -14,15 +14,24 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RankEvent, encode_rank_message
-from disttrain_runtime.agent import kernel
-from disttrain_runtime.checkpoint.fence import WRITING, Fence, locked
+from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, file_lock
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBack
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
 from disttrain_runtime.checkpoint.sharded import PartError, refuse
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import Committed, explain, reason, retire, told, unite, write, write_own
+from disttrain_runtime.checkpoint.writer import (
+    CommittedCheckpoint,
+    classify_os_error,
+    commit_sharded,
+    describe_os_error,
+    make_checkpoint_event,
+    retire,
+    write_checkpoint,
+    write_shard,
+)
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.system import process
 
 NICENESS = 10
 """Where cores are few, a step of training goes before a checkpoint. A rank that waits for one leaves its core free."""
@@ -35,8 +44,8 @@ and only looked for: no call to a file system is ever interrupted."""
 
 def main(fd: int, rank: int) -> None:
     """Serve one rank until it ends, however it ends."""
-    kernel.die_with_parent(rank)
-    kernel.call_self(["disttrain-checkpoint-writer"])
+    process.kill_on_parent_exit(rank)
+    process.set_command_line(["disttrain-checkpoint-writer"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # meant for the rank, which will want a last checkpoint
     os.nice(NICENESS)
@@ -61,7 +70,7 @@ def _writing(request: SaveRequest) -> Iterator[None]:
     """Heirs wait for a while: what this one saves they need not. It waits for none of them."""
     with ExitStack() as held:
         with suppress(OSError):
-            held.enter_context(locked(request.job_dir / WRITING, wait=False))
+            held.enter_context(file_lock(request.job_dir / WRITER_LOCK, wait=False))
         yield
 
 
@@ -69,17 +78,17 @@ def attempt(request: SaveRequest, *, sweep: bool, reader: ReadBack | None = None
     """Do what was asked, and say how it went. `sweep`: and clean up before."""
     reader = reader or ReadBack()
     event = _attempt(request, sweep, reader)
-    commits = request.joint is None or request.joint.part is None
+    commits = request.sharded is None or request.sharded.part is None
     if commits and isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
         _make_room(request, reader)
     return event
 
 
 def _attempt(request: SaveRequest, sweep: bool, reader: ReadBack) -> Checkpoint | CheckpointProblem:
-    volume, fence, step = Volume(request.job_dir), request.fence, request.facts.step
+    volume, fence, step = Volume(request.job_dir), request.fence, request.metadata.step
     try:
-        if request.joint is not None and request.joint.part is not None:
-            return _save_part(request, volume, request.joint.name, request.joint.part)
+        if request.sharded is not None and request.sharded.part is not None:
+            return _save_part(request, volume, request.sharded.name, request.sharded.part)
         if sweep:
             _sweep(volume, fence, request)
         return _save(request, volume, fence, reader)
@@ -91,40 +100,42 @@ def _attempt(request: SaveRequest, sweep: bool, reader: ReadBack) -> Checkpoint 
     except FencedError as error:
         return CheckpointProblem(step=step, reason=FENCED, message=str(error))
     except OSError as error:
-        return CheckpointProblem(step=step, reason=reason(error), message=explain(error, volume))
+        return CheckpointProblem(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))
 
 
 def _make_room(request: SaveRequest, reader: ReadBack) -> None:
     """Checkpoints that were spared while nobody knew which was the best may take the room of the very commit that would remove them."""
     volume = Volume(request.job_dir)
     with suppress(OSError, RejectedError):
-        good = [s for s in volume.steps() if s < request.facts.step and s not in request.rejected]
+        good = [s for s in volume.steps() if s < request.metadata.step and s not in request.rejected]
         if good:
             retire(volume, request.fence, good[0], request.rejected, request.keep, request.best, reader)
 
 
 def _sweep(volume: Volume, fence: Fence, request: SaveRequest) -> None:
     """What dead writers left half-done goes before the first save, under the fence: a newer owner's draft is not ours."""
-    with fence.held(claims=False):  # the room for an heir's claim may be what these take
-        volume.sweep(spare=volume.joint_draft(request.joint.name) if request.joint is not None else None)
+    with fence.locked(claims=False):  # the room for an heir's claim may be what these take
+        volume.sweep(spare=volume.open_sharded_draft(request.sharded.name) if request.sharded is not None else None)
 
 
 def _save_part(request: SaveRequest, volume: Volume, name: str, part: int) -> Checkpoint:
     """Only this rank's own; whoever commits hears how it went from the note."""
-    draft = volume.joint_draft(name)
+    draft = volume.open_sharded_draft(name)
     try:
-        size = write_own(draft, part, request.snapshot, request.facts, request.fence)
+        size = write_shard(draft, part, request.snapshot, request.metadata, request.fence)
     except OSError as error:
-        refuse(draft, part, reason(error), explain(error, volume))
+        refuse(draft, part, classify_os_error(error), describe_os_error(error, volume))
         raise
-    return told(Committed(request.facts.step, "", draft, size), request.holder.incarnation, request.began)
+    return make_checkpoint_event(
+        CommittedCheckpoint(request.metadata.step, "", draft, size), request.holder.incarnation, request.began
+    )
 
 
 def _save(request: SaveRequest, volume: Volume, fence: Fence, reader: ReadBack) -> Checkpoint:
-    if request.joint is not None:
-        committed = unite(volume, fence, volume.joint_draft(request.joint.name))
+    if request.sharded is not None:
+        committed = commit_sharded(volume, fence, volume.open_sharded_draft(request.sharded.name))
     else:
-        committed = write(volume, fence, request.snapshot, request.facts)
-    event = told(committed, request.holder.incarnation, request.began)
+        committed = write_checkpoint(volume, fence, request.snapshot, request.metadata)
+    event = make_checkpoint_event(committed, request.holder.incarnation, request.began)
     retire(volume, fence, committed.step, request.rejected, request.keep, request.best, reader)
     return event

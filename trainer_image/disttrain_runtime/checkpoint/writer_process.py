@@ -30,7 +30,7 @@ class WriterProcess(HelperProcess):
         """Raises WriterDiedError or OSError when it cannot be asked."""
         self.tell(request.send)
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Its answer is waited for: see `read_back`."""
         if self._process is not None:
             self._process.send_signal(HURRY)

@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-SENT = "sentBytesPerStep"
+SENT_BYTES_METRIC = "sentBytesPerStep"
 """The metric that tells what compression and rare meetings save."""
 _FDS = "/proc/self/fd"
 _TRAFFIC = struct.Struct("=128xQ64xQQ")
@@ -28,7 +28,7 @@ _LOOKS = 8
 """After so many, what never rests is taken to rest: threads of an asynchronous strategy may exchange for ever."""
 
 
-class Connections:
+class GroupSockets:
     """The TCP sockets that this process opens from now on. Made before a group is formed: then they are the group's."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Connections:
         """Whether one of a complete group's is gone. Each rank has one to every other, so all know of a death, whoever they wait for."""
         return any(_name(fd) != name for fd, name in (self._settled or {}).items())
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Those that are open now end: here at once, for their peers a moment later. A listening socket stays as it is: it has no peer.
 
         Only reading ends at first, and a descriptor of our own keeps each open when gloo has closed its one. So no write fails on either

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_runtime.distributed.group import begun
+from disttrain_runtime.distributed.group import require_work
 from disttrain_runtime.strategies.compression.half import Narrow
 
 BUCKET = 32 * 1024 * 1024
@@ -90,7 +90,7 @@ class Sum:
         if self._narrow is not None and values.dtype != torch.float64:
             message = self._messages[number] = self._narrow(values, dist.get_world_size(self.over))
             values.copy_(message)
-        return begun(dist.all_reduce(message, group=self.over, async_op=True))
+        return require_work(dist.all_reduce(message, group=self.over, async_op=True))
 
     def end(self, number: int, values: Tensor) -> None:
         """It is there: make `values` the sum."""

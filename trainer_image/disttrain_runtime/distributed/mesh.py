@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.system.gloo_threads import patient_threads
+from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 DATA, STAGE, CUT, TENSOR = "data", "stage", "cut", "tensor"
 
@@ -59,7 +59,7 @@ def placed(mesh: DeviceMesh) -> DeviceMesh:
 
 def device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
     """torch's groups for axes of these names and degrees, the outermost first. A collective."""
-    with patient_threads():
+    with batch_scheduled_threads():
         return init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
 
 

@@ -21,7 +21,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d
 
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.system.gloo_threads import patient_threads
+from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 _POLL_SECONDS = 0.05
 
@@ -58,7 +58,7 @@ def init_default_group(
         partial(constructor, *args, **kwargs), connect_timeout, cancelled
     )
     try:
-        with patient_threads():
+        with batch_scheduled_threads():
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout)
     except Exception:
         # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.

@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 
-from disttrain_runtime.agent.devices import visible_gpus
-from disttrain_runtime.config import Place
+from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
+from disttrain_runtime.system.devices import count_visible_gpus
 
 TIMEOUT = default_pg_timeout
 """The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.
@@ -39,10 +39,10 @@ _PAUSE = 0.002
 """Between two looks: what the whole meeting takes when everybody is there."""
 
 
-def device_of(place: Place) -> torch.device:
+def select_device(place: RankInfo) -> torch.device:
     """One GPU per process, if there are any. Raises NoGpuError where torch cannot use them: on the processor it would train for weeks."""
     device = _usable(place)
-    if device.type == "cpu" and (there := visible_gpus(os.environ)):
+    if device.type == "cpu" and (there := count_visible_gpus(os.environ)):
         raise NoGpuError(
             f"this pod has {there} GPUs, and torch {torch.__version__} can use none of them: is libcuda.so.1 of the node's driver on "
             "LD_LIBRARY_PATH, and new enough for this torch? To train on the processor, set CUDA_VISIBLE_DEVICES to -1 in spec.env"
@@ -50,11 +50,11 @@ def device_of(place: Place) -> torch.device:
     return device
 
 
-def _usable(place: Place) -> torch.device:
+def _usable(place: RankInfo) -> torch.device:
     return torch.device("cuda", place.local_rank) if torch.cuda.is_available() else torch.device("cpu")
 
 
-def form_group(place: Place, over: Callable[[], bool]) -> Group:
+def form_group(place: RankInfo, over: Callable[[], bool]) -> Group:
     """Meet the others at MASTER_ADDR:MASTER_PORT. GPU: NCCL, one process per GPU, gloo for words; no GPU: gloo for all.
 
     `over` tells that this group is over before it was there. Raises a victim's error then (see errors.is_victim).
@@ -68,11 +68,11 @@ def form_group(place: Place, over: Callable[[], bool]) -> Group:
     init_default_group(
         backend, store, place.rank, place.world_size, timeout=TIMEOUT, connect_timeout=connect_timeout, cancelled=over
     )
-    return Group(place.rank, place.world_size, device, place.per_worker)
+    return Group(place.rank, place.world_size, device, place.local_world_size)
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def single_rank_group() -> Iterator[None]:
     """Inside, this process is a group of its own. What is made there can move to a real one."""
     dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
@@ -81,7 +81,7 @@ def alone() -> Iterator[None]:
         leave_group()  # who lets go of it last waits 10 ms for gloo's event loop, and that would be DDP, in a recovery
 
 
-def _meet(place: Place, over: Callable[[], bool]) -> Store:
+def _meet(place: RankInfo, over: Callable[[], bool]) -> Store:
     """The store of a group whose ranks are all there."""
     if place.world_size == 1:
         return HashStore()  # alone there is no address to meet at

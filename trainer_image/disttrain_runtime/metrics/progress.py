@@ -22,9 +22,9 @@ class Meter:
     def add(self, loss: Tensor, batch: Batch, *, counts: bool = True) -> None:
         """One step: this rank's mean loss counts as often as it has samples (or what the task counts), unless another rank speaks for it."""
         if counts:
-            self._loss.add_(loss, alpha=batch.own)
-            self._own += batch.own
-        self._total += batch.share.total
+            self._loss.add_(loss, alpha=batch.loss_weight)
+            self._own += batch.loss_weight
+        self._total += batch.share.global_batch_size
 
     @property
     def sums(self) -> tuple[float, float]:

@@ -14,12 +14,12 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract.env import EvaluationConfig
-from disttrain_contract.messages import Best, Ending
+from disttrain_contract.messages import BestMetric, EarlyTermination
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.metrics.history import History, Line, decode, until
-from disttrain_runtime.system.background_writer import Scribe
+from disttrain_runtime.system.background_writer import BackgroundWriter
 from disttrain_runtime.trainer import early_stop
 
 POINTS = 50
@@ -31,7 +31,7 @@ def _wall() -> float:
 
 
 def _ask(fence: Fence) -> None:
-    with suppress(OSError), fence.held():
+    with suppress(OSError), fence.locked():
         pass
 
 
@@ -42,7 +42,7 @@ class Records:
         self, evaluation: EvaluationConfig, say: Callable[[str], None], wall: Callable[[], float] = _wall
     ) -> None:
         self._evaluation, self._say, self._wall = evaluation, say, wall
-        self._history, self._scribe = History(), Scribe()
+        self._history, self._writer = History(), BackgroundWriter()
         self._fence: Fence | None = None
         self.leads = False
         """Whether this rank writes."""
@@ -53,27 +53,27 @@ class Records:
 
     def of_others(self, group: Group) -> Sequence[Line]:
         """What the rank remembers that remembers most, if rank 0 did not write before. A collective."""
-        told = group.gather_rows([self.leads, len(self._history.lines)])
+        told = group.all_gather_ints([self.leads, len(self._history.lines)])
         giver = max(range(len(told)), key=lambda rank: told[rank][1])
         if told[0][0] or not told[giver][1]:
             return ()
         mine = b"".join(line.encode() for line in self._history.lines) if giver == group.rank else None
-        return decode(group.broadcast(mine, giver))
+        return decode(group.broadcast_bytes(mine, giver))
 
     def follow(self, step: int) -> None:
         """Go on from this step; another rank writes."""
         self.leads, self._fence = False, None
         with suppress(FencedError):  # refused because another one had taken over, and that is so
-            self._scribe.complain()
+            self._writer.raise_pending_error()
         self._history.rewind(step)
 
     def take_up(self, job_dir: Path | None, fence: Fence | None, step: int) -> None:
         """Go on from this step. What this rank remembers and the volume lacks is written there again."""
         self._fence, self.leads = fence, True
         with suppress(FencedError):  # refused by this rank's own new claim; another one's refuses what follows, too
-            self._scribe.complain()
+            self._writer.raise_pending_error()
         if fence is not None:  # asked first, and not by this thread: a claim on a disk that hangs keeps the lock
-            self._scribe.do(partial(_ask, fence))
+            self._writer.submit(partial(_ask, fence))
         self._history.rewind(step)
         self._unopened, self._history.unread = (job_dir, step) if job_dir is not None else None, job_dir is not None
         self.sync()
@@ -96,7 +96,7 @@ class Records:
     def sync(self) -> bool:
         """Before a checkpoint says that it has all happened, and before the end. Gives whether the volume has what it was given: one that
         does not answer is not waited for."""
-        if self._scribe.wait():
+        if self._writer.wait():
             self._silent = False
             if self._unopened is not None and self._fence is not None:
                 self._try(self._fence, partial(self._open, *self._unopened))
@@ -117,7 +117,7 @@ class Records:
         """Whether that was done and written down."""
         return self._history.has(step, "evaluation")
 
-    def best(self, holds: Callable[[int], bool]) -> Best | None:
+    def best(self, holds: Callable[[int], bool]) -> BestMetric | None:
         """The best evaluation so far, of the steps that the checkpoints hold."""
         return early_stop.best(self._history.lines, self._evaluation, holds)
 
@@ -129,7 +129,7 @@ class Records:
         return tuple(b.step for b in early_stop.ranking(self._history.lines, self._evaluation))
 
     @property
-    def verdict(self) -> Ending | None:
+    def verdict(self) -> EarlyTermination | None:
         """Why training should stop now, if it should."""
         return early_stop.verdict(self._history.lines, self._evaluation)
 
@@ -137,7 +137,7 @@ class Records:
         if not self._history.add(line) or self._fence is None:
             return
         # The hold that this rank has now: it may follow another one by the time that this is written.
-        if not self._scribe.do(partial(self._try, self._fence, partial(self._history.write, line))):
+        if not self._writer.submit(partial(self._try, self._fence, partial(self._history.write, line))):
             self._lost()
 
     def _lost(self) -> None:
@@ -148,7 +148,7 @@ class Records:
     def _try(self, fence: Fence, write: Callable[[], None]) -> None:
         """Raises FencedError when a newer incarnation owns the directory, and this rank should."""
         try:
-            with fence.held():
+            with fence.locked():
                 write()
         except FencedError:
             if fence is self._fence:

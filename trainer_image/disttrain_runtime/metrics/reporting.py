@@ -13,16 +13,16 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Failure,
-    Holding,
+    GroupAborted,
     Progress,
     RankEvent,
     RemoteCopy,
     Restore,
     encode_rank_message,
 )  # fmt: skip
-from disttrain_runtime.distributed.abort import SENT
+from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 
-Body = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Failure | Restore | Holding
+Body = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Failure | Restore | GroupAborted
 
 PRINT_SECONDS = 10.0
 """Inside a job the agent hears every second; the log, kept for days, gets a line this often."""
@@ -89,7 +89,7 @@ class Reporter:
 
     def holding(self, incarnation: int, failure: Failure, step: int | None) -> None:
         """The group is broken; this rank lives on, with the state of this step if it has any."""
-        self._send(RankEvent.HOLDING, Holding(incarnation=incarnation, failure=failure))
+        self._send(RankEvent.GROUP_ABORTED, GroupAborted(incarnation=incarnation, failure=failure))
         holds = f"; holding the state of step {step}" if step is not None else ""
         self._say(f"the group is broken ({failure.message}){holds}")
 
@@ -120,7 +120,9 @@ def progress_line(progress: Progress) -> str:
     if progress.samples_per_second is not None:
         parts.append(f"{progress.samples_per_second:.0f} samples/s")
     # That one is for whoever asks: it would drown the others.
-    return "  ".join(parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT])
+    return "  ".join(
+        parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT_BYTES_METRIC]
+    )
 
 
 def _finite(progress: Progress) -> Progress:

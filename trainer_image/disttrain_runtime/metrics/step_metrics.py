@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from disttrain_runtime.distributed.abort import SENT, Connections
+from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC, GroupSockets
 from disttrain_runtime.strategies.strategy import Strategy
 
 RATE = "lr"
@@ -21,12 +21,12 @@ class Measures:
         self.loss: tuple[Tensor, float] | None = None
         """Of the last step: this rank's mean, and over how much it was taken. None when another rank made that step."""
         self._own: dict[str, float] = {}
-        self._connections: Connections | None = None
+        self._connections: GroupSockets | None = None
         self._sent = 0, 0
         """Steps, and bytes until then."""
         self._wire: dict[str, float] = {}
 
-    def begin(self, connections: Connections) -> None:
+    def begin(self, connections: GroupSockets) -> None:
         """In a new group, which has these."""
         self._connections, self._sent, self._wire = connections, (0, 0), {}
 
@@ -49,7 +49,7 @@ class Measures:
         if step > since:
             self._sent = step, self._connections.sent()
             more = self._sent[1] - before  # less, when a connection of the program's own has been closed
-            self._wire = {SENT: round(more / (step - since))} if since and more >= 0 else {}
+            self._wire = {SENT_BYTES_METRIC: round(more / (step - since))} if since and more >= 0 else {}
         return self._wire
 
     def of_step(self) -> tuple[float | None, Mapping[str, float]]:
@@ -58,8 +58,8 @@ class Measures:
         return self._mean_loss(), ({RATE: rate} if rate is not None else {}) | self.of_strategy()
 
     def _mean_loss(self) -> float | None:
-        if not self._strategy.tells_loss:
+        if not self._strategy.reports_loss:
             return None
         mean, own = self.loss or (0.0, 0)
-        loss, counted = self._strategy.group.total([float(mean) * own, own])
+        loss, counted = self._strategy.group.sum_floats([float(mean) * own, own])
         return loss / counted if counted else None

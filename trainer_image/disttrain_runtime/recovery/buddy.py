@@ -22,8 +22,8 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.state_transfer import NOTHING, Sharing, give, take
-from disttrain_runtime.system.schedule import Cadence
+from disttrain_runtime.recovery.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
+from disttrain_runtime.system.schedule import PeriodicSchedule
 
 MAX_SHARE = 0.03
 """Of the time, if no cadence is asked for; counted as if training waited for every byte."""
@@ -42,33 +42,33 @@ class Split(Protocol):
     """A strategy of which each rank holds a part."""
 
     @property
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         """How many ranks of the present group hold a whole together: rank r is to hold part r modulo this."""
 
     @property
-    def part_held(self) -> int:
+    def shard_index(self) -> int:
         """Which one is here: that of the group in which it was cut."""
 
     def layout(self) -> Mapping[str, Any]:
         """How the state that is here was cut, `parts` among it: plain values, alike on all ranks of a group."""
 
-    def follow(self, layout: Mapping[str, Any]) -> None:
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Cut the next one alike."""
 
     @property
-    def ready(self) -> bool:
+    def has_pending_update(self) -> bool:
         """Broken off in a step with all that its update needs. If one rank has updated its part, all others have, or are ready."""
 
-    def complete(self) -> None:
+    def commit_update(self) -> None:
         """Make that update. Asks nobody."""
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """Be as at the last meeting."""
 
-    def part_state(self) -> Part:
+    def shard_state_dict(self) -> Part:
         """This rank's part, with the live tensors."""
 
-    def load_part(self, part: Part) -> None:
+    def load_shard_state_dict(self, part: Part) -> None:
         """Become that; the tensors stay the caller's. A collective."""
 
 
@@ -118,7 +118,7 @@ class Memory:
             self.ready_in,
             self.number,
             *pairs,
-            *[NOTHING] * (3 * _ROOM - len(pairs)),
+            *[NO_STATE] * (3 * _ROOM - len(pairs)),
         ]
 
     @classmethod
@@ -126,7 +126,7 @@ class Memory:
         """The inverse."""
         layout, saved, live, ready, part, reached_in, ready_in, number, *pairs = row
         found = zip(pairs[::3], pairs[1::3], pairs[2::3], strict=True)
-        copies = frozenset(Held(*pair) for pair in found if pair[0] != NOTHING)
+        copies = frozenset(Held(*pair) for pair in found if pair[0] != NO_STATE)
         return cls(layout, saved, live, copies, bool(ready), part, reached_in, ready_in, number)
 
     @property
@@ -146,12 +146,14 @@ def of_one_cut(memories: Sequence[Memory], parts: int) -> list[Memory]:
     """
     found = [
         [
-            m if m.layout == cut else replace(m, layout=0, live=NOTHING, copies=frozenset(), ready=False)
+            m if m.layout == cut else replace(m, layout=0, live=NO_STATE, copies=frozenset(), ready=False)
             for m in memories
         ]
         for cut in dict.fromkeys(m.layout for m in memories if m.layout)
     ]
-    return max(found, key=lambda ms: s.step if (s := newest(caught_up(ms), parts)) else NOTHING, default=list(memories))
+    return max(
+        found, key=lambda ms: s.step if (s := newest(caught_up(ms), parts)) else NO_STATE, default=list(memories)
+    )
 
 
 def caught_up(memories: Sequence[Memory]) -> list[Memory]:
@@ -170,22 +172,22 @@ def _ahead(memory: Memory, others: Sequence[Memory]) -> int | None:
     return max((o.live for o in others if o.reached_in == memory.ready_in and o.live > memory.live), default=None)
 
 
-def newest(memories: Sequence[Memory], parts: int) -> Sharing | None:
+def newest(memories: Sequence[Memory], parts: int) -> TransferPlan | None:
     """The last step of which every part is somewhere, and who gives it to whom; None: a checkpoint is newer. Pure."""
-    named = {(h.step, h.group) for m in memories for h in (m.own, *m.copies) if h.step != NOTHING}
+    named = {(h.step, h.group) for m in memories for h in (m.own, *m.copies) if h.step != NO_STATE}
     for step, group in sorted(named, reverse=True):
         if step < max(m.saved for m in memories):
             return None
         holders = [[r for r, m in enumerate(memories) if m.holds(Held(step, p, group))] for p in range(parts)]
         if all(holders):
-            needy = [r for r in range(len(memories)) if r not in holders[r % parts]]
-            return Sharing(
-                step, {r: holders[r % parts][i % len(holders[r % parts])] for i, r in enumerate(needy)}, group
+            dst_rank = [r for r in range(len(memories)) if r not in holders[r % parts]]
+            return TransferPlan(
+                step, {r: holders[r % parts][i % len(holders[r % parts])] for i, r in enumerate(dst_rank)}, group
             )
     return None
 
 
-class Buddies:
+class BuddyReplication:
     """The copies of one rank, from group to group."""
 
     def __init__(self, strategy: Split, every_steps: int | None, clock: Callable[[], float]) -> None:
@@ -195,10 +197,10 @@ class Buddies:
         self._exchange: _Exchange | None = None
         self._channel: Group | None = None
         """None: this group makes no copies."""
-        self._ward, self._last, self._cost, self._ended = 0, NOTHING, 0.0, 0.0
+        self._ward, self._last, self._cost, self._ended = 0, NO_STATE, 0.0, 0.0
         self._number = 0
         """Of the group that this rank belongs to."""
-        self._began = NOTHING, 0
+        self._began = NO_STATE, 0
         """The step from which it went on in that group, and the number of the one that had come there."""
         self._completed: int | None = None
         """The step that this rank came to in a recall that was broken off."""
@@ -207,10 +209,10 @@ class Buddies:
         """Belong to this group from now on, behind `strategy.join`. A collective."""
         if self._exchange is not None and (came := self._exchange.forsake()) is not None:
             self._copies[self._held(self._last, self._ward)] = came
-        self._group, self._exchange, self._channel, self._last = group, None, None, NOTHING
-        if group.world_size == self._strategy.parts > 1:  # else each part has a replica
-            never = group.agree([self._every == 0])[0]  # pods keep the value that they were made with
-            self._channel = None if never else group.beside()
+        self._group, self._exchange, self._channel, self._last = group, None, None, NO_STATE
+        if group.world_size == self._strategy.num_shards > 1:  # else each part has a replica
+            never = group.all_reduce_max([self._every == 0])[0]  # pods keep the value that they were made with
+            self._channel = None if never else group.with_p2p_channel()
 
     def due(self, step: int, now: float) -> bool:
         """Rank 0's wish."""
@@ -224,7 +226,7 @@ class Buddies:
 
     def steps_until_due(self, step: int) -> int | None:
         """From this step to the next that is copied for its number."""
-        return Cadence(every_steps=self._every).steps_until(step) if self._channel is not None else None
+        return PeriodicSchedule(every_steps=self._every).steps_until(step) if self._channel is not None else None
 
     def keep(self, step: int) -> None:
         """Copy the part as it is now, and begin to send the copy. A collective, called at a meeting."""
@@ -232,10 +234,10 @@ class Buddies:
             return
         began = self._clock()
         spare = self._settle()
-        own = _copied(self._strategy.part_state(), spare)
+        own = _copied(self._strategy.shard_state_dict(), spare)
         self._copies[self._held(step, self._part)] = own
         # To another worker, as a pod takes all its ranks along.
-        away = self._group.per_worker if self._group.world_size > self._group.per_worker else 1
+        away = self._group.local_world_size if self._group.world_size > self._group.local_world_size else 1
         rank, size = self._group.rank, self._group.world_size
         self._ward = (rank - away) % size
         self._exchange = _Exchange(self._channel, own, (rank + away) % size, self._ward, self._clock)
@@ -244,7 +246,7 @@ class Buddies:
 
     @property
     def _part(self) -> int:
-        return self._group.rank % self._strategy.parts
+        return self._group.rank % self._strategy.num_shards
 
     def _held(self, step: int, part: int) -> Held:
         """With the group that came to this step."""
@@ -266,36 +268,38 @@ class Buddies:
         checkpoint, is newer, or there is nothing. `moved`: after each chunk of a part that travels.
         """
         met = met if self._completed is None else self._completed
-        layout = json.dumps(self._strategy.layout()).encode() if met != NOTHING else b""
+        layout = json.dumps(self._strategy.layout()).encode() if met != NO_STATE else b""
         number = random.SystemRandom().getrandbits(_BITS)
-        if met != NOTHING and self._strategy.layout()["parts"] == self._strategy.parts:
+        if met != NO_STATE and self._strategy.layout()["parts"] == self._strategy.num_shards:
             memory = Memory(
-                _digest(layout), saved, met, frozenset(self._copies), self._strategy.ready, self._strategy.part_held,
+                _digest(layout), saved, met, frozenset(self._copies), self._strategy.has_pending_update, self._strategy.shard_index,
                 reached_in=self._held(met, 0).group, ready_in=self._number, number=number,
             )  # fmt: skip
         else:
-            memory = Memory(0, saved, NOTHING, frozenset(), number=number)
-        memories = of_one_cut([Memory.read(row) for row in self._group.gather_rows(memory.row())], self._strategy.parts)
+            memory = Memory(0, saved, NO_STATE, frozenset(), number=number)
+        memories = of_one_cut(
+            [Memory.read(row) for row in self._group.all_gather_ints(memory.row())], self._strategy.num_shards
+        )
         if not memories[self._group.rank].layout:
-            met, self._copies = NOTHING, {}
+            met, self._copies = NO_STATE, {}
         memories = caught_up(memories)
         if memories[self._group.rank].live != met:
-            self._strategy.complete()
+            self._strategy.commit_update()
             met = self._completed = memories[self._group.rank].live
-        sharing = newest(memories, self._strategy.parts) if self._follows(memories, layout) else None
+        sharing = newest(memories, self._strategy.num_shards) if self._follows(memories, layout) else None
         chosen = (sharing.step, sharing.group) if sharing else None
         self._copies = {held: part for held, part in self._copies.items() if (held.step, held.group) == chosen}
-        self._strategy.undo()
+        self._strategy.rollback()
         if sharing is not None:
-            self._strategy.load_part(self._traded(sharing, memories[self._group.rank].own, moved))
+            self._strategy.load_shard_state_dict(self._traded(sharing, memories[self._group.rank].own, moved))
         self._number, self._completed = memories[0].number, None
         if sharing is None:
-            self._began = NOTHING, 0
+            self._began = NO_STATE, 0
             return None
         self._began = sharing.step, sharing.group
-        parts = self._strategy.parts
+        parts = self._strategy.num_shards
         given_live = all(
-            memories[h].own == Held(sharing.step, r % parts, sharing.group) for r, h in sharing.givers.items()
+            memories[h].own == Held(sharing.step, r % parts, sharing.group) for r, h in sharing.sources.items()
         )
         return sharing.step, "survivor" if given_live else "buddy"
 
@@ -305,27 +309,27 @@ class Buddies:
         if len({found for found in layouts if found}) != 1:
             return False
         first = next(rank for rank, found in enumerate(layouts) if found)
-        agreed = json.loads(self._group.broadcast(layout if self._group.rank == first else None, first))
-        if agreed["parts"] != self._strategy.parts:
+        agreed = json.loads(self._group.broadcast_bytes(layout if self._group.rank == first else None, first))
+        if agreed["parts"] != self._strategy.num_shards:
             return False
-        self._strategy.follow(agreed)
+        self._strategy.adopt_layout(agreed)
         return True
 
-    def _traded(self, sharing: Sharing, own: Held, moved: Callable[[], None]) -> Part:
+    def _traded(self, sharing: TransferPlan, own: Held, moved: Callable[[], None]) -> Part:
         """This rank's part of that step; those who lack theirs get it. All go through the pairs in the same order."""
         mine = self._state(Held(sharing.step, self._part, sharing.group), own)
-        for needy, holder in sharing.givers.items():
+        for dst_rank, holder in sharing.sources.items():
             if holder == self._group.rank:
-                part = self._state(Held(sharing.step, needy % self._strategy.parts, sharing.group), own)
+                part = self._state(Held(sharing.step, dst_rank % self._strategy.num_shards, sharing.group), own)
                 assert part is not None, "it said that it holds it"
-                give(part, self._group, needy, moved)
-            elif needy == self._group.rank:
-                mine = take(self._group, holder, moved)
+                send_state(part, self._group, dst_rank, moved)
+            elif dst_rank == self._group.rank:
+                mine = recv_state(self._group, holder, moved)
         assert mine is not None, "who lacks it gets it"
         return mine
 
     def _state(self, wanted: Held, own: Held) -> Part | None:
-        return self._strategy.part_state() if wanted == own else self._copies.get(wanted)
+        return self._strategy.shard_state_dict() if wanted == own else self._copies.get(wanted)
 
 
 class _Exchange:
@@ -336,7 +340,7 @@ class _Exchange:
         self._error: Exception | None = None
         self._came: Part | None = None
         self._threads = [
-            Thread(target=self._run, args=(lambda: give(own, channel, buddy),), name="buddy-give", daemon=True),
+            Thread(target=self._run, args=(lambda: send_state(own, channel, buddy),), name="buddy-give", daemon=True),
             Thread(target=self._run, args=(lambda: self._take(channel, ward),), name="buddy-take", daemon=True),
         ]
         for thread in self._threads:
@@ -369,7 +373,7 @@ class _Exchange:
         return self._came
 
     def _take(self, channel: Group, ward: int) -> None:
-        self._came = take(channel, ward)
+        self._came = recv_state(channel, ward)
 
     def _run(self, work: Callable[[], None]) -> None:
         try:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from disttrain_contract.messages import STILL_STEPS
+from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import DivergedError, NonFiniteError
 
@@ -26,7 +26,7 @@ _PRIME = (1 << 61) - 1
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class Guard:
+class ConsistencyCheck:
     """One rank's part. `check` is a collective."""
 
     def __init__(
@@ -36,7 +36,7 @@ class Guard:
         """`begins`: nobody has looked at this state yet."""
         self._group, self._replicated, self._held, self._clock = group, replicated, held, clock
         self._not_before = -math.inf if begins else clock() + BEGIN_SECONDS
-        self.changes = False
+        self.parameters_changed = False
         """Whether two looks have differed."""
         self._digests, self._changed, self._checked = (0, 0), 0, 0
         """Of what this rank holds; the last step at which it was another on any rank, and the last one at which it was looked at."""
@@ -48,12 +48,12 @@ class Guard:
     def check(self, step: int) -> None:
         """Raises on the ranks that must not go on; the others return, and see their group break."""
         began = self._clock()
-        mine, sound = inspect(self._replicated())
-        part, sound_part = inspect(self._held())
+        mine, sound = digest_tensors(self._replicated())
+        part, sound_part = digest_tensors(self._held())
         sound = sound and sound_part
         changed = not self._checked or (mine, part) != self._digests
         self._digests = mine, part
-        largest, negative_smallest, somewhere, anything = self._group.agree([mine, -mine, not sound, changed])
+        largest, negative_smallest, somewhere, anything = self._group.all_reduce_max([mine, -mine, not sound, changed])
         if somewhere:
             raise NonFiniteError(
                 f"parameters are NaN or infinite after step {step}{' on another rank' if sound else ''}: "
@@ -61,20 +61,20 @@ class Guard:
             )
         if largest != -negative_smallest:
             self._blame(step, mine)
-        self.changes = self.changes or bool(anything and self._checked)
+        self.parameters_changed = self.parameters_changed or bool(anything and self._checked)
         self._changed, self._checked = step if anything else self._changed, step
         ended = self._clock()
         self._not_before = ended + (ended - began) / MAX_SHARE
 
     @property
-    def still_since(self) -> int | None:
+    def unchanged_since(self) -> int | None:
         """The step since which training has changed nothing; None: it does, or it is too early to say."""
-        return self._changed if self._checked - self._changed >= STILL_STEPS else None
+        return self._changed if self._checked - self._changed >= UNCHANGED_STEPS_THRESHOLD else None
 
     def _blame(self, step: int, mine: int) -> None:
         """All ranks are here, because all saw the same two numbers."""
         rank, size = self._group.rank, self._group.world_size
-        digests = self._group.gather(mine)
+        digests = self._group.all_gather_int(mine)
         odd = minority(digests)
         if odd is None:
             raise DivergedError(
@@ -87,7 +87,7 @@ class Guard:
             )
 
 
-def inspect(tensors: Sequence[Tensor]) -> tuple[int, bool]:
+def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
     """A digest in which every single bit counts, and whether all are finite.
 
     Two sums of each tensor: of its bit patterns as integers, and of its values, which a single NaN or infinity spoils.

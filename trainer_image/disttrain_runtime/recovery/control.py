@@ -14,7 +14,7 @@ import stat
 import threading
 from collections.abc import Callable
 
-from disttrain_contract.messages import Order, decode_order
+from disttrain_contract.messages import Reconfigure, decode_reconfigure
 
 _AGAIN_SECONDS = 0.125
 """From a newer order to the first call of `on_newer`, and between two calls."""
@@ -32,7 +32,7 @@ class Orders:
         says yes. Not before `listen`: an order may lie there already, and whoever is called must be ready for it."""
         self._on_newer, self._is_out = on_newer, is_out
         self._changed = threading.Condition()
-        self._newest: Order | None = None
+        self._newest: Reconfigure | None = None
         self._closed = False
         self._thread = threading.Thread(target=self._listen, args=(fd,), name="orders", daemon=True)
 
@@ -44,7 +44,7 @@ class Orders:
         """Whether the group of this incarnation is over."""
         return self._newest is not None and self._newest.incarnation > incarnation
 
-    def wait(self, incarnation: int, stopped: Callable[[], bool]) -> Order | None:
+    def wait(self, incarnation: int, stopped: Callable[[], bool]) -> Reconfigure | None:
         """The order that gives a place in a newer incarnation. None: told to stop, or the agent is gone."""
         with self._changed:
             while not stopped():
@@ -79,7 +79,7 @@ class Orders:
 
     def _hear(self, line: bytes) -> None:
         try:
-            order = decode_order(line)
+            order = decode_reconfigure(line)
         except ValueError:  # of a newer agent: the next one may be for us
             return
         with self._changed:

@@ -17,20 +17,20 @@ EARLY_SECONDS = 2.0
 itself takes counts, not the wait for the answer behind it: asking beside it is to save just that."""
 
 
-SILENT_SECONDS = 0.25
+PARTITION_SECONDS = 0.25
 """Ranks ask each other about so often, if steps go on as the last one went: what a stop, a save by the clock, a report may wait."""
-MOST_SILENT = 7
+MAX_SKIPPED_STEPS = 7
 """Steps in a row. An exchange for every eight costs little, and if steps should get slow all at once, a stop waits for seven of them."""
 
 
 def silent_steps(step_seconds: float, *until_due: int | None) -> int:
     """How many steps nobody asks. `until_due`: so many steps from now something happens that goes by their number."""
-    fit = int(SILENT_SECONDS / step_seconds) - 1 if step_seconds > 0 else MOST_SILENT
-    return max(0, min(fit, MOST_SILENT, *(steps - 1 for steps in until_due if steps is not None)))
+    fit = int(PARTITION_SECONDS / step_seconds) - 1 if step_seconds > 0 else MAX_SKIPPED_STEPS
+    return max(0, min(fit, MAX_SKIPPED_STEPS, *(steps - 1 for steps in until_due if steps is not None)))
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class ControlFlags:
     """One rank's, or what was agreed. Most are rank 0's alone: the clock that counts is its own."""
 
     stop: int = 0
@@ -53,7 +53,7 @@ class Wishes:
         return [int(getattr(self, wish)) for wish in self.__slots__]  # a twelfth of what dataclasses.astuple takes
 
     @classmethod
-    def read(cls, row: list[int]) -> Wishes:
+    def read(cls, row: list[int]) -> ControlFlags:
         """The inverse."""
         stop, silent, *others = row
         return cls(stop, silent, *map(bool, others))

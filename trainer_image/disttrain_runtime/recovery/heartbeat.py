@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from disttrain_contract.env import PULSE
+from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery import liveness as death_notice
 
@@ -38,7 +38,7 @@ STACK_SIGNAL = signal.SIGUSR1
 LAST_STACK_SIGNAL = signal.SIGUSR2
 """Ends the process, as it does by default, but behind its stack."""
 
-_PARTS = {Phase.AGREEING, Phase.LOADING, Phase.SYNCHRONISING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
+_PARTS = {Phase.COORDINATING, Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
 _TIMED = tuple(phase in _PARTS for phase in Phase)
 """By phase: is it a part of every step? What happens only now and then has limits of its own."""
 _OWN = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase in Phase)
@@ -46,7 +46,7 @@ _OWN = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase i
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Beat:
+class HeartbeatRecord:
     """What the page says."""
 
     step: int
@@ -58,7 +58,7 @@ class Beat:
     """Seconds of the newest timed steps, in no order."""
 
 
-class Pulse:
+class Heartbeat:
     """The rank's end. `enter` costs half a microsecond; a step enters six phases."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Pulse:
         self.begin()
 
     @classmethod
-    def from_env(cls, env: Mapping[str, str]) -> Pulse:
+    def from_env(cls, env: Mapping[str, str]) -> Heartbeat:
         """On the agent's page; on one that nobody reads if there is no agent."""
         page = _page_of(env)
         return cls(page, armed=True) if page is not None else cls()
@@ -108,7 +108,7 @@ class Pulse:
         self._phase, self._since = phase, now
         _pack_now(self._page, 0, self.step, phase, now)
 
-    def own_seconds(self) -> float:
+    def pop_mean_compute_seconds(self) -> float:
         """The mean time per step since the last call in which this rank waited for nobody. 0 where it waits in its forward passes, too: what is
         left of a step then says little about who is slow."""
         mean = self._own / self._own_steps if self._own_steps and self._ran_alone else 0.0
@@ -134,7 +134,7 @@ def write_stacks(env: Mapping[str, str]) -> None:
 
 def _page_of(env: Mapping[str, str]) -> mmap.mmap | None:
     """The agent's. From now on this process writes its stack there when it gets a signal, and its death is known at once."""
-    path = env.get(PULSE)
+    path = env.get(HEARTBEAT_FILE)
     if path is None:
         return None
     try:
@@ -156,17 +156,17 @@ def writes_stacks(page: mmap.mmap | bytearray) -> bool:
     return bool(_REST.unpack_from(page, _NOW.size)[1])
 
 
-def read(page: mmap.mmap | bytearray) -> Beat | None:
+def read(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
     """The agent's end. None: nothing was ever written, or by somebody else."""
     step, phase, since = _NOW.unpack_from(page, 0)
     timed, _ = _REST.unpack_from(page, _NOW.size)
     if since <= 0 or timed < 0 or phase not in set(Phase):
         return None
     durations = struct.unpack_from(f"={min(timed, RING)}d", page, _RING_AT)
-    return Beat(step=step, phase=Phase(phase), since=since, timed=timed, durations=durations)
+    return HeartbeatRecord(step=step, phase=Phase(phase), since=since, timed=timed, durations=durations)
 
 
-def watch_compiler(pulse: Pulse) -> None:
+def track_compilation(pulse: Heartbeat) -> None:
     """torch compiles anew for shapes that it has not seen, such as the last batch of an epoch. That takes minutes, and is no hang."""
     compiler = sys.modules.get("torch._dynamo.callback")
     if compiler is None:

@@ -40,7 +40,7 @@ _WORDS = re.compile(
 _PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")
 
 
-def is_read_only_by_choice(last_line: str, mounts: Path = Path("/proc/self/mountinfo")) -> bool:
+def is_read_only_mount_error(last_line: str, mounts: Path = Path("/proc/self/mountinfo")) -> bool:
     """Whether the program has tried to write where it may not: into its image, or on a volume that was mounted so. A file system that has
     failed is read-only for all; its mount is not."""
     found = _PATH.search(last_line)
@@ -54,9 +54,9 @@ def is_read_only_by_choice(last_line: str, mounts: Path = Path("/proc/self/mount
     return "ro" in options.split(",")
 
 
-def from_outside(last_line: str) -> FailureClass | None:
+def classify_external_error(last_line: str) -> FailureClass | None:
     """`Storage` for a disk or a mount, `Outage` for anything else that the program needs, None for its own fault."""
-    if is_read_only_by_choice(last_line):
+    if is_read_only_mount_error(last_line):
         return None
     if found := _NUMBER.search(last_line):
         number = int(found[1])

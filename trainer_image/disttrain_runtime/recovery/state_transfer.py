@@ -20,8 +20,8 @@ import torch.distributed as dist
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import put_together, take_apart
-from disttrain_runtime.checkpoint.tensor_file import NAMES
+from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
+from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TransferError
 
@@ -31,36 +31,36 @@ LONG = 256 * 1024
 """Tensors of so many bytes are not copied together with others: what a message costs is little beside them."""
 UNDER_WAY = 4
 """Chunks at once: the connection never waits for a rank that is given the processor late."""
-NOTHING = -1
+NO_STATE = -1
 """In place of a step: this rank holds no state."""
 _DIGEST = 16
-_DTYPES = {name: dtype for dtype, name in NAMES.items()}
+_DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 Work = tuple[dist.Work, Tensor]
 """A chunk that travels, and its memory."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sharing:
+class TransferPlan:
     """Who gives state to whom."""
 
     step: int
-    givers: Mapping[int, int]
+    sources: Mapping[int, int]
     """Rank in need → the rank that serves it."""
     group: int = 0
     """The number of the group that came to this step, where parts tell it (see `buddies`)."""
 
 
-def share(steps: Sequence[int]) -> Sharing | None:
+def share(steps: Sequence[int]) -> TransferPlan | None:
     """From the step that each rank holds. None: nobody holds any. Pure, so all ranks come to the same."""
     newest = max(steps)
-    if newest == NOTHING:
+    if newest == NO_STATE:
         return None
     holders = [rank for rank, step in enumerate(steps) if step == newest]
-    needy = [rank for rank, step in enumerate(steps) if step != newest]
-    return Sharing(newest, {rank: holders[i % len(holders)] for i, rank in enumerate(needy)})
+    dst_rank = [rank for rank, step in enumerate(steps) if step != newest]
+    return TransferPlan(newest, {rank: holders[i % len(holders)] for i, rank in enumerate(dst_rank)})
 
 
-def give(state: Mapping[str, Any], group: Group, to: int, moved: Callable[[], None] = lambda: None) -> None:
+def send_state(state: Mapping[str, Any], group: Group, to: int, moved: Callable[[], None] = lambda: None) -> None:
     """Send a whole state to one rank. CPU or GPU memory; it arrives in CPU memory. `moved`: after each chunk."""
     head, tensors = _described(state)
     group.send(torch.tensor([len(head)]), to)
@@ -80,12 +80,12 @@ def give(state: Mapping[str, Any], group: Group, to: int, moved: Callable[[], No
     group.send(torch.frombuffer(bytearray(digest.digest()), dtype=torch.uint8), to)
 
 
-def take(group: Group, giver: int, moved: Callable[[], None] = lambda: None) -> dict[str, Any]:
+def recv_state(group: Group, src_rank: int, moved: Callable[[], None] = lambda: None) -> dict[str, Any]:
     """Receive one. `moved`: after each chunk. Raises TransferError when the two ends did not see the same bytes."""
     length = torch.zeros(1, dtype=torch.int64)
-    group.receive(length, giver)
+    group.receive(length, src_rank)
     head = torch.zeros(int(length), dtype=torch.uint8)
-    group.receive(head, giver)
+    group.receive(head, src_rank)
     structure, tensors = _empty(head.numpy().tobytes())
     views = [_bytes(tensor) for named in tensors.values() for tensor in named.values()]
     digest = xxhash.xxh3_128()
@@ -93,36 +93,36 @@ def take(group: Group, giver: int, moved: Callable[[], None] = lambda: None) -> 
     under_way: deque[Work] = deque()
     for number, pieces in enumerate(plan):
         while number + len(under_way) < len(plan) and len(under_way) < UNDER_WAY:
-            under_way.append(_expect(plan[number + len(under_way)], views, group, giver))
+            under_way.append(_expect(plan[number + len(under_way)], views, group, src_rank))
         chunk = _arrived(under_way, moved)
         digest.update(chunk.numpy().data)
         if len(pieces) > 1:
             _place(pieces, views, chunk)
     seen = torch.zeros(_DIGEST, dtype=torch.uint8)
-    group.receive(seen, giver)
+    group.receive(seen, src_rank)
     if seen.numpy().tobytes() != digest.digest():
-        raise TransferError(f"state from rank {giver} arrived damaged: the digests differ")
-    return put_together(structure, tensors)
+        raise TransferError(f"state from rank {src_rank} arrived damaged: the digests differ")
+    return unflatten_state(structure, tensors)
 
 
-def spread(part: Mapping[str, Any], group: Group, giver: int) -> Mapping[str, Any]:
+def broadcast_state(part: Mapping[str, Any], group: Group, src_rank: int) -> Mapping[str, Any]:
     """A collective. One rank's state, on every rank."""
-    if group.rank == giver:
+    if group.rank == src_rank:
         head, held = _described(part)
-        group.broadcast(head, giver)
-        group.equalise([tensor.detach().cpu() for tensor in held], giver)
+        group.broadcast_bytes(head, src_rank)
+        group.broadcast_tensors([tensor.detach().cpu() for tensor in held], src_rank)
         return part
-    structure, tensors = _empty(group.broadcast(None, giver))
-    group.equalise([tensor for named in tensors.values() for tensor in named.values()], giver)
-    return put_together(structure, tensors)
+    structure, tensors = _empty(group.broadcast_bytes(None, src_rank))
+    group.broadcast_tensors([tensor for named in tensors.values() for tensor in named.values()], src_rank)
+    return unflatten_state(structure, tensors)
 
 
-def collect(part: Mapping[str, Any], group: Group) -> list[Mapping[str, Any]]:
+def gather_state(part: Mapping[str, Any], group: Group) -> list[Mapping[str, Any]]:
     """A collective. On rank 0: what every rank gave, by rank; elsewhere nothing."""
-    if not group.leads:
-        give(part, group, 0)
+    if not group.is_rank_zero:
+        send_state(part, group, 0)
         return []
-    return [part, *(take(group, rank) for rank in range(1, group.world_size))]
+    return [part, *(recv_state(group, rank) for rank in range(1, group.world_size))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,9 +158,9 @@ def cut(sizes: Sequence[int], chunk: int, long: int) -> Iterator[list[Piece]]:
 
 def _described(state: Mapping[str, Any]) -> tuple[bytes, list[Tensor]]:
     """What a receiver must know beforehand, and the tensors in that order."""
-    structure, groups = take_apart(state)
+    structure, groups = flatten_state(state)
     named = [(key, name, tensor) for key, tensors in groups.items() for name, tensor in tensors.items()]
-    entries = [[key, name, NAMES[tensor.dtype], list(tensor.shape)] for key, name, tensor in named]
+    entries = [[key, name, DTYPE_NAMES[tensor.dtype], list(tensor.shape)] for key, name, tensor in named]
     head = json.dumps({"structure": structure.decode(), "tensors": entries}).encode()
     return head, [tensor for *_, tensor in named]
 
@@ -192,10 +192,10 @@ def _pack(pieces: Sequence[Piece], views: Sequence[Tensor]) -> Tensor:
     return buffer
 
 
-def _expect(pieces: Sequence[Piece], views: Sequence[Tensor], group: Group, giver: int) -> Work:
+def _expect(pieces: Sequence[Piece], views: Sequence[Tensor], group: Group, src_rank: int) -> Work:
     chunk = _in_place(pieces, views)
     chunk = torch.empty(_size(pieces), dtype=torch.uint8) if chunk is None else chunk
-    return group.start_receive(chunk, giver), chunk
+    return group.start_receive(chunk, src_rank), chunk
 
 
 def _arrived(under_way: deque[Work], moved: Callable[[], None]) -> Tensor:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import torch
 
-from disttrain_contract.combinations import complaints
+from disttrain_contract.combinations import validation_errors
 from disttrain_contract.strategy import METHODS, StrategyConfig
 from disttrain_runtime.errors import EntrypointError, TaskError
 from disttrain_runtime.strategies.strategy import Strategy
@@ -16,7 +16,7 @@ from disttrain_runtime.task import Task
 
 def make_strategy(config: StrategyConfig, task: Task, device: torch.device) -> Strategy:
     """The chosen technique around a task's model and optimizer. Raises EntrypointError where the API server would have refused it."""
-    if wrong := complaints(config):
+    if wrong := validation_errors(config):
         raise EntrypointError(f"strategy: {'; '.join(wrong)}")
     if config.privacy is not None and task.weight is not None:
         raise TaskError(

@@ -11,7 +11,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 
 
-class Norms:
+class BatchNormCheck:
     """Of a model. Those that see images have many values in each sample, unless everything was pooled before them."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -26,15 +26,15 @@ class Norms:
         self._seen = True
         self._single |= isinstance(values, Tensor) and values.numel() == values.shape[0] * values.shape[1]
 
-    def forget(self) -> None:
+    def remove_hooks(self) -> None:
         """Look no more."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
 
-    def require(self, task: Task, replicas: int, accumulate: int) -> None:
+    def validate(self, task: Task, replicas: int, accumulate: int) -> None:
         """Raises TaskError where some pass would have a single value. Of a model that has not run yet its kinds must tell."""
-        self.forget()
+        self.remove_hooks()
         single = self._single if self._seen else any(isinstance(m, nn.BatchNorm1d) for m in self._all)
         smallest = len(task.train_data) % task.batch_size or task.batch_size
         if not single or smallest // max(1, replicas) // accumulate >= 2:

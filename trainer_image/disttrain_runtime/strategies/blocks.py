@@ -16,7 +16,7 @@ STAGES = "stages"
 """A model that is no nn.Sequential may have a method of this name: its modules in the order in which one feeds the next."""
 
 
-def chain_of(model: nn.Module) -> list[tuple[str, nn.Module]]:
+def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
     """The model as modules of which each feeds the next, by name. Raises TaskError when it is no such chain."""
     given = getattr(model, STAGES, None)
     if callable(given):
@@ -37,7 +37,7 @@ def chain_of(model: nn.Module) -> list[tuple[str, nn.Module]]:
     return chain
 
 
-def blocks_of(model: nn.Module) -> list[nn.Module]:
+def find_blocks(model: nn.Module) -> list[nn.Module]:
     """The largest parts that repeat: the elements of its lists and sequences, each once; the model itself if it has none."""
     found: list[nn.Module] = []
     for module in model.modules():
@@ -46,7 +46,7 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
     return list(dict.fromkeys(found)) or [model]  # one that is used several times is one
 
 
-def recompute(blocks: Sequence[nn.Module]) -> None:
+def apply_activation_checkpointing(blocks: Sequence[nn.Module]) -> None:
     """Keep only what goes into each block; what happens inside is computed again in the backward pass.
 
     Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost". Random numbers are drawn again alike.

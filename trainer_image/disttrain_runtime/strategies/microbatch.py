@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.trainer.data import Batch, with_items
-from disttrain_runtime.trainer.sampler import split
+from disttrain_runtime.trainer.data import Batch, replace_items
+from disttrain_runtime.trainer.sampler import split_range
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,42 +21,44 @@ class Microbatch:
     targets: Any
     samples: int
     """So many."""
-    part: float
+    loss_fraction: float
     """Its share of what the batch's mean loss averages over: those of all microbatches add up to 1."""
-    last: bool
+    is_last: bool
     empty: bool = False
     """There is nothing that the task's loss could average over."""
 
 
-def microbatches(batch: Batch, count: int) -> Iterator[Microbatch]:
+def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
     """As many nearly equal parts, or one for each sample if there are fewer."""
     samples = len(batch.share.indices)
     parts = min(count, samples)
     if parts == 1:
-        yield Microbatch(batch.inputs, batch.targets, samples, 1.0, last=True, empty=batch.empty)
+        yield Microbatch(batch.inputs, batch.targets, samples, 1.0, is_last=True, empty=batch.empty)
         return
     for number in range(parts):
-        first, end = split(samples, number, parts)
-        part = part_of(batch, first, end)
+        first, end = split_range(samples, number, parts)
+        loss_fraction = compute_loss_fraction(batch, first, end)
         yield Microbatch(
-            cut(batch.inputs, first, end, samples),
-            cut(batch.targets, first, end, samples),
+            slice_samples(batch.inputs, first, end, samples),
+            slice_samples(batch.targets, first, end, samples),
             end - first,
-            part,
-            last=number == parts - 1,
-            empty=not part,
+            loss_fraction,
+            is_last=number == parts - 1,
+            empty=not loss_fraction,
         )
 
 
-def part_of(batch: Batch, first: int, end: int) -> float:
+def compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
     """How much of the batch's mean loss these samples are: 0 if the task's loss has nothing to average over in them."""
     samples = len(batch.share.indices)
     if batch.weights is None:
         return (end - first) / samples
-    return float(cut(batch.weights, first, end, samples).sum()) / batch.own if batch.own else 0.0
+    return (
+        float(slice_samples(batch.weights, first, end, samples).sum()) / batch.loss_weight if batch.loss_weight else 0.0
+    )
 
 
-def cut(value: Any, first: int, end: int, samples: int) -> Any:
+def slice_samples(value: Any, first: int, end: int, samples: int) -> Any:
     """These samples of a collated value, however it nests. Raises TaskError when a tensor has no sample dimension."""
     if isinstance(value, Tensor):
         if value.shape[:1] != (samples,):
@@ -66,11 +68,11 @@ def cut(value: Any, first: int, end: int, samples: int) -> Any:
             )
         return value[first:end]
     if isinstance(value, Mapping):
-        return with_items(value, {k: cut(v, first, end, samples) for k, v in value.items()})
+        return replace_items(value, {k: slice_samples(v, first, end, samples) for k, v in value.items()})
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*(cut(v, first, end, samples) for v in value))
+        return type(value)(*(slice_samples(v, first, end, samples) for v in value))
     if isinstance(value, (list, tuple)):
         if len(value) == samples and not any(isinstance(v, Tensor) for v in value):
             return value[first:end]  # one plain value for each sample
-        return type(value)(cut(v, first, end, samples) for v in value)
+        return type(value)(slice_samples(v, first, end, samples) for v in value)
     return value

@@ -19,7 +19,7 @@ _COUNTS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
 """What moves with steps, though perhaps not in the first one: a schedule that waits for its turn stands still."""
 
 
-def optimizer_of(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimizer, LRScheduler | None]:
+def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimizer, LRScheduler | None]:
     """For parameters that stand in for those of the task's model, in their order: copies, or parts.
 
     The task may tell its parameters apart by who they are (a backbone that learns slowly), so it is shown its own ones. An optimizer that begins
@@ -43,14 +43,14 @@ def optimizer_of(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimi
     return made, schedule
 
 
-def follow_arguments(
+def reapply_hyperparameters(
     task: Task, parameters: Sequence[nn.Parameter], optimizer: Optimizer, schedule: LRScheduler | None, finished: int
 ) -> bool:
     """A schedule comes from a checkpoint with the numbers of the run that made it: with more epochs, say, its rate would rise again behind the old
     end. Where the task's own one differs, its rates after so many steps take their place. Whether they did."""
     if not finished:
         return False
-    made, fresh = optimizer_of(task, parameters)
+    made, fresh = build_optimizer(task, parameters)
     if schedule is None or fresh is None:
         return _take_rates(optimizer, made)
     start, begun = _told(fresh.state_dict()), [dict(group) for group in made.param_groups]

@@ -18,13 +18,13 @@ from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
-from disttrain_runtime.strategies.batch_norm import Norms
-from disttrain_runtime.strategies.blocks import blocks_of, recompute
-from disttrain_runtime.strategies.microbatch import Microbatch, microbatches
-from disttrain_runtime.strategies.optimizers import follow_arguments, optimizer_of
+from disttrain_runtime.strategies.batch_norm import BatchNormCheck
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
+from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
+from disttrain_runtime.strategies.optimizers import build_optimizer, reapply_hyperparameters
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.strategies.strategy import Strategy
-from disttrain_runtime.task import Task, call, nothing
+from disttrain_runtime.task import Task, call_model, zero_loss
 from disttrain_runtime.trainer.data import Batch
 
 _SHAPES = 8
@@ -53,13 +53,13 @@ class Replica(Strategy):
             if isinstance(part, nn.Module):
                 part.to(device)
         self.adopt(self.at_first(task.model))
-        self._batch_norms = Norms(self.model)
+        self._batch_norms = BatchNormCheck(self.model)
 
     def at_first(self, model: nn.Module) -> nn.Module:
         """What to train, made of the task's model, before there is a group."""
         model = model.to(self.device)
         if self.config.activation_checkpointing:
-            recompute(blocks_of(model))
+            apply_activation_checkpointing(find_blocks(model))
         return model
 
     def adopt(self, model: nn.Module) -> None:
@@ -70,9 +70,9 @@ class Replica(Strategy):
             self.mixes or (self.tells_buffers and any(True for _ in lasting(model)))
         )
         synced = any(isinstance(module, nn.SyncBatchNorm) for module in model.modules())
-        if not (self.sharded or synced):  # such layers wait for other ranks
+        if not (self.is_sharded or synced):  # such layers wait for other ranks
             self.model.register_forward_pre_hook(self._forward_begins, with_kwargs=True)
-        self.optimizer, self.schedule = optimizer_of(self.task, list(self.model.parameters()))
+        self.optimizer, self.schedule = build_optimizer(self.task, list(self.model.parameters()))
         trained = {id(p) for group in self.optimizer.param_groups for p in group["params"]}
         for parameter in self.model.parameters():
             if id(parameter) not in trained:  # nobody would clear its gradient, which counts when all are clipped
@@ -85,24 +85,26 @@ class Replica(Strategy):
         return self.config.accumulate
 
     @override
-    def in_precision(self) -> AbstractContextManager[Any]:
-        return self.precision.forward()
+    def autocast(self) -> AbstractContextManager[Any]:
+        return self.precision.autocast()
 
     @override
-    def follow_arguments(self, finished: int) -> None:
-        if follow_arguments(self.task, list(self.model.parameters()), self.optimizer, self.schedule, finished):
+    def reapply_hyperparameters(self, finished: int) -> None:
+        if reapply_hyperparameters(self.task, list(self.model.parameters()), self.optimizer, self.schedule, finished):
             self.say(
                 "the task has other arguments than the run that made this checkpoint: the learning rate follows the present ones"
             )
 
     @override
     def join(self, group: Group) -> None:
-        self._batch_norms.require(self.task, group.world_size // self.config.parallelism.tensor, self.config.accumulate)
+        self._batch_norms.validate(
+            self.task, group.world_size // self.config.parallelism.tensor, self.config.accumulate
+        )
         self._group = group
 
     @override
-    def equalise(self) -> None:
-        self.group.equalise(t for t in self.model.state_dict().values() if isinstance(t, Tensor))
+    def broadcast_initial_state(self) -> None:
+        self.group.broadcast_tensors(t for t in self.model.state_dict().values() if isinstance(t, Tensor))
 
     @property
     @override
@@ -113,7 +115,7 @@ class Replica(Strategy):
 
     def passes(self, batch: Batch) -> Iterable[Microbatch]:
         """What goes through the model one after the other."""
-        return microbatches(batch, self.config.accumulate)
+        return split_batch(batch, self.config.accumulate)
 
     @property
     def forward_model(self) -> nn.Module:
@@ -121,40 +123,40 @@ class Replica(Strategy):
         return self.model
 
     def total(self, batch: Batch) -> float:
-        """What the mean loss of the global batch averages over; `batch.own` is this rank's part of it.
+        """What the mean loss of the global batch averages over; `batch.loss_weight` is this rank's part of it.
 
         A collective if the task says what counts: nobody knows what the others have.
         """
         if batch.weights is None:
-            return batch.share.total
-        self.enter(Phase.SYNCHRONISING)
-        return self.group.total([batch.own if self.seat.speaks else 0.0])[0]
+            return batch.share.global_batch_size
+        self.enter(Phase.SYNCHRONIZING)
+        return self.group.sum_floats([batch.loss_weight if self.dp_info.owns_loss else 0.0])[0]
 
     def weight(self, batch: Batch, ranks: int) -> float:
         """The factor on this rank's mean loss with which the sum of all gradients, divided by `ranks`, is that of the global
         batch's mean loss. A collective as `total` is."""
         total = self.total(batch)
-        return batch.own * ranks / total if total else 0.0
+        return batch.loss_weight * ranks / total if total else 0.0
 
     def backward(self, batch: Batch, share_of: float) -> Tensor:
         """Gradients of the batch's mean loss times `share_of` (see `weight`), added to those that are there. Gives the mean loss."""
         parts: list[Tensor] = []
         self._keep_buffers()
         for micro in self.passes(batch):
-            with nullcontext() if micro.last else self.unsynchronised():
+            with nullcontext() if micro.is_last else self.unsynchronised():
                 loss = self.loss(micro)
                 require_finite(loss, batch.share.step, self.group.rank)
                 if not self._tries:
                     self.enter(Phase.BACKWARD)
-                torch.autograd.backward(self.precision.scaled(_times(loss, micro.part * share_of)))
-            parts.append(_times(loss.detach(), micro.part).float())
+                torch.autograd.backward(self.precision.scale_loss(_times(loss, micro.loss_fraction * share_of)))
+            parts.append(_times(loss.detach(), micro.loss_fraction).float())
         return sum(parts[1:], parts[0])
 
     def update(self) -> bool:
         """One step of optimizer and schedule with the gradients that are there. False: it was left out, they overflowed."""
         self.before_update()
         self.enter(Phase.UPDATING)
-        taken = self.precision.update(self.optimizer, self.config.max_grad_norm, self.model.parameters())
+        taken = self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, self.model.parameters())
         if self.schedule is not None:
             self.schedule.step()
         self._before = {}
@@ -166,10 +168,10 @@ class Replica(Strategy):
 
     def loss(self, batch: Batch | Microbatch) -> Tensor:
         """Of a part of the batch, with its graph."""
-        self.enter(Phase.SYNCHRONISING)
-        with self.precision.forward():
-            outputs = call(self.forward_model, batch.inputs)
-            loss = nothing(outputs) if batch.empty else self.task.loss(outputs, batch.targets)
+        self.enter(Phase.SYNCHRONIZING)
+        with self.precision.autocast():
+            outputs = call_model(self.forward_model, batch.inputs)
+            loss = zero_loss(outputs) if batch.empty else self.task.loss(outputs, batch.targets)
         if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.requires_grad:
             raise TaskError(
                 f"Task: loss must give a scalar tensor that depends on the parameters, got {_describe(loss)}"
@@ -177,7 +179,7 @@ class Replica(Strategy):
         return loss
 
     @override
-    def undo(self) -> None:
+    def rollback(self) -> None:
         for name, value in self.model.named_buffers():
             before = self._before.get(name)
             if before is not None and before.shape == value.shape:  # else a cache, made anew for another length
@@ -190,28 +192,28 @@ class Replica(Strategy):
         self._before = {name: value.clone() for name, value in self.model.named_buffers()}
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         state = {"model": dict(bare(self.model).state_dict()), "optimizer": self.optimizer.state_dict()}
         state |= {"schedule": self.schedule.state_dict()} if self.schedule is not None else {}
-        return state | self.precision.state()
+        return state | self.precision.state_dict()
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._before = {}
         self.optimizer.zero_grad(set_to_none=True)
         bare(self.model).load_state_dict(state["model"])
         self.optimizer.load_state_dict(state["optimizer"])
         if self.schedule is not None:
             self.schedule.load_state_dict(state["schedule"])
-        self.precision.load(state)
+        self.precision.load_state_dict(state)
 
     def share_scale(self) -> None:
         """A collective. Ranks scale their losses by themselves; where that has to be alike, rank 0's counts."""
-        if scale := self.precision.state():
-            self.precision.load(json.loads(self.group.broadcast(json.dumps(scale).encode())))
+        if scale := self.precision.state_dict():
+            self.precision.load_state_dict(json.loads(self.group.broadcast_bytes(json.dumps(scale).encode())))
 
     @override
-    def replicated(self) -> Sequence[Tensor]:
+    def replicated_tensors(self) -> Sequence[Tensor]:
         return list(self.model.parameters())
 
     @override
@@ -233,7 +235,7 @@ class Replica(Strategy):
     @override
     def evaluation_model(self) -> nn.Module:
         """Buffers (batch statistics) differ between ranks until the next forward pass: rank 0's count."""
-        self.group.equalise(lasting(self.model))
+        self.group.broadcast_tensors(lasting(self.model))
         return self.model
 
     def _forward_begins(self, _: nn.Module, *inputs: Any) -> None:
@@ -243,7 +245,7 @@ class Replica(Strategy):
             if self._tries or not (self._waits_inside and self.mixes):
                 self.enter(Phase.STARTING if self._tries else Phase.FORWARD)
             if self._waits_inside and not self._tries:  # what came before tells all the same who is slow
-                self.enter(Phase.SYNCHRONISING)
+                self.enter(Phase.SYNCHRONIZING)
 
     def _tries_kernels(self, inputs: Any) -> bool:
         """With `torch.backends.cudnn.benchmark` a GPU does so for each new shape, such as the last batch of an epoch. That is slow, and no hang."""

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import take_apart
+from disttrain_runtime.checkpoint.structure import flatten_state
 
 Place = tuple[int, tuple[int, ...]]
 """Where a tensor's values lie in memory: the first one, and how far it is to the next ones."""
@@ -33,12 +33,12 @@ class Kept:
         Raises TaskError for what no checkpoint could hold.
         """
         if self._state is None:
-            take_apart(state)  # at the start, and not when it has to be given to somebody
+            flatten_state(state)  # at the start, and not when it has to be given to somebody
         into, out_of = [], []
 
         def kept(value: Any, old: Any) -> Any:
             if not isinstance(value, Tensor):
-                take_apart(state)  # new since then: this says what is wrong with it
+                flatten_state(state)  # new since then: this says what is wrong with it
                 return value
             place = copies.get(place_of(value)) if copies else None
             if place is None or not _alike(place, value):

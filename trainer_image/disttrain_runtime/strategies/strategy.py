@@ -11,35 +11,35 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain_contract.messages import Ending
+from disttrain_contract.messages import EarlyTermination
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import SampleOrder, Share
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
 OWN = "rank_"
 """Begins the top-level keys, one for each rank, of state that only that rank has."""
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class StepLimit:
     """Where training has to end before its last step, and why."""
 
     step: int
-    ending: Ending
+    ending: EarlyTermination
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class DataParallelInfo:
     """What a rank trains on: ranks that share one replica of the model share its samples."""
 
-    replica: int
-    replicas: int
-    luck: int
+    dp_rank: int
+    dp_size: int
+    rng_rank: int
     """Ranks with the same number draw the same random numbers in the model."""
-    speaks: bool = True
+    owns_loss: bool = True
     """It has the outputs, and counts losses and metrics for its replica; exactly one rank of a replica does."""
 
 
@@ -58,11 +58,11 @@ class Strategy(ABC):
     """Tells a person, in the log. The loop sets it."""
     is_cut_off: Callable[[], bool] = staticmethod(lambda: False)
     """Whether the group's connections have been cut: the step under way cannot be finished. The worker sets it."""
-    has_own = False
+    has_rank_local_state = False
     """Whether `own` gives anything; alike on all ranks."""
-    tells_loss = True
+    reports_loss = True
     """False: the training loss says more about the data than may be known, and stays here."""
-    sharded = False
+    is_sharded = False
     """Each rank holds a part of the state, and no rank all of it."""
     lockstep = False
     """No rank changes its state before all can: parts are of use to a next group only if they are of one step."""
@@ -70,12 +70,12 @@ class Strategy(ABC):
     before_update: Callable[[], None] = staticmethod(lambda: None)
     """Called once in a step, when the gradients are there and nothing of the state has been changed by them yet; in
     `lockstep` it returns when all ranks have come so far. The loop sets it."""
-    quiet_until_update: frozenset[str] = frozenset()
-    """Top-level keys of the state that only an update changes, but for what is `restless`. Who names some calls `before_update` in each
+    keys_stable_until_update: frozenset[str] = frozenset()
+    """Top-level keys of the state that only an update changes, but for what is `forward_mutable_tensors`. Who names some calls `before_update` in each
     step: until then a copy of them can be made beside the next step instead of before it."""
 
     @abstractmethod
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         """Once in a process's life, before it joins its first group: do what the first step would do besides training.
 
         Called inside `rendezvous.alone()`. Must not change any state.
@@ -85,28 +85,28 @@ class Strategy(ABC):
     def join(self, group: Group) -> None:
         """Belong to this group from now on. Either `undo` or `load` follows: a step may have been broken off."""
 
-    def begin(self, config: WorkerConfig, step: int) -> Limit | None:
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         """The state of this step is there, and the next one follows. A collective. `config` is of the present group.
 
         Gives where training must end if that is before its last step.
         """
         return None
 
-    def luck(self, seed: int) -> int:
+    def rng_seed(self, seed: int) -> int:
         """What dropout and random changes of the data are drawn from, given the job's seed."""
         return seed
 
-    def share(self, order: SampleOrder, step: int) -> Share:
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
         """Which samples of a step are this rank's."""
-        seat = self.seat
-        return order.share(step, seat.replica, seat.replicas)
+        dp_info = self.dp_info
+        return order.batch_slice(step, dp_info.dp_rank, dp_info.dp_size)
 
     @abstractmethod
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """Be as at the last meeting: what was done since is as if it had never begun."""
 
     @abstractmethod
-    def equalise(self) -> None:
+    def broadcast_initial_state(self) -> None:
         """Make all ranks start from rank 0's state: there is no other. A collective."""
 
     @abstractmethod
@@ -116,67 +116,67 @@ class Strategy(ABC):
     microbatches = 1
     """Into so many a rank's batch is cut, one after the other."""
 
-    def in_precision(self) -> AbstractContextManager[Any]:
+    def autocast(self) -> AbstractContextManager[Any]:
         """Around a forward pass, as in training."""
         return nullcontext()
 
-    def follow_arguments(self, finished: int) -> None:  # noqa: B027 - most have nothing that depends on them
+    def reapply_hyperparameters(self, finished: int) -> None:  # noqa: B027 - most have nothing that depends on them
         """The state came from the volume, of a run that may have had other arguments: those of now count."""
 
-    def rehearsed(self, batch_size: int) -> int:
+    def warm_up_batch_size(self, batch_size: int) -> int:
         """How many samples a rehearsal needs. The whole batch may be more than a rank has room for."""
         return 2
 
-    def meets(self, finished: int) -> bool:
+    def is_sync_step(self, finished: int) -> bool:
         """Whether all ranks are together after so many finished steps. Pure as long as the group is the same, and always true at the last step."""
         return True
 
-    def meets_for(self, every: int, finished: int) -> bool:
+    def is_interval_due(self, every: int, finished: int) -> bool:
         """Whether a multiple of `every` steps lies between the meeting before this one and this one."""
-        before = next((s for s in range(finished - 1, 0, -1) if self.meets(s)), 0)
+        before = next((s for s in range(finished - 1, 0, -1) if self.is_sync_step(s)), 0)
         return finished // every > before // every
 
     @abstractmethod
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """What all ranks have alike at a meeting: nested dicts, lists and scalars, with the live tensors in them.
 
         Every top-level key becomes a file of its own in the checkpoint. `[a-z][a-z0-9_]*`, and not `rank_…` or `part_…`.
         """
 
     @abstractmethod
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Become what `state` said, on a rank that is behind it or new. What is a rank's own stays what it is."""
 
-    def restless(self) -> Iterable[Tensor]:
+    def forward_mutable_tensors(self) -> Iterable[Tensor]:
         """Tensors in quiet keys that are not quiet: a task may change its model in a forward pass."""
         return ()
 
-    def own(self) -> Mapping[str, Any]:
+    def rank_local_state(self) -> Mapping[str, Any]:
         """What only this rank has, at a meeting: of the same make as `state`. It is part of the checkpoint."""
         return {}
 
-    def load_own(self, parts: Sequence[Mapping[str, Any]]) -> None:  # noqa: B027 - most have nothing of their own
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:  # noqa: B027 - most have nothing of their own
         """Take this rank's from those of all ranks of the group that saved them, which may have had another size."""
 
     @property
-    def savers(self) -> int:
+    def num_checkpoint_writers(self) -> int:
         """So many ranks, from 0 on, have something of their own for a checkpoint."""
-        return self.group.world_size if self.has_own else 1
+        return self.group.world_size if self.has_rank_local_state else 1
 
-    def whole(self) -> Mapping[str, Any]:
+    def full_state_dict(self) -> Mapping[str, Any]:
         """The `model` as one process would have it, complete on rank 0; elsewhere nothing. A collective, called at a meeting."""
-        return {"model": self.state()["model"]} if self.group.leads else {}
+        return {"model": self.state_dict()["model"]} if self.group.is_rank_zero else {}
 
-    def stored(self) -> Mapping[str, Any]:
+    def checkpoint_state(self) -> Mapping[str, Any]:
         """What this rank adds to a checkpoint, at a meeting: no key is another rank's."""
-        own = {f"{OWN}{self.group.rank}": self.own()} if self.has_own else {}
-        return {**self.state(), **own} if self.group.leads else own
+        own = {f"{OWN}{self.group.rank}": self.rank_local_state()} if self.has_rank_local_state else {}
+        return {**self.state_dict(), **own} if self.group.is_rank_zero else own
 
-    def load_stored(self, whole: Mapping[str, Any]) -> None:
+    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
         """Become what all ranks have `stored`. Every rank gets all of it."""
         ranks = sorted(int(key.removeprefix(OWN)) for key in whole if key.startswith(OWN))
-        self.load({key: value for key, value in whole.items() if not key.startswith(OWN)})
-        self.load_own([whole[f"{OWN}{rank}"] for rank in ranks])
+        self.load_state_dict({key: value for key, value in whole.items() if not key.startswith(OWN)})
+        self.load_rank_local_state([whole[f"{OWN}{rank}"] for rank in ranks])
 
     @property
     @abstractmethod
@@ -184,15 +184,15 @@ class Strategy(ABC):
         """The present one."""
 
     @property
-    def seat(self) -> Seat:
+    def dp_info(self) -> DataParallelInfo:
         """In the present group. Each rank its own replica, unless the model is split."""
-        return Seat(self.group.rank, self.group.world_size, self.group.rank)
+        return DataParallelInfo(self.group.rank, self.group.world_size, self.group.rank)
 
-    def replicated(self) -> Sequence[Tensor]:
+    def replicated_tensors(self) -> Sequence[Tensor]:
         """Tensors that must have the same bits on all ranks at a meeting."""
         return ()
 
-    def held(self) -> Sequence[Tensor]:
+    def rank_local_tensors(self) -> Sequence[Tensor]:
         """Tensors that are not replicated, but must be finite at a meeting."""
         return ()
 

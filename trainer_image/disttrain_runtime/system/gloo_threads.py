@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 
 
 @contextmanager
-def patient_threads() -> Iterator[None]:
+def batch_scheduled_threads() -> Iterator[None]:
     """Threads that this one starts inside are SCHED_BATCH: the same share of the processor, but no preemption at waking; see sched(7).
 
     It takes no privilege. A policy that somebody has chosen stays, and a sandbox that refuses costs only speed.

@@ -27,7 +27,7 @@ class _Resolver(ctypes.Structure):
     _fields_ = (("retrans", ctypes.c_int), ("retry", ctypes.c_int))
 
 
-def end_reverse_lookups() -> None:
+def disable_reverse_lookups() -> None:
     """Those of torch's stores in this process; the task's own lookups stay as they are. Call it before anybody else may write to stderr."""
     thread = threading.Thread(target=_fail_once, name="reverse-lookups")
     with suppress(RuntimeError, OSError), _unheard():  # without it a recovery may be slower, no more

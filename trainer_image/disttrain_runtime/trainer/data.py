@@ -19,46 +19,47 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
-from disttrain_runtime.trainer.sampler import SampleOrder, Share
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
-_Fetched = tuple[Share, Any, Any, Tensor | None]
+_Fetched = tuple[BatchSlice, Any, Any, Tensor | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
     """What a strategy trains on."""
 
-    share: Share
+    share: BatchSlice
     inputs: Any
     targets: Any
     weights: Tensor | None = None
     """What each sample counts in the mean loss, if the task says so. On the CPU, whatever the device: nobody waits for a GPU to count."""
 
     @property
-    def own(self) -> float:
+    def loss_weight(self) -> float:
         """What this rank's mean loss averages over: samples, or what the task says. 0: it does not count."""
-        return self.share.own if self.weights is None else float(self.weights.sum())
+        return self.share.num_samples if self.weights is None else float(self.weights.sum())
 
     @property
     def empty(self) -> bool:
         """There is nothing that the task's loss could average over."""
-        return self.weights is not None and not self.own
+        return self.weights is not None and not self.loss_weight
 
 
-def training_batches(task: Task, order: SampleOrder, shares: Iterable[Share], device: torch.device) -> Iterator[Batch]:
+def training_batches(
+    task: Task, order: SampleOrder, shares: Iterable[BatchSlice], device: torch.device
+) -> Iterator[Batch]:
     """This rank's batch of each step."""
     return batches(_Fetch(task.train_data, task, order.seed), shares, task.num_loader_workers, device)
 
 
-def evaluation_batches(task: Task, shares: Iterable[Share], device: torch.device) -> Iterator[Batch]:
+def evaluation_batches(task: Task, shares: Iterable[BatchSlice], device: torch.device) -> Iterator[Batch]:
     """Evaluation data; its seed is fixed, because a measurement must not depend on the run's seed."""
     return batches(_Fetch(task.eval_data, task, 0), shares, task.num_loader_workers, device)
 
 
-def batches(fetch: _Fetch, shares: Iterable[Share], loader_workers: int, device: torch.device) -> Iterator[Batch]:
+def batches(fetch: _Fetch, shares: Iterable[BatchSlice], loader_workers: int, device: torch.device) -> Iterator[Batch]:
     """Fetch share by share, in order, and move each to the device."""
     fetched: Iterable[_Fetched] = map(fetch.__getitem__, shares)
     if loader_workers:
@@ -105,7 +106,7 @@ class _Fetch(Dataset[Any]):
         self.collate, self.weight = task.collate or default_collate, task.weight
 
     @override
-    def __getitem__(self, share: Share) -> _Fetched:
+    def __getitem__(self, share: BatchSlice) -> _Fetched:
         try:
             return self._fetched(share)
         except StopIteration as error:  # whoever iterates over batches would take it for the end of training
@@ -113,7 +114,7 @@ class _Fetch(Dataset[Any]):
                 "a data set raised StopIteration, as a stream does that is used up: data[i] must give sample i whenever it is asked"
             ) from error
 
-    def _fetched(self, share: Share) -> _Fetched:
+    def _fetched(self, share: BatchSlice) -> _Fetched:
         batch = self._collated(share)
         if not isinstance(batch, (tuple, list)) or len(batch) != 2:
             got = (
@@ -126,13 +127,13 @@ class _Fetch(Dataset[Any]):
         weights = _weights(self.weight(batch[1]), share) if self.weight is not None else None
         return share, batch[0], batch[1], weights
 
-    def _collated(self, share: Share) -> Any:
+    def _collated(self, share: BatchSlice) -> Any:
         """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors."""
         indices = list(share.indices)
         here = get_worker_info() is None  # a loader collates into shared memory, and can say so when that is full
         as_rows = here and type(self.data) is TensorDataset and self.collate is default_collate
         if not as_rows or self.weight is not None:  # else none of the task's code runs, and nothing is drawn
-            reseed(self.seed, Stream.DATA, share.step, share.rank)
+            reseed(self.seed, RngStream.DATA, share.step, share.rank)
         if as_rows:
             rows = torch.tensor(indices)
             return [tensor.index_select(0, rows.to(tensor.device)).contiguous() for tensor in self.data.tensors]
@@ -140,13 +141,13 @@ class _Fetch(Dataset[Any]):
         return self.collate(at_once(indices) if at_once else [self.data[i] for i in indices])
 
 
-def _weights(found: Any, share: Share) -> Tensor:
+def _weights(found: Any, share: BatchSlice) -> Tensor:
     """Of each sample, in double precision; a stand-in's are zero. Raises TaskError for what is no weight."""
     values = torch.as_tensor(found).double()
     if not bool((values.isfinite() & (values >= 0)).all()):
         raise TaskError("Task: weight must give finite numbers of at least 0, one for each sample or token")
     per_sample = values.flatten(1).sum(1) if values.dim() > 1 else values
-    return per_sample if share.own else torch.zeros_like(per_sample)
+    return per_sample if share.num_samples else torch.zeros_like(per_sample)
 
 
 def to_device(value: Any, device: torch.device) -> Any:
@@ -154,7 +155,7 @@ def to_device(value: Any, device: torch.device) -> Any:
     if isinstance(value, Tensor):
         return value.to(device, non_blocking=True)
     if isinstance(value, Mapping):
-        return with_items(value, {k: to_device(v, device) for k, v in value.items()})
+        return replace_items(value, {k: to_device(v, device) for k, v in value.items()})
     if isinstance(value, PackedSequence):  # a part of it stays on the CPU
         return value.to(device, non_blocking=True)  # type: ignore[arg-type]
     if isinstance(value, tuple) and hasattr(value, "_fields"):
@@ -164,7 +165,7 @@ def to_device(value: Any, device: torch.device) -> Any:
     return value
 
 
-def with_items(value: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[Any, Any]:
+def replace_items(value: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[Any, Any]:
     """The same kind of mapping: what a tokenizer gives is no dict, and a task may ask it for more than a dict knows."""
     if type(value) is dict or not isinstance(value, MutableMapping):
         return items

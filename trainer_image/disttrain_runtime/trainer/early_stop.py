@@ -6,19 +6,19 @@ import math
 from collections.abc import Callable, Sequence
 
 from disttrain_contract.env import EvaluationConfig
-from disttrain_contract.messages import Best, Ending
+from disttrain_contract.messages import BestMetric, EarlyTermination
 from disttrain_runtime.metrics.history import Line
 
 MIN = "min"
 
 
-def ranking(lines: Sequence[Line], config: EvaluationConfig) -> list[Best]:
+def ranking(lines: Sequence[Line], config: EvaluationConfig) -> list[BestMetric]:
     """The best first; of two that are equal the earlier one. What is not a number is never good."""
     metric = config.metric
     if metric is None:
         return []
     found = [
-        Best(metric=metric, value=line.evaluation[metric], step=line.step)
+        BestMetric(metric=metric, value=line.evaluation[metric], step=line.step)
         for line in lines
         if metric in line.evaluation
     ]
@@ -26,12 +26,12 @@ def ranking(lines: Sequence[Line], config: EvaluationConfig) -> list[Best]:
     return sorted((b for b in found if math.isfinite(b.value)), key=lambda b: (sign * b.value, b.step))
 
 
-def best(lines: Sequence[Line], config: EvaluationConfig, holds: Callable[[int], bool]) -> Best | None:
+def best(lines: Sequence[Line], config: EvaluationConfig, holds: Callable[[int], bool]) -> BestMetric | None:
     """Of the steps whose state somebody `holds`: what nobody can have any more is no result. None before the first."""
     return next((found for found in ranking(lines, config) if holds(found.step)), None)
 
 
-def verdict(lines: Sequence[Line], config: EvaluationConfig) -> Ending | None:
+def verdict(lines: Sequence[Line], config: EvaluationConfig) -> EarlyTermination | None:
     """Stop when so many evaluations in a row were no better, by at least `min_delta`, than the best one before them."""
     patience, metric = config.patience, config.metric
     if patience is None or metric is None:
@@ -51,4 +51,6 @@ def verdict(lines: Sequence[Line], config: EvaluationConfig) -> Ending | None:
         return None
     top = next(iter(ranking(lines, config)), None)  # whose checkpoint is kept, however little it has gained
     since = f"{top.value:.6g} at step {top.step}" if top is not None else "none was a number"
-    return Ending(reason="EarlyStop", message=f"{metric} was no better for {patience} evaluations (best {since})")
+    return EarlyTermination(
+        reason="EarlyStop", message=f"{metric} was no better for {patience} evaluations (best {since})"
+    )

@@ -15,7 +15,7 @@ import docstring_parser  # noqa: F401  jsonargparse does it for the first builde
 import jsonargparse
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.errors import EntrypointError, judge
+from disttrain_runtime.errors import EntrypointError, classify_failure
 from disttrain_runtime.task import Task
 
 Builder = Callable[..., Task]
@@ -48,7 +48,7 @@ def load_builder(entrypoint: str) -> Builder:
     except AttributeError as error:
         raise EntrypointError(f"entrypoint {entrypoint!r}: {error}; {_offer(module_name)}") from None
     except Exception as error:  # whatever a module raises while it is imported
-        if judge(error).failure_class is not FailureClass.CODE:
+        if classify_failure(error).failure_class is not FailureClass.CODE:
             raise  # a hub that is away, a disk, memory: nothing that the job must change
         raise EntrypointError(f"entrypoint {entrypoint!r}: importing {module_name} raised {_line(error)}") from error
     if not callable(found):

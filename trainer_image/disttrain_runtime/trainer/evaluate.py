@@ -19,12 +19,11 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.strategy import Seat, Strategy
-from disttrain_runtime.task import LOSS, Counted, Task, call, nothing, opened
+from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
+from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict, zero_loss
 from disttrain_runtime.trainer.data import Batch, evaluation_batches
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
-from disttrain_runtime.trainer.sampler import Share, evaluation_shares
+from disttrain_runtime.trainer.sampler import BatchSlice, evaluation_shares
 
 
 def check_metric(task: Task, metric: str | None) -> None:
@@ -43,7 +42,7 @@ def evaluate(
     task: Task,
     model: nn.Module,
     group: Group,
-    seat: Seat,
+    dp_info: DataParallelInfo,
     enter: Callable[[Phase], None],
     parts: int = 1,
     forward: Callable[[], AbstractContextManager[Any]] = nullcontext,
@@ -59,14 +58,14 @@ def evaluate(
     enter(Phase.EVALUATING)  # the first samples may take their time
     try:
         with torch.no_grad():
-            for batch in _batches(task, group, seat, parts):
+            for batch in _batches(task, group, dp_info, parts):
                 enter(Phase.EVALUATING)
-                reseed(0, Stream.MODEL, batch.share.step, seat.luck)
+                reseed(0, RngStream.MODEL, batch.share.step, dp_info.rng_rank)
                 with forward():
-                    outputs = call(model, batch.inputs)
+                    outputs = call_model(model, batch.inputs)
                     if torch.is_autocast_enabled(group.device.type):
                         outputs = _wide(outputs)  # losses and metrics are not rounded
-                if seat.speaks and batch.share.own:
+                if dp_info.owns_loss and batch.share.num_samples:
                     for name, row in _measure(task, outputs, batch):
                         _require_length(name, len(row), len(sums.setdefault(name, torch.zeros_like(row))))
                         sums[name] += row
@@ -81,13 +80,13 @@ def evaluate(
 def try_out(task: Task, strategy: Strategy, config: WorkerConfig) -> None:
     """On two samples, as with one a mean would pass for a value per sample; but in batches of one where evaluations have such. Raises TaskError
     for what would else be found when training ends."""
-    if task.eval_data is None or strategy.sharded or config.spare:
+    if task.eval_data is None or strategy.is_sharded or config.spare:
         return
     few = Subset(task.eval_data, range(min(2, len(task.eval_data))))
-    seat, group = Seat(replica=0, replicas=1, luck=0), Group(0, 1, strategy.device)
-    parts, forward = config.place.world_size * strategy.microbatches, strategy.in_precision
+    dp_info, group = DataParallelInfo(dp_rank=0, dp_size=1, rng_rank=0), Group(0, 1, strategy.device)
+    parts, forward = config.rank_info.world_size * strategy.microbatches, strategy.autocast
     try:
-        evaluate(replace(task, eval_data=few), task.model, group, seat, lambda _: None, parts, forward)
+        evaluate(replace(task, eval_data=few), task.model, group, dp_info, lambda _: None, parts, forward)
     except TaskError:
         raise
     except Exception:  # two samples may be too few for it
@@ -96,7 +95,7 @@ def try_out(task: Task, strategy: Strategy, config: WorkerConfig) -> None:
 
 
 def _wide(outputs: Any) -> Any:
-    if (inside := opened(outputs)) is not outputs:
+    if (inside := dataclass_to_dict(outputs)) is not outputs:
         found = copy(outputs)
         for name, value in _wide(inside).items():
             object.__setattr__(found, name, value)  # whatever its own __init__ wants; frozen ones, too
@@ -109,11 +108,11 @@ def _values(task: Task, sums: Mapping[str, Tensor], group: Group) -> Iterator[tu
     """From the rows of all ranks. Who has measured nothing does not know how long they are."""
     names = [LOSS, *task.metrics]
     rows = [sums[name].cpu() if name in sums else torch.zeros(0, dtype=torch.float64) for name in names]
-    lengths = group.agree([len(row) for row in rows])
+    lengths = group.all_reduce_max([len(row) for row in rows])
     for name, row, length in zip(names, rows, lengths, strict=True):
         _require_length(name, len(row) or length, length)
     padded = [functional.pad(row, (0, length - len(row))) for row, length in zip(rows, lengths, strict=True)]
-    totals = torch.tensor(group.total(torch.cat(padded)), dtype=torch.float64)
+    totals = torch.tensor(group.sum_floats(torch.cat(padded)), dtype=torch.float64)
     for name, total in zip(names, torch.split(totals, lengths), strict=True):
         metric = task.metrics.get(name)
         if isinstance(metric, Counted):
@@ -137,21 +136,21 @@ def _value(metric: Counted, total: Tensor) -> float:
         return math.nan
 
 
-def _batches(task: Task, group: Group, seat: Seat, parts: int) -> Iterator[Batch]:
+def _batches(task: Task, group: Group, dp_info: DataParallelInfo, parts: int) -> Iterator[Batch]:
     """As many on every rank: a forward pass may be a collective. What is missing at the end is a stand-in."""
-    size = max(1, task.batch_size // seat.replicas // parts)
-    shares = list(evaluation_shares(len(task.eval_data), size, seat.replica, seat.replicas))
-    longest = math.ceil(len(task.eval_data) / seat.replicas)
+    size = max(1, task.batch_size // dp_info.dp_size // parts)
+    shares = list(evaluation_shares(len(task.eval_data), size, dp_info.dp_rank, dp_info.dp_size))
+    longest = math.ceil(len(task.eval_data) / dp_info.dp_size)
     most = math.ceil(longest / size)
-    shares += [Share(number, seat.replica, (0,), 0, 1) for number in range(len(shares), most)]
+    shares += [BatchSlice(number, dp_info.dp_rank, (0,), 0, 1) for number in range(len(shares), most)]
     return evaluation_batches(task, shares, group.device)
 
 
 def _measure(task: Task, outputs: Any, batch: Batch) -> Iterator[tuple[str, Tensor]]:
     """What is added up for each metric: (sum, count), or what the task counts. The mean loss counts as often as it has samples, or what
     `Task.weight` says."""
-    loss = (nothing(outputs) if batch.empty else task.loss(outputs, batch.targets)).double() * batch.own
-    yield LOSS, torch.stack([loss, loss.new_tensor(batch.own)])
+    loss = (zero_loss(outputs) if batch.empty else task.loss(outputs, batch.targets)).double() * batch.loss_weight
+    yield LOSS, torch.stack([loss, loss.new_tensor(batch.loss_weight)])
     for name, metric in task.metrics.items():
         if isinstance(metric, Counted):
             values = metric.counts(outputs, batch.targets)
@@ -162,7 +161,7 @@ def _measure(task: Task, outputs: Any, batch: Batch) -> Iterator[tuple[str, Tens
             yield name, values.double()
             continue
         values = metric(outputs, batch.targets)
-        if isinstance(values, Tensor) and batch.share.own == 1:  # whose dimension a `squeeze` may have taken
+        if isinstance(values, Tensor) and batch.share.num_samples == 1:  # whose dimension a `squeeze` may have taken
             values = values.reshape(-1)
         if not isinstance(values, Tensor) or values.dim() == 0:
             raise TaskError(

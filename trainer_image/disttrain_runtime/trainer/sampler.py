@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 
-from disttrain_runtime.trainer.rng import part_of_order, permutation
+from disttrain_runtime.recovery.rng import part_of_order, permutation
 
 LARGE = 1 << 26
 """Samples of an epoch that each rank can sort in memory: half a gigabyte, for some seconds two, and no rank may be silent for longer."""
@@ -19,21 +19,21 @@ _order_of = lru_cache(maxsize=2)(permutation)
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class BatchSlice:
     """One rank's part of one step."""
 
     step: int
     rank: int
     indices: tuple[int, ...]
     """What to fetch. Never empty: a rank without samples of its own fetches a stand-in, so that collectives match."""
-    own: int
+    num_samples: int
     """How many of the indices count. 0 for a stand-in, whose gradient has weight zero."""
-    total: int
+    global_batch_size: int
     """Size of the global batch."""
 
     def weight(self, world_size: int) -> float:
         """The factor on this rank's mean loss that makes the *mean over ranks* of the gradients exact."""
-        return self.own * world_size / self.total
+        return self.num_samples * world_size / self.global_batch_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,27 +66,27 @@ class SampleOrder:
         order = _order_of(self.seed, epoch, self.samples)
         return tuple(order[first : first + self.batch_size].tolist())
 
-    def share(self, step: int, rank: int, world_size: int) -> Share:
+    def batch_slice(self, step: int, rank: int, world_size: int) -> BatchSlice:
         """This rank's contiguous part: sizes differ by one at most, and rank 0 never goes without."""
-        return share_of(self.global_batch(step), step, rank, world_size)
+        return slice_batch(self.global_batch(step), step, rank, world_size)
 
 
-def share_of(batch: tuple[int, ...], step: int, rank: int, world_size: int) -> Share:
+def slice_batch(batch: tuple[int, ...], step: int, rank: int, world_size: int) -> BatchSlice:
     """A rank's contiguous part of a global batch, which may be empty where it is drawn by chance."""
-    first, end = split(len(batch), rank, world_size)
-    return Share(step, rank, batch[first:end] or batch[:1] or (0,), end - first, len(batch))
+    first, end = split_range(len(batch), rank, world_size)
+    return BatchSlice(step, rank, batch[first:end] or batch[:1] or (0,), end - first, len(batch))
 
 
-def split(count: int, part: int, parts: int) -> tuple[int, int]:
+def split_range(count: int, part: int, parts: int) -> tuple[int, int]:
     """Bounds of one of `parts` nearly equal runs of 0..count; the first ones are the longer ones."""
     size, longer = divmod(count, parts)
     first = part * size + min(part, longer)
     return first, first + size + (part < longer)
 
 
-def evaluation_shares(samples: int, batch_size: int, rank: int, world_size: int) -> Iterator[Share]:
+def evaluation_shares(samples: int, batch_size: int, rank: int, world_size: int) -> Iterator[BatchSlice]:
     """Each sample of an evaluation on exactly one rank, in order; a rank may get none."""
-    first, end = split(samples, rank, world_size)
+    first, end = split_range(samples, rank, world_size)
     for number, start in enumerate(range(first, end, batch_size)):
         indices = tuple(range(start, min(start + batch_size, end)))
-        yield Share(number, rank, indices, len(indices), len(indices))
+        yield BatchSlice(number, rank, indices, len(indices), len(indices))

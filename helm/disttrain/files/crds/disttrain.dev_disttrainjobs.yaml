@@ -1329,15 +1329,16 @@ spec:
                     alone'
                   rule: '!(has(self.synchronization) && has(self.synchronization.synchronousSteps)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["modelAveraging"]))'
-                - message: 'synchronization.meetEverySteps is for asyncRing and gossip: with the other methods everySteps
+                - message: 'synchronization.globalSyncEverySteps is for asyncRing and gossip: with the other methods everySteps
                     says when all replicas meet'
-                  rule: '!(has(self.synchronization) && has(self.synchronization.meetEverySteps)) || !(!has(self.synchronization)
+                  rule: '!(has(self.synchronization) && has(self.synchronization.globalSyncEverySteps)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["asyncRing", "gossip"]))'
-                - message: 'synchronization.everySteps (1 if unset) must be less than meetEverySteps (50 if unset): asyncRing
-                    and gossip exchange between two meetings, and there would be nothing but meetings; for that choose modelAveraging'
+                - message: 'synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps (50 if unset):
+                    asyncRing and gossip exchange between two meetings, and there would be nothing but meetings; for that
+                    choose modelAveraging'
                   rule: '!(has(self.synchronization) && has(self.synchronization.method) && (self.synchronization.method in
                     ["asyncRing", "gossip"])) || !((has(self.synchronization) && has(self.synchronization.everySteps) ? self.synchronization.everySteps
-                    : 1) >= (has(self.synchronization) && has(self.synchronization.meetEverySteps) ? self.synchronization.meetEverySteps
+                    : 1) >= (has(self.synchronization) && has(self.synchronization.globalSyncEverySteps) ? self.synchronization.globalSyncEverySteps
                     : 50))'
                 - message: 'synchronization.staticGraph and bucketMegabytes are for allReduce: they say how gradients go round
                     while the backward pass still computes, and the other methods send what they send behind it'
@@ -1582,7 +1583,7 @@ spec:
                         minimum: 0
                         type: integer
                         description: 'modelAveraging: average after every one of the first steps (post-local SGD).'
-                      meetEverySteps:
+                      globalSyncEverySteps:
                         maximum: 100000
                         minimum: 1
                         type: integer
@@ -1892,7 +1893,7 @@ spec:
                         description: A newer committed checkpoint forgives the failures before it, and so does an hour without
                           one.
                         type: boolean
-                  avoidMarkedNodes:
+                  avoidUnhealthyNodes:
                     default: true
                     description: 'New pods prefer nodes on which no job has failed of late through what may be the node''s
                       fault. false: they go wherever there is room. May be changed at any time.'
@@ -2108,7 +2109,7 @@ spec:
                 items:
                   maxLength: 64
                   type: string
-              seats:
+              members:
                 maxItems: 1024
                 type: array
                 description: 'Which pod holds which place in the group of this incarnation: the n-th entry is the worker index
@@ -2264,11 +2265,11 @@ spec:
                       stalledSeconds:
                         type: number
                         description: How long training has waited for checkpoints in that incarnation, all together.
-                  foundStep:
+                  inheritedStep:
                     type: integer
                     description: The step of an earlier job's checkpoint from which training went on. Set until this job has
                       committed one itself.
-                  foundPath:
+                  inheritedPath:
                     maxLength: 32768
                     type: string
                     description: Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps.

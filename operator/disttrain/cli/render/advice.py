@@ -83,7 +83,7 @@ def _kept_waiting(job: Job) -> str:
 def _goes_on(job: Job) -> str:
     kept = job.status.checkpoint
     committed = kept.last_committed if kept is not None else None
-    step = committed.step if committed is not None else (kept.found_step if kept is not None else None)
+    step = committed.step if committed is not None else (kept.inherited_step if kept is not None else None)
     if step is None and job.spec.get("command"):
         return "it goes on from what it has saved itself"
     if not step:
@@ -107,8 +107,8 @@ def checkpoint_place(job: Job) -> str:
     committed = kept.last_committed if kept is not None else None
     if committed is not None:
         path = committed.path or f"{job.name}/checkpoints"
-    elif kept is not None and kept.found_path:
-        path = kept.found_path
+    elif kept is not None and kept.inherited_path:
+        path = kept.inherited_path
     else:
         return ""
     claim = claim_name(job)

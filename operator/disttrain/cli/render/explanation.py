@@ -15,7 +15,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.strategy import ALL_REDUCE, NONE, Compression, StrategyConfig
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService
-from disttrain_operator.core.model import CleanPodPolicy, Job, Verdict
+from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
 from disttrain_operator.manifests import pod, run
 
 CLEAN = {
@@ -24,9 +24,9 @@ CLEAN = {
     CleanPodPolicy.NONE: "then no pod is removed",
 }
 VERDICTS = {
-    Verdict.FAIL: "the job fails at once",
-    Verdict.RESTART_GROUP: "the group restarts, and the failure is charged to the budget",
-    Verdict.IGNORE: "the group restarts, and nothing is charged",
+    RuleAction.FAIL: "the job fails at once",
+    RuleAction.RESTART_GROUP: "the group restarts, and the failure is charged to the budget",
+    RuleAction.IGNORE: "the group restarts, and nothing is charged",
 }
 
 
@@ -54,12 +54,12 @@ def makes(job: Job) -> Iterator[str]:
 def _pods(job: Job, indices: list[int]) -> str:
     first, last = f"{job.name}-{indices[0]}", f"{job.name}-{indices[-1]}"
     names = first if first == last else f"{first} … {last}"
-    spec = pod.pod(job, 0, 1, pod.Stream(url=""))["spec"]
+    spec = pod.build_pod(job, 0, 1, pod.AgentEndpoint(url=""))["spec"]
     (container,) = spec["containers"]
     spare = f" ({words.plural(job.spec.standby, 'standby')} among them)" if job.spec.standby else ""
     return (
         f"{words.plural(len(indices), 'pod')} {names}{spare}: {container['image']}, {_resources(container)}, "
-        f"/dev/shm {pod.shared_memory(job)}, {run.grace_seconds(job)} s to save and end"
+        f"/dev/shm {pod.shared_memory_size(job)}, {run.grace_seconds(job)} s to save and end"
     )
 
 
@@ -76,7 +76,7 @@ def runs(job: Job, program: str, processes: int) -> Iterator[str]:
     each = words.plural(processes, "process", "processes")
     yield f"{program}"
     yield f"{words.plural(workers, 'worker')} × {each} = {words.plural(workers * processes, 'rank')}{counted}"
-    config = run.run_config(job)
+    config = run.build_run_config(job)
     if config.entrypoint:
         yield "disttrain's training loop: DDP, a sampler that survives failures, checkpoints, evaluation, progress"
         yield f"strategy: {_axes(config.strategy)}; NCCL with GPUs, gloo without"
@@ -87,7 +87,7 @@ def runs(job: Job, program: str, processes: int) -> Iterator[str]:
 def _axes(strategy: StrategyConfig) -> str:
     """How the model and the work are spread."""
     split = strategy.parallelism
-    if strategy.replicas_only:
+    if strategy.is_replicated:
         return f"data parallel, {_synchronised(strategy)}"
     axes = [f"{split.stages} stages ({split.schedule})"] if split.stages > 1 else []
     axes += [f"{split.tensor} ranks share each layer"] if split.tensor > 1 else []
@@ -102,7 +102,7 @@ def _synchronised(strategy: StrategyConfig) -> str:
     how = strategy.synchronization
     if how.method == "parameterServer":
         spread = f"on {words.plural(how.servers, 'rank')}" if how.servers else "on all ranks"
-        spread += ", rounded up to whole replicas" if how.servers and not strategy.replicas_only else ""
+        spread += ", rounded up to whole replicas" if how.servers and not strategy.is_replicated else ""
         age = f"up to {words.plural(how.max_staleness, 'step')} old" if how.max_staleness else "at every step"
         return f"parameterServer {spread}, {age}{_compressed(strategy.compression)}"
     if how.method != ALL_REDUCE:
@@ -123,7 +123,7 @@ def saves(job: Job) -> Iterator[str]:
     if job.spec.claim is None:
         yield _saves_nothing(job)
         return
-    config = run.run_config(job)
+    config = run.build_run_config(job)
     checkpoint, place = config.checkpoint, paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
     every = f"{checkpoint.every_steps} steps" if checkpoint.every_steps else words.length(checkpoint.every_seconds or 0)
     if config.entrypoint:
@@ -156,7 +156,7 @@ def survives(job: Job, processes: int) -> Iterator[str]:
     ranks = job.spec.workers * processes
     yield f"a pod or its node is lost: {_answer(job, preview.after_pod_loss(job), survivors=ranks - processes)}"
     if job.spec.min_workers is not None:
-        size = group.together(job, processes)
+        size = group.workers_per_replica(job, processes)
         yield _shrinks(job, -(-job.spec.min_workers // size) * size)
     end = preview.failures_until_the_end(job)
     code = preview.after_failure(job, FailureClass.CODE)
@@ -198,8 +198,8 @@ def _state(job: Job, survivors: int) -> str:
         return "all ranks are started anew, and the command goes on from what it has saved itself"
     if survivors < 1:
         return f"no rank is left, so training goes on from {_saved(job)}"
-    config = run.run_config(job)
-    if not config.strategy.replicas_only:
+    config = run.build_run_config(job)
+    if not config.strategy.is_replicated:
         copies = "" if config.buddy_every_steps == 0 else f", else from copies in memory ({_copied(config)})"
         return f"the other ranks keep their processes; training goes on where replicas hold what is lost{copies}, else from {_saved(job)}"
     return "the other ranks keep their processes and hand on their state, no finished step is lost"
@@ -215,7 +215,7 @@ def _saved(job: Job) -> str:
 
 
 def _is_task(job: Job) -> bool:
-    return run.run_config(job).entrypoint is not None
+    return run.build_run_config(job).entrypoint is not None
 
 
 def ends(job: Job) -> Iterator[str]:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from disttrain.api.status import Condition
-from disttrain.sdk.job import Happening, Job, parse_time
-from disttrain.sdk.updates import Happened, JobGone, JobSeen, Tick, Update
+from disttrain.sdk.job import Event, Job, parse_time
+from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 
 ORDER = (
     "Failed",
@@ -68,11 +68,11 @@ class Narrator:
     def lines(self, update: Update) -> list[Said]:
         """What this update adds."""
         match update:
-            case JobSeen(job):
+            case JobUpdated(job):
                 return [line for line in self._changes(job) if self._is_new(line.message)]
-            case Happened(event):
+            case EventOccurred(event):
                 return [_of_event(event)] if self._is_new(event.message) and event.reason not in QUIET else []
-            case JobGone(job):
+            case JobDeleted(job):
                 return [Said(None, "Deleted", f"job {job.name} was deleted; its checkpoints stay", "bad")]
             case Tick():
                 return []
@@ -103,6 +103,6 @@ def _of_condition(condition: Condition) -> Said:
     return Said(parse_time(condition.last_transition_time), condition.reason, condition.message, tone)
 
 
-def _of_event(event: Happening) -> Said:
+def _of_event(event: Event) -> Said:
     message = f"{event.about.partition('/')[2]}: {event.message}" if event.about.startswith("Pod/") else event.message
     return Said(event.time, event.reason, message, "bad" if event.warning else "")

@@ -93,17 +93,17 @@ def recoveries(job: Job) -> str:
 
 def goodput(job: Job, now: datetime) -> str:
     """`98.1% of 2h10m productive`: by the operator's own ledger, if what runs ended now."""
-    from disttrain_operator.core.goodput import turn
+    from disttrain_operator.core.goodput import switch_bucket
     from disttrain_operator.manifests import status
 
-    ledger = turn(status.from_wire(job.raw.get("status")).goodput, None, now)
-    return f"{ledger.ratio:.1%} of {length(ledger.busy)} productive" if ledger.ratio is not None else ""
+    ledger = switch_bucket(status.from_wire(job.raw.get("status")).goodput, None, now)
+    return f"{ledger.ratio:.1%} of {length(ledger.active_seconds)} productive" if ledger.ratio is not None else ""
 
 
 def checkpoint(job: Job) -> str:
     """`step 120`"""
     kept = job.status.checkpoint
     committed = kept.last_committed if kept is not None else None
-    if committed is None and kept is not None and kept.found_path:
-        return f"step {kept.found_step}"
+    if committed is None and kept is not None and kept.inherited_path:
+        return f"step {kept.inherited_step}"
     return f"step {committed.step}" if committed is not None else NONE

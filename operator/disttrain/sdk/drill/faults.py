@@ -10,13 +10,21 @@ from dataclasses import dataclass, replace
 
 from disttrain.api.status import DrillResult
 from disttrain.sdk import errors, paths
-from disttrain.sdk.drill.state import Order, candidates
+from disttrain.sdk.drill.state import DrillOptions, candidates
 from disttrain.sdk.execute import Execution
 from disttrain.sdk.job import Job, Raw, Worker
 from disttrain.sdk.transport import MERGE_PATCH, Request, Transport
 from disttrain.sdk.visible import visible
 from disttrain_contract import labels, names
-from disttrain_contract.drill import AFTER, AT_STEP_SECONDS, CONTINUE_RANK, MODULE, Announcement, Exit, Fault
+from disttrain_contract.drill import (
+    AT_STEP_SECONDS,
+    CONTINUE_RANK,
+    MODULE,
+    STEP_SEPARATOR,
+    DrillExitCode,
+    DrillMarker,
+    Fault,
+)
 
 ANSWER_SECONDS = 30.0
 """For a small Python program to start in a container that is busy."""
@@ -56,7 +64,7 @@ class Faults:
         self._clock = clock
         self._announced: Job | None = None
 
-    def make(self, order: Order, job: Job, workers: Sequence[Worker], claim: Raw | None) -> Made:
+    def make(self, order: DrillOptions, job: Job, workers: Sequence[Worker], claim: Raw | None) -> Made:
         """Raises `NotAllowed` with the right that is missing, `BadInput` when there is nothing to hit."""
         try:
             return self._make(order, job, candidates(order, job, workers), claim)
@@ -84,7 +92,7 @@ class Faults:
                 return holder
         return ""
 
-    def _make(self, order: Order, job: Job, found: Sequence[Worker], claim: Raw | None) -> Made:
+    def _make(self, order: DrillOptions, job: Job, found: Sequence[Worker], claim: Raw | None) -> Made:
         if order.fault is Fault.KILL_OPERATOR:
             return self._kill_operator(order.operator_namespace)
         if not found:
@@ -106,10 +114,10 @@ class Faults:
             case _:
                 return self._hit(order, job, found)
 
-    def _announce(self, order: Order, job: Job, worker: Worker) -> None:
+    def _announce(self, order: DrillOptions, job: Job, worker: Worker) -> None:
         """Write on the job what is about to hit it. Who may not may drill it all the same."""
         with suppress(errors.NotAllowed):
-            self._annotate(job, Announcement(order.fault, job.status.incarnation or 0, worker.name).encode())
+            self._annotate(job, DrillMarker(order.fault, job.status.incarnation or 0, worker.name).encode())
             self._announced = job
 
     def _annotate(self, job: Job, value: str | None) -> None:
@@ -140,7 +148,7 @@ class Faults:
         uid = str(self._get(paths.core(namespace, "pods", holder))["metadata"]["uid"])
         return self._delete(holder, namespace, uid, leader=holder)
 
-    def _hit(self, order: Order, job: Job, found: Sequence[Worker]) -> Made:
+    def _hit(self, order: DrillOptions, job: Job, found: Sequence[Worker]) -> Made:
         """In the first pod that has the rank."""
         rank = () if order.rank is None else ("--rank", str(order.rank))
         when = ("--at-step", str(order.at_step)) if order.at_step else ()
@@ -154,7 +162,7 @@ class Faults:
                     continue
                 with suppress(errors.Unreachable, errors.TimedOut):  # the pod may go down with its rank
                     _require_done(running, worker)
-            who, _, step = visible(line).partition(AFTER)
+            who, _, step = visible(line).partition(STEP_SEPARATOR)
             made = Made(f"{who} in {worker.name}", at, step=int(step) if step else None)
             if order.fault is Fault.STOP_RANK:
                 return replace(made, undo=self._continuing(worker, job, who.removeprefix("rank ")))
@@ -213,14 +221,14 @@ def claim_bytes(claim: Raw | None) -> int:
 def _why_not(running: Execution, worker: Worker) -> str:
     """The rank is elsewhere; anything else is raised."""
     ended = running.end(ANSWER_SECONDS)
-    if ended.code == Exit.NOT_HERE:
+    if ended.code == DrillExitCode.NOT_HERE:
         return f"{worker.name}: {ended.stderr}"
     raise _impossible(worker, ended.stderr)
 
 
 def _require_done(running: Execution, worker: Worker) -> None:
     ended = running.end(ANSWER_SECONDS)
-    if ended.code != Exit.DONE:
+    if ended.code != DrillExitCode.DONE:
         raise _impossible(worker, ended.stderr)
 
 

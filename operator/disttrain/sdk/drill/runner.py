@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from disttrain.sdk import errors
 from disttrain.sdk.drill.faults import Faults, Made
-from disttrain.sdk.drill.state import Course, Moment, Order, obstacle, readiness
-from disttrain.sdk.updates import JobGone, JobSeen, Update
+from disttrain.sdk.drill.state import Course, DrillOptions, Moment, obstacle, readiness
+from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain_contract.drill import Fault
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ TICK = 0.25
 class Drill:
     """One order, carried out on one job. `say` hears what is waited for."""
 
-    def __init__(self, client: Client, faults: Faults, order: Order, say: Callable[[str], None]) -> None:
+    def __init__(self, client: Client, faults: Faults, order: DrillOptions, say: Callable[[str], None]) -> None:
         self._client = client
         self._faults = faults
         self._order = order
@@ -103,9 +103,9 @@ class Drill:
             return None
 
     def _seen(self, update: Update) -> Job:
-        if isinstance(update, JobGone):
+        if isinstance(update, JobDeleted):
             raise errors.NotFound(f"job {update.job.name!r} was deleted meanwhile", status=404)
-        if isinstance(update, JobSeen):
+        if isinstance(update, JobUpdated):
             self._job = update.job
         assert self._job is not None, "a watch begins with the job"
         return self._job

@@ -9,9 +9,9 @@ from typing import Any
 
 from disttrain.api.status import DrillResult
 from disttrain.sdk.job import Job, Worker
-from disttrain_contract.drill import OF_A_RANK, Fault
+from disttrain_contract.drill import RANK_FAULTS, Fault
 
-OF_A_POD = frozenset({Fault.KILL_POD, Fault.EVICT, Fault.FILL_DISK, Fault.PARTITION})
+POD_FAULTS = frozenset({Fault.KILL_POD, Fault.EVICT, Fault.FILL_DISK, Fault.PARTITION})
 """Faults that hit a worker or are made from inside one."""
 
 AHEAD_SECONDS = 12.0
@@ -19,7 +19,7 @@ AHEAD_SECONDS = 12.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class DrillOptions:
     """What to break, and how often."""
 
     fault: Fault
@@ -91,11 +91,18 @@ class Course:
         return seen | {"recover_seconds": seconds} | _described(self.fault, self.detected)
 
 
-def readiness(order: Order, job: Job, beyond: int) -> bool:
+def readiness(order: DrillOptions, job: Job, beyond: int) -> bool:
     """Whether the fault can be made now: the job trains, its step is reached or near, and there were new ones since the last drill."""
     now = Moment(job, 0.0)
-    near = now.step >= order.at_step or (order.fault in OF_A_RANK and _seconds_to(order.at_step, now) <= AHEAD_SECONDS)
-    return job.holds("Running") and not job.holds("Restarting") and near and (now.step > beyond or not tells_steps(job))
+    near = now.step >= order.at_step or (
+        order.fault in RANK_FAULTS and _seconds_to(order.at_step, now) <= AHEAD_SECONDS
+    )
+    return (
+        job.is_condition_true("Running")
+        and not job.is_condition_true("Restarting")
+        and near
+        and (now.step > beyond or not tells_steps(job))
+    )
 
 
 def tells_steps(job: Job) -> bool:
@@ -103,7 +110,7 @@ def tells_steps(job: Job) -> bool:
     return not job.spec.get("command") or job.status.progress is not None
 
 
-def obstacle(order: Order, job: Job) -> str:
+def obstacle(order: DrillOptions, job: Job) -> str:
     """Why this drill would say nothing about this job; empty: go on."""
     total = job.status.progress.total_steps if job.status.progress is not None else None
     if job.finished or job.deleting:
@@ -119,16 +126,16 @@ def obstacle(order: Order, job: Job) -> str:
     return ""
 
 
-def candidates(order: Order, job: Job, workers: Sequence[Worker]) -> list[Worker]:
+def candidates(order: DrillOptions, job: Job, workers: Sequence[Worker]) -> list[Worker]:
     """The pods to look in, the likeliest first: by the seats, which may have changed since."""
     live = [w for w in workers if w.started and not w.ended and "deletionTimestamp" not in w.raw["metadata"]]
     if order.worker is not None:
         return [w for w in live if w.index == order.worker]
-    seats = job.seats
+    members = job.members
     place = order.rank // job.processes if order.rank is not None else -1
-    likely = seats[place] if place < len(seats) else -1
+    likely = members[place] if place < len(members) else -1
     # Who has no seat in the group is a standby: looked at last.
-    return sorted(live, key=lambda w: (w.index != likely, w.index not in seats, -w.index))
+    return sorted(live, key=lambda w: (w.index != likely, w.index not in members, -w.index))
 
 
 def _seconds_to(step: int, now: Moment) -> float:
@@ -155,7 +162,7 @@ def _is_mended(fault: Fault, detected: Moment, now: Moment) -> bool:
         return True
     match fault:
         case Fault.FILL_DISK:
-            return now.job.holds("Checkpointed") and now.step > detected.step
+            return now.job.is_condition_true("Checkpointed") and now.step > detected.step
         case Fault.KILL_OPERATOR:
             return now.step > detected.step
         case _:

@@ -11,11 +11,11 @@ from tests.support.harness.agent_server import Rig, make_certificates
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import StrategyConfig
-from support.harness.agents import Start
+from support.harness.agents import StartAgent
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
+def start(tmp_path: Path) -> Iterator[StartAgent]:
     """An agent; without a URL no operator has to tell it what to do."""
     agents: list[AgentProcess] = []
 
@@ -30,8 +30,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
         folder = tmp_path / worker
         folder.mkdir()
         agent = AgentProcess(folder, run, url, ca, volume=tmp_path / "volume")
-        agent.token(f"token-of-{worker}")
-        agents.append(agent.change(worker_index=ord(worker) - ord("a")).start())
+        agent.write_token(f"token-of-{worker}")
+        agents.append(agent.configure(worker_index=ord(worker) - ord("a")).start())
         return agents[-1]
 
     yield begin

@@ -11,8 +11,8 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Holding
-from support.harness.gloo_ranks import DEADLINE, Ranks, digests, free_port, place
+from disttrain_contract.messages import GroupAborted
+from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, free_port, place
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -38,12 +38,14 @@ def test_a_rank_that_calls_at_an_address_of_another_job_joins_nobody_and_harms_n
         connected(port)
         begin(other, 1)
         assert other.ended() == [0, 0], other.output(0)
-        stray.wait_for(lambda rank, body: isinstance(body, Holding))
-        (held,) = stray.told.of(Holding)
-        assert held.failure.failure_class is FailureClass.NETWORK and not stray.told.restores, "it was in no group"
+        stray.wait_for(lambda rank, body: isinstance(body, GroupAborted))
+        (held,) = stray.reports.of(GroupAborted)
+        assert held.failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, "it was in no group"
     with Ranks(tmp_path / "quiet", TASK, 2, job_dir=tmp_path / "quiet-job") as quiet:
         assert quiet.ended() == [0, 0]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet-job", STEPS), "to the last bit"
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet-job", STEPS), (
+        "to the last bit"
+    )
 
 
 def begin(group: Ranks, rank: int) -> None:

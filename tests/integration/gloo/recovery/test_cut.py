@@ -15,16 +15,16 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.distributed import abort as connections
-from disttrain_runtime.distributed.abort import Connections
-from disttrain_runtime.distributed.group import Group, begun, leave_group
-from support.harness.gloo_group import together
+from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.group import Group, leave_group, require_work
+from support.harness.gloo_group import run_on_ranks
 
 pytestmark = pytest.mark.torch
 GROUPS = 20
 """Connections that were shut down both ways at once lost an exchange in every fifth."""
 
 
-def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
+def cut_again_and_again(meet: Callable[[], tuple[Group, GroupSockets]]) -> int:
     """How many exchanges never ended."""
     connections.LINGER_SECONDS = 1.0  # a peer that gets no CPU time for this long may lose an exchange
     works: list[dist.Work] = []
@@ -37,7 +37,7 @@ def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
         buckets = [torch.zeros(size) for size in (300_000, 1_000_000, 1_000_000)]
         with suppress(RuntimeError):
             while True:
-                works += [begun(dist.all_reduce(bucket, async_op=True)) for bucket in buckets]
+                works += [require_work(dist.all_reduce(bucket, async_op=True)) for bucket in buckets]
                 for work in works[-len(buckets) :]:
                     work.wait()
         own.cut()
@@ -51,4 +51,4 @@ def cut_again_and_again(meet: Callable[[], tuple[Group, Connections]]) -> int:
 
 @pytest.mark.more
 def test_no_exchange_is_left_waiting() -> None:
-    assert together(3, cut_again_and_again) == [0, 0, 0]
+    assert run_on_ranks(3, cut_again_and_again) == [0, 0, 0]

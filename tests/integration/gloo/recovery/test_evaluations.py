@@ -15,7 +15,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Restore
-from support.harness.gloo_ranks import DEADLINE, Door, Ranks
+from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -68,7 +68,7 @@ def test_after_a_restart_from_the_volume_the_file_is_that_of_a_quiet_run(
     tmp_path: Path, quiet: list[dict[str, Any]], at: int
 ) -> None:
     """At 12 a rank dies when the step before was evaluated; the volume holds step 10."""
-    door = Door(tmp_path, at)
+    door = StepGate(tmp_path, at)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", f"--at=[{at}]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
         door.arrive()
@@ -76,7 +76,7 @@ def test_after_a_restart_from_the_volume_the_file_is_that_of_a_quiet_run(
         door.open()
         ranks.ended()
     assert lines(tmp_path / "job")[-1]["step"] == at
-    told = run(tmp_path, tmp_path / "job", incarnation=2).told
+    told = run(tmp_path, tmp_path / "job", incarnation=2).reports
     assert told.restores[0].step == 10
     assert lines(tmp_path / "job") == quiet
 
@@ -85,7 +85,7 @@ def test_an_evaluation_that_was_not_written_before_the_end_is_made_again(
     tmp_path: Path, quiet: list[dict[str, Any]]
 ) -> None:
     """The checkpoint of step 20 is there, its evaluation is not: as when the machine stops between the two."""
-    door = Door(tmp_path, 21)
+    door = StepGate(tmp_path, 21)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[21]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
         door.arrive()
@@ -99,14 +99,14 @@ def test_an_evaluation_that_was_not_written_before_the_end_is_made_again(
         if not ('"evaluation"' in line and '"step": 20' in line)
     ]
     file.write_text("".join(kept))
-    assert run(tmp_path, tmp_path / "job", incarnation=2).told.restores[0].step == 20
+    assert run(tmp_path, tmp_path / "job", incarnation=2).reports.restores[0].step == 20
     assert lines(tmp_path / "job") == quiet
 
 
 def test_when_the_rank_that_writes_dies_the_next_one_goes_on_where_it_stopped(
     tmp_path: Path, quiet: list[dict[str, Any]]
 ) -> None:
-    door = Door(tmp_path, 13)
+    door = StepGate(tmp_path, 13)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[13]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
         door.arrive()
@@ -114,7 +114,7 @@ def test_when_the_rank_that_writes_dies_the_next_one_goes_on_where_it_stopped(
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert ranks.told.of(Restore)[-1].source == "survivor"
+    assert ranks.reports.of(Restore)[-1].source == "survivor"
     assert lines(tmp_path / "job") == quiet
 
 
@@ -124,7 +124,7 @@ def test_the_checkpoint_of_the_best_evaluation_stays_while_it_is_the_best(tmp_pa
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_worse", args=(f"--steps={STEPS}",), evaluation=evaluation
     )
-    told = run(tmp_path, tmp_path / "job", config).told
+    told = run(tmp_path, tmp_path / "job", config).reports
     assert told.progress.best is not None
     assert told.progress.best.step == 4
     assert told.progress.best.value == lines_of_step(tmp_path / "job", 4)["evalLoss"]
@@ -141,12 +141,12 @@ def test_it_ends_well_when_it_gains_nothing_more_and_says_why(tmp_path: Path) ->
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_worse", args=(f"--steps={STEPS}",), evaluation=evaluation
     )
-    told = run(tmp_path, tmp_path / "job", config).told
+    told = run(tmp_path, tmp_path / "job", config).reports
     assert (told.progress.step, told.progress.total_steps) == (12, 12)
     assert told.progress.ended is not None
     assert told.progress.ended.reason == "EarlyStop"
     assert told.checkpoints[-1].step == 12, "the result is saved"
-    again = run(tmp_path, tmp_path / "job", config, incarnation=2).told
+    again = run(tmp_path, tmp_path / "job", config, incarnation=2).reports
     assert (again.progress.step, again.checkpoints) == (12, []), "applied again it is still over"
     assert again.progress.ended == told.progress.ended
 
@@ -155,18 +155,18 @@ def test_a_metric_that_the_task_does_not_have_is_refused_with_those_that_it_has(
     config = replace(TASK, evaluation=EvaluationConfig(metric="bleu"))
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [64]
-    assert "evaluation.metric is 'bleu', but the task has evalLoss, accuracy" in ranks.told.failure(0).message
+    assert "evaluation.metric is 'bleu', but the task has evalLoss, accuracy" in ranks.reports.failure(0).message
 
 
 def test_a_rank_that_is_told_to_stop_writes_no_end(tmp_path: Path) -> None:
-    door = Door(tmp_path, 9)
+    door = StepGate(tmp_path, 9)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[9]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
         door.arrive()
         ranks.kill(0, signal.SIGTERM)
         door.open()
         ranks.ended()
-    assert ranks.told.progress.ended is None
+    assert ranks.reports.progress.ended is None
 
 
 def test_what_is_saved_at_the_step_of_an_evaluation_does_not_wait_for_its_end(tmp_path: Path) -> None:

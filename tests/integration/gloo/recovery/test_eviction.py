@@ -11,17 +11,17 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, alive, until
+from tests.support.harness.agent_process import AgentProcess, is_alive, until
 from tests.support.harness.agent_server import Rig, pod
 
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
-from disttrain_operator.core.model import Exit, Pod
+from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from support.cases import more
 from support.harness.gloo_ranks import free_port
-from support.worlds import a_job, a_pod, ask
+from support.snapshots import make_job, make_pod, run_plan
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
@@ -50,7 +50,7 @@ class LocalJob:
     """A job of two workers whose pods are local agent processes."""
 
     def __init__(self, rig: Rig, folder: Path, run: RunConfig, standby: int) -> None:
-        self.job = a_job(workers=2, standby=standby, tells_steps=False)
+        self.job = make_job(workers=2, standby=standby, reports_steps=False)
         self.agents: dict[str, AgentProcess] = {}
         self._rig, self._folder, self._run = rig, folder, run
         self._pods: dict[str, Pod] = {}
@@ -69,7 +69,7 @@ class LocalJob:
         return sorted(int(step) for step in re.findall(r"starts at step (\d+)", output))
 
     def _reconcile(self) -> None:
-        answer = ask(self.job, *map(self._observe, self._pods))
+        answer = run_plan(self.job, *map(self._observe, self._pods))
         self.job = replace(self.job, status=answer.status)
         self._pods = {name: p for name, p in self._pods.items() if p.uid not in answer.status.replacing}
         for action in answer.actions:
@@ -88,15 +88,15 @@ class LocalJob:
         (self._folder / name).mkdir()
         url, ca = f"wss://localhost:{self._rig.port}", self._rig.certificates.ca
         agent = AgentProcess(self._folder / name, self._run, url, ca, volume=self._folder / "volume")
-        agent.token(f"token-of-{name}")
-        self.agents[name] = agent.change(worker_index=index, workers=2).start()
-        self._pods[name] = a_pod(index, uid=pod(name).uid, incarnation=incarnation, ip="127.0.0.1")
+        agent.write_token(f"token-of-{name}")
+        self.agents[name] = agent.configure(worker_index=index, workers=2).start()
+        self._pods[name] = make_pod(index, uid=pod(name).uid, incarnation=incarnation, ip="127.0.0.1")
 
     def _observe(self, name: str) -> Pod:
         found, agent = self._pods[name], self.agents[name]
-        if alive(agent.pid):
-            return replace(found, agent=observe_agent.agent(self._rig.view(name)))
-        return replace(found, exit=Exit(exit_code=143, reason="Error", report=agent.last_words))
+        if is_alive(agent.pid):
+            return replace(found, agent=observe_agent.build_agent_view(self._rig.view(name)))
+        return replace(found, exit=ContainerExit(exit_code=143, reason="Error", report=agent.termination_report))
 
 
 @pytest.mark.parametrize(
@@ -118,10 +118,10 @@ async def test_eviction_keeps_save_in_other_pod(
         assert saved > 0 and job.list_start_steps() == [0] * ranks + [saved] * ranks
         assert (job.job.status.incarnation, job.job.status.attempts) == (2, 0)
     finally:
-        running = [agent for agent in job.agents.values() if alive(agent.pid)]
+        running = [agent for agent in job.agents.values() if is_alive(agent.pid)]
         if launcher:  # its workers would survive SIGKILL to the agent
             for agent in running:
                 agent.signal(signal.SIGTERM)
-            await until(lambda: not any(alive(agent.pid) for agent in running), "the agents to exit", seconds=70)
+            await until(lambda: not any(is_alive(agent.pid) for agent in running), "the agents to exit", seconds=70)
         for agent in job.agents.values():
             agent.cleanup()

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, Failure, Progress
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.harness.gloo_ranks import Door, Ranks
+from support.harness.gloo_ranks import Ranks, StepGate
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -50,8 +50,8 @@ def test_three_ranks_train_what_one_rank_trains_although_batches_do_not_divide(t
 def test_metrics_are_sums_over_all_ranks_and_not_averages_of_averages(tmp_path: Path) -> None:
     """41 samples over three ranks: 14, 14 and 13."""
     config = replace(TASK, args=(*PLAIN, "--steps=5"), evaluation=EvaluationConfig(every_steps=2))
-    one = run(tmp_path, "one", config, 1).told.progress
-    three = run(tmp_path, "three", config, 3).told.progress
+    one = run(tmp_path, "one", config, 1).reports.progress
+    three = run(tmp_path, "three", config, 3).reports.progress
     assert (three.step, three.total_steps, three.epoch) == (5, 5, 1)
     assert three.metrics["accuracy"] * 41 == pytest.approx(round(three.metrics["accuracy"] * 41))
     assert three.metrics["accuracy"] == one.metrics["accuracy"]
@@ -75,7 +75,7 @@ def test_every_sample_counts_exactly_once_an_epoch_through_kills_and_other_world
     )
     for incarnation, (world, at) in enumerate([(2, 7), (3, 5)], start=1):
         folder = tmp_path / str(incarnation)
-        door = Door(folder, at)
+        door = StepGate(folder, at)
         config = replace(ledger, args=(f"--doors={folder}", f"--at=[{at}]"))
         with Ranks(folder / "logs", config, world, job_dir=tmp_path / "job", incarnation=incarnation) as ranks:
             door.arrive()
@@ -84,7 +84,7 @@ def test_every_sample_counts_exactly_once_an_epoch_through_kills_and_other_world
         assert codes[1] == -9
         assert codes[0] == 1
     last = run(tmp_path, "job", ledger, 1, incarnation=3)
-    assert last.told.restores[0].step == 10, "7 → 6 committed; 6 + 5 = 11 → 10 committed"
+    assert last.reports.restores[0].step == 10, "7 → 6 committed; 6 + 5 = 11 → 10 committed"
     torch.testing.assert_close(weights(tmp_path, "job", 18)["seen"], expected_ledger(44, 8, 18), rtol=1e-5, atol=1e-5)
 
 
@@ -101,18 +101,18 @@ def test_an_exception_in_one_rank_blames_that_rank_and_nobody_else(tmp_path: Pat
     config = replace(TASK, args=("--stumbles=true", "--rank=1", "--at=[4]"))
     with Ranks(tmp_path / "logs", config, 3, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [1, 1, 1]
-        culprit = ranks.told.failure(1)
+        culprit = ranks.reports.failure(1)
         assert (culprit.failure_class, culprit.message, culprit.step) == (
             "CodeError",
             "ValueError: the loss stumbled",
             4,
         )
         assert "in stumble" in culprit.traceback
-        assert {ranks.told.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
+        assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
 def test_survivors_of_a_kill_say_that_the_network_failed_them(tmp_path: Path) -> None:
-    door = Door(tmp_path, at=3)
+    door = StepGate(tmp_path, at=3)
     with Ranks(
         tmp_path / "logs",
         replace(TASK, args=(f"--doors={tmp_path}", "--rank=0", "--at=[3]")),
@@ -122,11 +122,11 @@ def test_survivors_of_a_kill_say_that_the_network_failed_them(tmp_path: Path) ->
         door.arrive()
         ranks.kill(0)
         assert ranks.ended() == [-9, 1, 1]
-        assert {f.failure_class for f in ranks.told.of(Failure)} == {"Network"}
+        assert {f.failure_class for f in ranks.reports.of(Failure)} == {"Network"}
 
 
 def test_progress_comes_at_once_and_at_the_end(tmp_path: Path) -> None:
-    told = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).told
+    told = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).reports
     steps = [p.step for p in told.of(Progress, rank=0)]
     assert (steps[0], steps[-1]) == (1, 25)
     assert not told.of(Progress, rank=1), "rank 0 speaks for all"

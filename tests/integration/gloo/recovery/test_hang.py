@@ -18,7 +18,15 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from support.harness.agents import UID, Start, assignment, dial, rank_processes, said, stall_of
+from support.harness.agents import (
+    UID,
+    StartAgent,
+    assignment,
+    latest_report,
+    rank_processes,
+    start_connected,
+    wait_for_stall,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
@@ -26,8 +34,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 async def failure_of(agent: AgentProcess) -> Failure:
     """How it ended."""
     await until(lambda: "failed: " in agent.output, "a failure", seconds=90)
-    assert await agent.ended() == 137, agent.output
-    words = agent.last_words
+    assert await agent.wait_for_exit() == 137, agent.output
+    words = agent.termination_report
     assert words.state is AgentState.FAILED and words.failure is not None, agent.output
     assert words.failure.failure_class is FailureClass.HANG, agent.output
     return words.failure
@@ -51,7 +59,7 @@ def stacks(tmp_path: Path) -> str:
     [("holds", "hold_the_interpreter"), ("loops", "loop_for_ever"), ("sleeps", "sleep_for_ever")],
 )
 async def test_the_rank_that_hangs_is_named_with_the_line_it_hangs_in(
-    start: Start, tmp_path: Path, fault: str, function: str
+    start: StartAgent, tmp_path: Path, fault: str, function: str
 ) -> None:
     failure = await failure_of(start(f"--fault={fault}"))
     assert (failure.rank, failure.step) == (1, 30)
@@ -68,7 +76,9 @@ async def test_the_rank_that_hangs_is_named_with_the_line_it_hangs_in(
 
 
 @pytest.mark.more
-async def test_a_stopped_rank_is_named_and_the_ranks_that_wait_for_it_are_not(start: Start, tmp_path: Path) -> None:
+async def test_a_stopped_rank_is_named_and_the_ranks_that_wait_for_it_are_not(
+    start: StartAgent, tmp_path: Path
+) -> None:
     agent = start("--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
     time.sleep(1.0)  # some steps: the first few are given more time
@@ -81,7 +91,7 @@ async def test_a_stopped_rank_is_named_and_the_ranks_that_wait_for_it_are_not(st
 
 
 @pytest.mark.more
-async def test_a_rank_that_computes_where_others_wait_for_it_is_named(start: Start) -> None:
+async def test_a_rank_that_computes_where_others_wait_for_it_is_named(start: StartAgent) -> None:
     """All three are in their backward pass; one of them is busy."""
     failure = await failure_of(start("--fault=backward", "--rank=2"))
     assert failure.rank == 2 and failure.stall is not None and failure.stall.busy
@@ -93,21 +103,21 @@ SHARED = StrategyConfig(parallelism=Parallelism(tensor=2))
 
 
 @pytest.mark.more
-async def test_who_waits_in_its_forward_pass_for_a_rank_whose_storage_is_slow_is_left_alone(start: Start) -> None:
+async def test_who_waits_in_its_forward_pass_for_a_rank_whose_storage_is_slow_is_left_alone(start: StartAgent) -> None:
     agent = start("--fault=late", "--steps=60", processes=2, strategy=SHARED)
     await until(lambda: "leaving: " in agent.output, "the end", seconds=90)
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output
 
 
 @pytest.mark.more
-async def test_a_rank_that_computes_for_ever_in_a_pass_that_others_share_is_named(start: Start) -> None:
+async def test_a_rank_that_computes_for_ever_in_a_pass_that_others_share_is_named(start: StartAgent) -> None:
     failure = await failure_of(start("--fault=loops", processes=2, strategy=SHARED))
     assert failure.rank == 1 and "in loop_for_ever" in failure.message
     assert failure.stall is not None and failure.stall.busy
 
 
 @pytest.mark.more
-async def test_a_rank_whose_loader_is_stuck_is_named(start: Start) -> None:
+async def test_a_rank_whose_loader_is_stuck_is_named(start: StartAgent) -> None:
     """Without a limit of the job's own that takes a minute: the storage of the data may be slow."""
     agent = start("--loaders=1", "--pause=0.01", timeout=3.0)
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
@@ -118,14 +128,14 @@ async def test_a_rank_whose_loader_is_stuck_is_named(start: Start) -> None:
 
 
 @pytest.mark.more
-async def test_a_loader_that_is_killed_is_the_failure_of_its_rank(start: Start) -> None:
+async def test_a_loader_that_is_killed_is_the_failure_of_its_rank(start: StartAgent) -> None:
     agent = start("--loaders=1", "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
     loader = loader_of(rank_processes(agent)[1])
     os.kill(loader, signal.SIGKILL)
     await until(lambda: "failed: " in agent.output, "a failure", seconds=90)
-    assert await agent.ended() == 1, agent.output
-    failure = agent.last_words.failure
+    assert await agent.wait_for_exit() == 1, agent.output
+    failure = agent.termination_report.failure
     assert failure is not None and (failure.rank, failure.failure_class) == (1, FailureClass.CODE)
     ways = (
         f"DataLoader worker (pid {loader}) is killed by signal: Killed",
@@ -136,7 +146,7 @@ async def test_a_loader_that_is_killed_is_the_failure_of_its_rank(start: Start) 
 
 
 @pytest.mark.more
-async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: Start) -> None:
+async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: StartAgent) -> None:
     agent = start("--steps=400", "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
     rank = rank_processes(agent)[1]
@@ -144,36 +154,36 @@ async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: Start) -> None
     time.sleep(0.7)
     os.kill(rank, signal.SIGCONT)
     await until(lambda: "leaving: " in agent.output, "the end", seconds=90)
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output
 
 
 @pytest.mark.more
-async def test_after_a_hang_the_group_goes_on_from_the_memory_of_those_who_waited(start: Start, rig: Rig) -> None:
-    agent = dial(start, rig, "--fault=loops")
+async def test_after_a_hang_the_group_goes_on_from_the_memory_of_those_who_waited(start: StartAgent, rig: Rig) -> None:
+    agent = start_connected(start, rig, "--fault=loops")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
-    await until(lambda: (r := said(rig, 1)) and r.failure, "the failure", seconds=90)
-    report = said(rig, 1)
+    await until(lambda: (r := latest_report(rig, 1)) and r.failure, "the failure", seconds=90)
+    report = latest_report(rig, 1)
     assert report is not None and report.failure is not None
     assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
     rig.hub.assign(UID, assignment(2))
-    await until(lambda: (r := said(rig, 2)) and r.restore, "the next group", seconds=60)
-    report = said(rig, 2)
+    await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
+    report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
     assert (report.restore.source, report.restore.step) == ("survivor", 30)
     await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output
 
 
 @pytest.mark.more
 async def test_where_the_ranks_of_other_pods_waited_for_the_one_that_hangs_is_kept_too(
-    start: Start, rig: Rig, tmp_path: Path
+    start: StartAgent, rig: Rig, tmp_path: Path
 ) -> None:
     """Its agent ends it, and their group breaks before their own agent has anybody to blame."""
-    agents = {w: dial(start, rig, "--fault=sleeps", processes=1, worker=w) for w in "ab"}
+    agents = {w: start_connected(start, rig, "--fault=sleeps", processes=1, worker=w) for w in "ab"}
     first, second = (assignment(n, workers=2, processes=1) for n in (1, 2))
     await until(lambda: all([rig.hub.assign(pod(w).uid, first) for w in agents]), "both agents")
-    await until(lambda: (r := said(rig, 1, "b")) and r.failure, "the failure", seconds=90)
-    await until(lambda: (r := said(rig, 1, "a")) and r.failure, "its victim")
+    await until(lambda: (r := latest_report(rig, 1, "b")) and r.failure, "the failure", seconds=90)
+    await until(lambda: (r := latest_report(rig, 1, "a")) and r.failure, "its victim")
     for w in agents:
         rig.hub.assign(pod(w).uid, second)
     await until(lambda: "[agent] rank 0: waited for other ranks after step 30" in agents["a"].output, "its stacks")
@@ -184,34 +194,34 @@ async def test_where_the_ranks_of_other_pods_waited_for_the_one_that_hangs_is_ke
 
 @pytest.mark.more
 async def test_a_group_whose_culprit_cannot_be_told_is_ended_by_the_operator_and_then_it_can(
-    start: Start, rig: Rig
+    start: StartAgent, rig: Rig
 ) -> None:
     """All three are in their backward pass and seem to wait; one of them will not even hear that its group is over."""
-    agent = dial(start, rig, "--fault=deaf")
-    assert (await stall_of(rig)).step == 30
+    agent = start_connected(start, rig, "--fault=deaf")
+    assert (await wait_for_stall(rig)).step == 30
     rig.hub.assign(UID, assignment(2))
-    await until(lambda: said(rig, 2), "the next incarnation")
-    report = said(rig, 2)
+    await until(lambda: latest_report(rig, 2), "the next incarnation")
+    report = latest_report(rig, 2)
     assert report is not None and report.stall is None and not report.waiting, "what it waited for was the last group's"
-    await until(lambda: (r := said(rig, 2)) and r.failure, "the failure", seconds=60)
-    report = said(rig, 2)
+    await until(lambda: (r := latest_report(rig, 2)) and r.failure, "the failure", seconds=60)
+    report = latest_report(rig, 2)
     assert report is not None and report.failure is not None
     assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
     rig.hub.assign(UID, assignment(3))
     await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output
 
 
 @pytest.mark.more
 async def test_ranks_that_wait_for_each_other_are_shown_where_they_stood_and_go_on(
-    start: Start, rig: Rig, tmp_path: Path
+    start: StartAgent, rig: Rig, tmp_path: Path
 ) -> None:
     """They disagree on what comes next, so none of them is to blame for what an agent can see."""
-    agent = dial(start, rig, "--fault=asks")
-    assert "backward" in (await stall_of(rig)).traceback
+    agent = start_connected(start, rig, "--fault=asks")
+    assert "backward" in (await wait_for_stall(rig)).traceback
     rig.hub.assign(UID, assignment(2))
-    await until(lambda: (r := said(rig, 2)) and r.restore, "the next group", seconds=60)
-    report = said(rig, 2)
+    await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
+    report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
     assert (report.restore.source, report.restore.step) == ("survivor", 30)
     text = stacks(tmp_path)
@@ -219,4 +229,4 @@ async def test_ranks_that_wait_for_each_other_are_shown_where_they_stood_and_go_
         "the one that asks, and the two that exchange"
     )
     await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output

@@ -18,9 +18,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 from disttrain_runtime.distributed import group as groups
-from disttrain_runtime.distributed.group import Group, break_group, leave_group, take_apart
+from disttrain_runtime.distributed.group import Group, abort_group, destroy_groups, leave_group
 from disttrain_runtime.errors import PeerGoneError
-from support.harness.gloo_group import together
+from support.harness.gloo_group import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -29,13 +29,13 @@ def left_in_the_middle(meet: Any) -> list[int]:
     """Rank 1 never comes to the exchange, and lives: as when the end of an exchange was lost with a connection. gloo's destructor
     waits for it; torch's DDP calls it in the next group, in the rank's own thread."""
     group, _ = meet()
-    stays = [dist.group.WORLD] if not group.leads else []  # else its end would be rank 0's, too
-    if group.leads:
+    stays = [dist.group.WORLD] if not group.is_rank_zero else []  # else its end would be rank 0's, too
+    if group.is_rank_zero:
         dist.all_reduce(torch.zeros(1), async_op=True)
     leave_group()
     group, _ = meet()
-    take_apart()
-    return group.gather(group.rank + 10 * (1 + len(stays)))
+    destroy_groups()
+    return group.all_gather_int(group.rank + 10 * (1 + len(stays)))
 
 
 def broken_off_on_a_gpu(meet: Any) -> tuple[set[str], set[str], list[str]]:
@@ -49,10 +49,10 @@ def broken_off_on_a_gpu(meet: Any) -> tuple[set[str], set[str], list[str]]:
     dist.barrier()  # who cuts while the other one still connects breaks more than is meant
     there = {made.group_name for made in dist.distributed_c10d._world.pg_map}
     on_gpu = replace(group, device=torch.device("cuda"))
-    on_gpu.arrived()
+    on_gpu.wait_for_device()
     with patch.context() as gpu:
         gpu.setattr(torch.cuda, "is_available", lambda: True)
-        break_group(connections)
+        abort_group(connections)
     said += _complaint(on_gpu)
     leave_group()
     meet()
@@ -63,17 +63,17 @@ def broken_off_on_a_gpu(meet: Any) -> tuple[set[str], set[str], list[str]]:
 
 def _complaint(group: Group) -> list[str]:
     try:
-        group.arrived()
+        group.wait_for_device()
     except PeerGoneError as error:
         return [str(error)]
     return []
 
 
 def test_all_groups_of_a_mesh_are_aborted_and_what_was_broken_off_becomes_no_state() -> None:
-    for there, aborted, said in together(2, broken_off_on_a_gpu):
+    for there, aborted, said in run_on_ranks(2, broken_off_on_a_gpu):
         assert aborted == there and len(there) > 1
         assert said == ["an exchange between GPUs was broken off"], "and the next group is whole"
 
 
 def test_what_never_ends_in_a_group_that_was_left_holds_up_nobody_in_the_next() -> None:
-    assert together(2, left_in_the_middle) == [[10, 21], [10, 21]]
+    assert run_on_ranks(2, left_in_the_middle) == [[10, 21], [10, 21]]

@@ -15,8 +15,8 @@ pytest.importorskip("torch")
 from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Holding
-from support.harness.gloo_ranks import Ranks, digests
+from disttrain_contract.messages import GroupAborted
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -65,9 +65,9 @@ def test_a_port_that_another_program_has_is_said_and_the_next_group_meets_elsewh
         ) as ranks,
     ):
         holding(ranks, 0)
-        (held,) = ranks.told.of(Holding, 0)
+        (held,) = ranks.reports.of(GroupAborted, 0)
         assert held.failure.failure_class is FailureClass.NETWORK
         assert "address already in use" in held.failure.message.lower() and str(port) in held.failure.message
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * WORLD, ranks.output(1)
-    assert digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)

@@ -19,7 +19,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Order, encode_order
+from disttrain_contract.messages import Reconfigure, encode_reconfigure
 from support.harness.gloo_ranks import free_port, place
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -62,7 +62,7 @@ def test_a_spare_is_called_so_until_it_is_given_a_place() -> None:
     with worker(**{contract.SPARE: "1"}) as (name, line):
         becomes(name, "spare")
         there = place(3, 4) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), contract.INCARNATION: "2"}
-        line.sendall(encode_order(Order(incarnation=2, environment=there)))
+        line.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment=there)))
         becomes(name, "rank-3")
 
 

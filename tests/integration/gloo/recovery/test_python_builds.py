@@ -11,7 +11,7 @@ from tests.support.harness.agent_server import Rig
 from disttrain_contract.drill import Fault
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import PlannedDrill
 from support.harness.planner_loop import PlannerLoop
 
@@ -58,6 +58,6 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
     (drill,) = status.drills
     assert (drill.injected, drill.recovered, drill.source) == (True, True, "volume")
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
-    assert find(status.conditions, Type.FAST_RESTART) is None and "executed" not in loop.agents[0].output
+    assert find(status.conditions, ConditionType.FAST_RESTART) is None and "executed" not in loop.agents[0].output
     programs = (site / "programs").read_text()
     assert "disttrain_runtime.agent.forkserver.server" in programs

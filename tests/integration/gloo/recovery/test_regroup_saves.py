@@ -16,7 +16,14 @@ from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, hol
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.command_lines import command_line
-from support.harness.gloo_ranks import Door, Ranks, digests, until_saved, writer_of, writers_of
+from support.harness.gloo_ranks import (
+    Ranks,
+    StepGate,
+    checkpoint_digests,
+    find_writers,
+    wait_for_checkpoint,
+    wait_for_writer,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -25,11 +32,11 @@ SAVING = replace(TASK, checkpoint=CheckpointConfig(every_steps=10, asynchronous=
 
 def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> None:
     """The disk takes its time over step 10; rank 1 dies; the group goes on without waiting; step 10 is committed after all."""
-    before, dying = Door(tmp_path, 5), Door(tmp_path, 13)
+    before, dying = StepGate(tmp_path, 5), StepGate(tmp_path, 13)
     config = replace(SAVING, args=(*SAVING.args, f"--doors={tmp_path}", "--at=[5,13]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
         before.arrive()
-        writer = writer_of(ranks.processes[0].pid)
+        writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
         before.open()
         dying.arrive()
@@ -37,26 +44,26 @@ def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> No
         holding(ranks, 0, 2)
         ranks.regroup(incarnation=2)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
-        assert ranks.told.checkpoints == []
+        assert ranks.reports.checkpoints == []
         os.kill(writer, signal.SIGCONT)
         before.arrive()  # the replacement counts its own steps: two are left to step 20
-        until_saved(tmp_path / "job", 10)
-        assert writers_of(ranks.processes[0].pid) == [writer], "the leader kept its process"
+        wait_for_checkpoint(tmp_path / "job", 10)
+        assert find_writers(ranks.processes[0].pid) == [writer], "the leader kept its process"
         before.open()
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert ranks.told.of(CheckpointProblem) == []
-    assert [(c.step, c.incarnation) for c in ranks.told.checkpoints] == [(10, 1), (20, 2), (24, 2)]
-    assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, SAVING)
+    assert ranks.reports.of(CheckpointProblem) == []
+    assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(10, 1), (20, 2), (24, 2)]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, SAVING)
 
 
 @pytest.mark.more
 def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) -> None:
     """Rank 0 dies with its save of step 10 unfinished, and its writer with it; nothing is left of either."""
-    before, dying = Door(tmp_path, 7), Door(tmp_path, 13)
+    before, dying = StepGate(tmp_path, 7), StepGate(tmp_path, 13)
     config = replace(SAVING, args=(*SAVING.args, "--norm=false", f"--doors={tmp_path}", "--at=[7,13]", "--rank=0"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
         before.arrive()
-        writer = writer_of(ranks.processes[0].pid)
+        writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
         before.open()
         dying.arrive()
@@ -67,18 +74,20 @@ def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) 
         assert not command_line(writer)
         before.open()
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert [(c.step, c.incarnation) for c in ranks.told.checkpoints] == [(20, 2), (24, 2)]
-    assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, replace(SAVING, args=(*SAVING.args, "--norm=false")))
+    assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(20, 2), (24, 2)]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(
+        tmp_path, replace(SAVING, args=(*SAVING.args, "--norm=false"))
+    )
 
 
 @pytest.mark.more
 def test_who_lives_on_waits_for_no_disk_when_another_is_told_to_stop(tmp_path: Path) -> None:
     """A pod is drained: the last step is saved by the rank that stays, beside the next group."""
-    before = Door(tmp_path, 7)
+    before = StepGate(tmp_path, 7)
     config = replace(SAVING, args=(*SAVING.args, f"--doors={tmp_path}", "--at=[7]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
         before.arrive()
-        writer = writer_of(ranks.processes[0].pid)
+        writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
         ranks.kill(1, signal.SIGTERM)
         before.open()
@@ -90,5 +99,5 @@ def test_who_lives_on_waits_for_no_disk_when_another_is_told_to_stop(tmp_path: P
         before.arrive()  # the replacement counts its own steps
         before.open()
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert ranks.told.checkpoints[0].incarnation == 1 and ranks.told.of(CheckpointProblem) == []
-    assert digests(tmp_path / "job", STEPS) == quiet(tmp_path, SAVING)
+    assert ranks.reports.checkpoints[0].incarnation == 1 and ranks.reports.of(CheckpointProblem) == []
+    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, SAVING)

@@ -17,13 +17,13 @@ from tests.support.harness.agent_server import Rig
 from disttrain_contract import env
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.trial import trial_environment
+from disttrain_runtime.agent.trial import build_trial_environment
 from disttrain_runtime.checkpoint.previous_run import check_previous_run, read_record
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import from_command_line, from_env
 from disttrain_runtime.errors import RunChangedError
 from support.harness.agents import UID, assignment
-from support.harness.gloo_ranks import Ranks, digests
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -67,46 +67,48 @@ def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place:
         shutil.rmtree(job_dir)
     before = read_files(tmp_path / place)
     ranks = run_job(job_dir, "second", build_config("--steps=8", "--noise=0.5", remote=f"file://{tmp_path}/remote"))
-    failure = ranks.told.failure(0)
+    failure = ranks.reports.failure(0)
     assert (failure.failure_class, failure.exit_code) == (FailureClass.RUN_CHANGED, 64)
     assert all(text in failure.message for text in ("[--noise=0.5]", "resume: Always", "submit --fresh"))
-    assert not ranks.told.restores and read_files(tmp_path / place) == before
+    assert not ranks.reports.restores and read_files(tmp_path / place) == before
 
 
 def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     ranks = run_job(job_dir, "second", build_config("--steps=8"))
-    assert ranks.ended_codes == [0, 0] and not ranks.told.checkpoints
-    assert ranks.told.restores[0].found_path == str(job_dir / "checkpoints/step-00000008")
-    assert ranks.told.progress.step == 8
+    assert ranks.ended_codes == [0, 0] and not ranks.reports.checkpoints
+    assert ranks.reports.restores[0].inherited_path == str(job_dir / "checkpoints/step-00000008")
+    assert ranks.reports.progress.step == 8
 
 
 def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
     first = read_record(job_dir)
     other_model = run_job(job_dir, "second", build_config("--steps=8", "--width=8", resume="Always"))
-    assert other_model.told.failure(0).failure_class is FailureClass.ENTRYPOINT and read_record(job_dir) == first
+    assert other_model.reports.failure(0).failure_class is FailureClass.ENTRYPOINT and read_record(job_dir) == first
     longer = run_job(job_dir, "third", build_config("--steps=12", resume="Always"))
-    assert (longer.told.restores[0].step, longer.told.checkpoints[-1].step) == (8, 12)
+    assert (longer.reports.restores[0].step, longer.reports.checkpoints[-1].step) == (8, 12)
     assert read_record(job_dir) == replace(first, job_uid="third", args=("--steps=12",))
 
 
 def test_never_trains_from_step_0_once(job_dir: Path, tmp_path: Path) -> None:
-    old, args = digests(job_dir, 8), ("--steps=4", "--noise=0.5")
+    old, args = checkpoint_digests(job_dir, 8), ("--steps=4", "--noise=0.5")
     fresh = build_config(*args, resume="Never", remote=f"file://{tmp_path}/remote")
-    (start,) = run_job(job_dir, "second", fresh).told.restores
+    (start,) = run_job(job_dir, "second", fresh).reports.restores
     assert (start.source, start.archive_path) == ("none", str(job_dir / "previous/before-second"))
-    assert digests(Path(start.archive_path), 8) == old and Volume(job_dir).steps() == (4,)
+    assert checkpoint_digests(Path(start.archive_path), 8) == old and Volume(job_dir).steps() == (4,)
     assert max(json.loads(line)["step"] for line in (job_dir / "metrics.jsonl").read_text().splitlines()) == 4
     run_job(tmp_path / "reference", "reference", build_config(*args))
-    assert digests(job_dir, 4) == digests(tmp_path / "reference", 4)
+    assert checkpoint_digests(job_dir, 4) == checkpoint_digests(tmp_path / "reference", 4)
     shutil.rmtree(job_dir)
-    (recovered,) = run_job(job_dir, "second", fresh, incarnation=2).told.restores
-    assert (recovered.step, recovered.source, recovered.found_path) == (4, "remote", "")
+    (recovered,) = run_job(job_dir, "second", fresh, incarnation=2).reports.restores
+    assert (recovered.step, recovered.source, recovered.inherited_path) == (4, "remote", "")
 
 
 def test_local_runs_are_checked_on_every_start(job_dir: Path) -> None:
     words = ["--entrypoint", "support.tasks.basic:build"]
     by_hand = [from_command_line([*words, "--checkpoints", str(job_dir)], {}) for _ in range(2)]
-    trials = [from_env(trial_environment([*words, "--volume", str(job_dir)]) | {env.JOB_DIR: "."}) for _ in range(2)]
+    trials = [
+        from_env(build_trial_environment([*words, "--volume", str(job_dir)]) | {env.JOB_DIR: "."}) for _ in range(2)
+    ]
     assert len({config.identity.record.job_uid for config in (*by_hand, *trials)}) == 4
     with pytest.raises(RunChangedError, match="Pass --resume Always"):
         check_previous_run(job_dir, by_hand[0].identity.record, by_hand[0].run.checkpoint.resume)
@@ -122,14 +124,14 @@ async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path,
     first = assignment(1, processes=2)
     first = replace(first, membership=replace(first.membership, image_digest="sha256:bbbb"))
     try:
-        agent.change(job="job").start()
+        agent.configure(job="job").start()
         await until(lambda: rig.hub.assign(UID, first), "the agent")
         await until(lambda: "[rank 0] RunChangedError" in agent.output, "the refusal", seconds=90)
         rig.hub.assign(UID, replace(first, stop="the job has finished"))
-        assert await agent.ended() == 64, agent.output
+        assert await agent.wait_for_exit() == 64, agent.output
     finally:
         agent.cleanup()
-    failure = agent.last_words.failure
+    failure = agent.termination_report.failure
     assert failure.failure_class is FailureClass.RUN_CHANGED
     assert "the image digest was sha256:aaaa and is now sha256:bbbb" in failure.message
     assert read_files(job_dir) == before

@@ -36,8 +36,8 @@ async def test_a_rank_without_shared_memory_says_what_it_lacks(tmp_path: Path, s
     agent = AgentProcess(tmp_path, run, volume=tmp_path / "volume").start(wrap=small(size))
     try:
         await until(lambda: "failed: " in agent.output, "a failure", seconds=90)
-        assert await agent.ended() == 1, agent.output
-        failure = agent.last_words.failure
+        assert await agent.wait_for_exit() == 1, agent.output
+        failure = agent.termination_report.failure
         assert failure is not None and failure.failure_class is FailureClass.CODE, agent.output
         assert words in failure.message, agent.output
     finally:

@@ -26,13 +26,13 @@ from disttrain_runtime.distributed import rendezvous
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.mesh import STAGE, Mesh
 from disttrain_runtime.distributed.process_group import init_default_group
-from disttrain_runtime.errors import PeerGoneError, is_victim
-from disttrain_runtime.recovery.state_transfer import give, take
+from disttrain_runtime.errors import PeerGoneError, is_peer_failure
+from disttrain_runtime.recovery.state_transfer import recv_state, send_state
 from disttrain_runtime.task import Task
 from support.cases import chosen
-from support.harness.gloo_group import together
+from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
-from support.scenarios.strategies import Meet
+from support.scenarios.strategies import JoinGroup
 from support.tasks import parallel as split_tasks
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -69,7 +69,7 @@ def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
     with Ranks(logs, config, 2, env=env) as ranks:
         codes, output = ranks.ended(), ranks.output(0) + ranks.output(1)
     assert codes == [0, 0], output
-    assert "was late" in output and ranks.told.progress.step == 6
+    assert "was late" in output and ranks.reports.progress.step == 6
 
 
 @pytest.mark.parametrize("name", chosen(STRATEGIES, "gossip", "1f1b"))
@@ -82,24 +82,24 @@ def test_gossip_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
     train_with_late_rank(tmp_path, "gossip", "--delay", "13", "--shorten-connect", "false")
 
 
-def transfer_from_late_rank(meet: Meet) -> list[float]:
+def transfer_from_late_rank(meet: JoinGroup) -> list[float]:
     """Wait for rank 0 on every kind of group at once, in both directions."""
     rendezvous.CONNECT = CONNECT
     group, _ = meet()
-    channel, stages = group.beside(), Mesh(group, 2, 1).ranks(STAGE)
+    channel, stages = group.with_p2p_channel(), Mesh(group, 2, 1).ranks(STAGE)
     values = torch.full((3,), float(group.rank))
 
     def transfer_state() -> None:
-        if group.leads:
-            give({"model": {"weight": torch.tensor([7.0])}}, group, 1)
+        if group.is_rank_zero:
+            send_state({"model": {"weight": torch.tensor([7.0])}}, group, 1)
         else:
-            values[0] = take(group, 0)["model"]["weight"][0]
+            values[0] = recv_state(group, 0)["model"]["weight"][0]
 
     def exchange(over: dist.ProcessGroup | None, index: int) -> Callable[[], object]:
-        operation: Any = dist.recv if group.leads else dist.send
+        operation: Any = dist.recv if group.is_rank_zero else dist.send
         return lambda: operation(values[index : index + 1], 1 - group.rank, over, tag=index)
 
-    if group.leads:
+    if group.is_rank_zero:
         time.sleep(DELAY_SECONDS)
     with ThreadPoolExecutor(3) as pool:
         for future in [pool.submit(f) for f in (transfer_state, exchange(channel.channel, 1), exchange(stages, 2))]:
@@ -108,10 +108,10 @@ def transfer_from_late_rank(meet: Meet) -> list[float]:
 
 
 def test_state_transfer_and_subgroups_wait_for_late_rank() -> None:
-    assert together(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
+    assert run_on_ranks(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
 
 
-def reconnect_after_missing_peer(meet: Meet) -> tuple[str, list[int]]:
+def reconnect_after_missing_peer(meet: JoinGroup) -> tuple[str, list[int]]:
     """Rank 1 reaches the store but never connects. It then joins the next group as a new process would."""
     message = ""
     with pytest.MonkeyPatch.context() as patch:
@@ -129,16 +129,16 @@ def reconnect_after_missing_peer(meet: Meet) -> tuple[str, list[int]]:
             message = str(error)
     leave_group()
     group, _ = meet()
-    return message, group.gather(group.rank)
+    return message, group.all_gather_int(group.rank)
 
 
 def test_connect_gives_up_on_missing_peer_and_can_be_retried() -> None:
-    (message, ranks), _ = together(2, reconnect_after_missing_peer)
+    (message, ranks), _ = run_on_ranks(2, reconnect_after_missing_peer)
     assert "did not connect to each other within 1 s" in message
     assert ranks == [0, 1]
 
 
-def connect_late_to_cancelled_group(meet: Meet) -> tuple[bool, bool]:
+def connect_late_to_cancelled_group(meet: JoinGroup) -> tuple[bool, bool]:
     store, timeout = dist.HashStore(), rendezvous.TIMEOUT
     with pytest.raises(PeerGoneError, match="cancelled"):
         init_default_group("gloo", store, 0, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: True)
@@ -152,20 +152,20 @@ def connect_late_to_cancelled_group(meet: Meet) -> tuple[bool, bool]:
 
 
 def test_abandoned_connect_does_not_replace_next_group() -> None:
-    assert together(1, connect_late_to_cancelled_group) == [(True, True)]
+    assert run_on_ranks(1, connect_late_to_cancelled_group) == [(True, True)]
 
 
-def use_group_after_timeout(meet: Meet) -> tuple[str, bool] | None:
+def use_group_after_timeout(meet: JoinGroup) -> tuple[str, bool] | None:
     group, _ = meet()
-    channel, result = group.beside(), None
-    if group.leads:
+    channel, result = group.with_p2p_channel(), None
+    if group.is_rank_zero:
         with pytest.raises(RuntimeError, match="Timed out"):
             channel.start_receive(torch.zeros(1), 1).wait(timedelta(milliseconds=10))
         with pytest.raises(RuntimeError) as raised:
             channel.send(torch.zeros(1), 1)
-        result = str(raised.value), is_victim(raised.value)
+        result = str(raised.value), is_peer_failure(raised.value)
     return result
 
 
 def test_error_after_timeout_is_secondary_failure() -> None:
-    assert together(2, use_group_after_timeout)[0] == ("Application timeout caused pair closure", True)
+    assert run_on_ranks(2, use_group_after_timeout)[0] == ("Application timeout caused pair closure", True)

@@ -21,7 +21,7 @@ from tests.integration.gloo.recovery.test_regroup import holding
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.cases import more
-from support.harness.gloo_ranks import USER, Door, Ranks, writer_of, writers_of
+from support.harness.gloo_ranks import USER, Ranks, StepGate, find_writers, wait_for_writer
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -123,9 +123,9 @@ def quota_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 @contextmanager
 def at_the_doors(
     folder: Path, job_dir: Path, *steps: int, regroups: bool = False
-) -> Iterator[tuple[Ranks, list[Door]]]:
+) -> Iterator[tuple[Ranks, list[StepGate]]]:
     """Two ranks that wait at each of these steps until the story has done its part."""
-    doors = [Door(folder, at=step) for step in steps]
+    doors = [StepGate(folder, at=step) for step in steps]
     config = replace(TASK, args=(*TASK.args, f"--doors={folder}", f"--at={list(steps)}"))
     with Ranks(folder / "logs", config, 2, job_dir=job_dir, regroups=regroups) as ranks:
         yield ranks, doors
@@ -148,10 +148,10 @@ def test_training_goes_on_while_the_disk_is_full_and_saves_again_when_there_is_r
         with room:
             disk.make_room()
         assert ranks.ended() == [0, 0], ranks.output()
-    (problem,) = ranks.told.of(CheckpointProblem)
+    (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "DiskFull")
     assert words in problem.message and "enlarge the claim" in problem.message
-    assert [c.step for c in ranks.told.checkpoints] == [5, 15, 20, 24]
+    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
     assert sorted(p.name for p in (disk.path / "job" / "checkpoints").iterdir()) == ["step-00000020", "step-00000024"]
 
 
@@ -170,9 +170,9 @@ def test_who_leads_next_while_nothing_can_be_saved_goes_on_with_the_state_of_the
         with good:
             disk.make_room() if trouble == "full" else disk.writable()
         assert ranks.ended() == [0, 0], ranks.output()
-    assert ranks.told.restores[-1] == Restore(step=9, source="survivor")
-    assert [c.step for c in ranks.told.checkpoints] == [5, 15, 20, 24]
-    assert ranks.told.checkpoints[-1].incarnation == 2
+    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
+    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
+    assert ranks.reports.checkpoints[-1].incarnation == 2
 
 
 def test_a_quota_that_is_used_up_is_named_and_training_goes_on(tmp_path: Path, quota_disk: SmallDisk) -> None:
@@ -182,22 +182,22 @@ def test_a_quota_that_is_used_up_is_named_and_training_goes_on(tmp_path: Path, q
         with room:
             quota_disk.make_room()
         assert ranks.ended() == [0, 0], ranks.output()
-    (problem,) = ranks.told.of(CheckpointProblem)
+    (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "DiskFull")
     assert "the quota of the checkpoint volume is used up" in problem.message
-    assert [c.step for c in ranks.told.checkpoints] == [5, 15, 20, 24]
+    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
 
 
 def test_training_goes_on_when_the_process_that_writes_is_killed(tmp_path: Path) -> None:
     """As the kernel does when memory runs out: one save is lost, the next one is made by another process."""
     with at_the_doors(tmp_path, tmp_path / "job", 7) as (ranks, (door,)):
         with door:
-            assert writers_of(ranks.processes[1].pid) == [], "only the rank that leads has one"
-            os.kill(writer_of(ranks.processes[0].pid), signal.SIGKILL)
+            assert find_writers(ranks.processes[1].pid) == [], "only the rank that leads has one"
+            os.kill(wait_for_writer(ranks.processes[0].pid), signal.SIGKILL)
         assert ranks.ended() == [0, 0], ranks.output()
-    (problem,) = ranks.told.of(CheckpointProblem)
+    (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "WriterDied")
-    assert [c.step for c in ranks.told.checkpoints] == [5, 15, 20, 24]
+    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
 
 
 def test_a_result_that_cannot_be_saved_is_no_success(tmp_path: Path, disk: SmallDisk) -> None:
@@ -205,7 +205,7 @@ def test_a_result_that_cannot_be_saved_is_no_success(tmp_path: Path, disk: Small
         with full:
             disk.fill()
         assert ranks.ended()[0] == 74
-        failure = ranks.told.failure(0)
+        failure = ranks.reports.failure(0)
     assert failure.failure_class == "Storage"
     assert "training finished, but its result (step 24) could not be saved" in failure.message
     assert "goes on from step 20" in failure.message
@@ -216,7 +216,7 @@ def test_a_volume_that_becomes_read_only_is_named(tmp_path: Path, disk: SmallDis
         with door:
             disk.read_only()
         ranks.ended()
-    assert {p.reason for p in ranks.told.of(CheckpointProblem)} == {"ReadOnly"}
+    assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"ReadOnly"}
 
 
 def test_a_volume_that_is_detached_in_the_middle_is_named_and_the_result_is_no_success(
@@ -226,8 +226,8 @@ def test_a_volume_that_is_detached_in_the_middle_is_named_and_the_result_is_no_s
         with door:
             disk.vanish()
         assert ranks.ended()[0] == 74
-    assert {p.reason for p in ranks.told.of(CheckpointProblem)} == {"IOError"}
-    assert "its result (step 24) could not be saved" in ranks.told.failure(0).message
+    assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"IOError"}
+    assert "its result (step 24) could not be saved" in ranks.reports.failure(0).message
     assert list(disk.path.iterdir()) == [], "nothing is saved into the folder that was under the volume"
 
 
@@ -240,7 +240,7 @@ def test_a_volume_of_another_user_ends_the_job_early_with_the_advice(tmp_path: P
         with Ranks(tmp_path / "logs", TASK, 1, job_dir=Path(folder) / "job", env={USER: "65534"}) as ranks:
             assert ranks.ended() == [74], ranks.output()
         assert list(Path(folder).iterdir()) == []
-    message = ranks.told.failure(0).message
+    message = ranks.reports.failure(0).message
     assert "read-only" in message and "Permission denied" in message and "fsGroup" in message
 
 
@@ -258,14 +258,14 @@ def test_a_volume_that_cannot_be_written_at_the_start_ends_the_job_early(
     spoil(disk)  # type: ignore[operator]
     with Ranks(tmp_path / "logs", TASK, 2, job_dir=disk.path / "job") as ranks:
         assert ranks.ended()[0] == 74
-    failure = ranks.told.failure(0)
+    failure = ranks.reports.failure(0)
     assert failure.failure_class == "Storage"
     assert words in failure.message
-    assert ranks.told.failure(1).failure_class == "Network", "the other rank is only a victim"
+    assert ranks.reports.failure(1).failure_class == "Network", "the other rank is only a victim"
 
 
 def test_a_volume_that_is_no_directory_ends_the_job_early(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("a file")
     with Ranks(tmp_path / "logs", TASK, 1, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [74]
-    assert "check the storage behind the claim" in ranks.told.failure(0).message
+    assert "check the storage behind the claim" in ranks.reports.failure(0).message

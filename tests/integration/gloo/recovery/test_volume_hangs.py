@@ -22,7 +22,7 @@ from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.paths import METRICS
 from disttrain_runtime.metrics.history import decode
-from support.harness.gloo_ranks import DEADLINE, Door, Ranks, until_saved
+from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -69,7 +69,7 @@ def until_one_waits_for_the_disk(ranks: Ranks) -> None:
     """A thread of rank 0."""
     end = time.monotonic() + DEADLINE
     while "D" not in (found := states(ranks.processes[0].pid)):
-        assert time.monotonic() < end, f"{found}, {ranks.told.messages}\n{ranks.stacks()}"
+        assert time.monotonic() < end, f"{found}, {ranks.reports.messages}\n{ranks.stacks()}"
         time.sleep(0.005)
 
 
@@ -77,7 +77,7 @@ def until_one_waits_for_the_disk(ranks: Ranks) -> None:
 def hanging(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
     """The disk hangs in step 7; a thread of rank 0, which writes the lines of the metrics, waits for it.
     `later`: steps with a door of their own."""
-    door = Door(folder, at=7)
+    door = StepGate(folder, at=7)
     config = replace(
         TASK, args=(*TASK.args, "--norm=false", f"--doors={folder}", f"--at={[7, *later]}"),
         checkpoint=CheckpointConfig(every_steps=5, keep=2),
@@ -85,7 +85,9 @@ def hanging(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
     with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", regroups=True) as ranks:
         try:
             with door:
-                until_saved(disk.path / "job", 5)  # or its writer would be caught with the fence, and rank 0 behind it
+                wait_for_checkpoint(
+                    disk.path / "job", 5
+                )  # or its writer would be caught with the fence, and rank 0 behind it
                 disk.freeze()
             until_one_waits_for_the_disk(ranks)
             yield ranks
@@ -102,14 +104,14 @@ def steps_with_a_line(disk: HangingDisk) -> list[int]:
 def test_training_goes_on_while_the_volume_hangs_and_saves_again_when_it_answers(
     tmp_path: Path, disk: HangingDisk
 ) -> None:
-    second = Door(tmp_path, at=18)
+    second = StepGate(tmp_path, at=18)
     with hanging(tmp_path, disk, 18) as ranks:
         second.arrive()  # eleven steps on, two saves of which could not be made
         assert not (disk.path / "job" / "checkpoints" / "step-00000010").exists()
         disk.thaw()
         second.open()
         assert ranks.ended() == [0, 0], ranks.output()
-    assert [c.step for c in ranks.told.checkpoints][-1] == 24
+    assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert steps_with_a_line(disk) == list(range(1, 25)), "none is missing, none is there twice"
 
 
@@ -117,7 +119,7 @@ def test_training_goes_on_while_the_volume_hangs_and_saves_again_when_it_answers
 def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the_other_goes_on(
     tmp_path: Path, disk: HangingDisk
 ) -> None:
-    second = Door(tmp_path, at=9)
+    second = StepGate(tmp_path, at=9)
     with hanging(tmp_path, disk, 9) as ranks:
         second.arrive()
         rank = ranks.processes[0]
@@ -130,24 +132,24 @@ def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the
         holding(ranks, 1)
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(1)
-    assert ranks.told.restores[-1] == Restore(step=9, source="survivor")
-    assert [c.step for c in ranks.told.checkpoints][-1] == 24
+    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
+    assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert steps_with_a_line(disk) == list(range(1, 25)), "also those that rank 0 died with before it had written them"
 
 
 @pytest.mark.more
 def test_a_recovery_does_not_wait_for_a_volume_that_hangs(tmp_path: Path, disk: HangingDisk) -> None:
-    second = Door(tmp_path, at=9)
+    second = StepGate(tmp_path, at=9)
     with hanging(tmp_path, disk, 9) as ranks:
         with second:
             ranks.kill(1)
         holding(ranks, 0)
         ranks.regroup(incarnation=2)
-        with Door(tmp_path, at=7):  # the replacement has made seven steps
+        with StepGate(tmp_path, at=7):  # the replacement has made seven steps
             disk.thaw()
         with second:
             pass
         assert ranks.ended() == [0, 0], ranks.output(0)
-    assert ranks.told.restores[-1].source == "survivor"
-    assert [c.step for c in ranks.told.checkpoints][-1] == 24
+    assert ranks.reports.restores[-1].source == "survivor"
+    assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert steps_with_a_line(disk) == list(range(1, 25))

@@ -47,14 +47,14 @@ async def trained(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
     folder.mkdir()
     agent = AgentProcess(folder, TASK, volume=folder / "volume").start(before=before)
     try:
-        ended: Callable[[], bool] = lambda: agent.last_words_file.stat().st_size > 0  # noqa: E731
+        ended: Callable[[], bool] = lambda: agent.termination_log.stat().st_size > 0  # noqa: E731
         for _ in range(8):  # imports of torch on a busy machine
             try:
                 await until(ended)
                 break
             except AssertionError:
                 continue
-        assert await agent.ended() == 0, agent.output
+        assert await agent.wait_for_exit() == 0, agent.output
     finally:
         agent.cleanup()
     steps = sorted((folder / "volume/mnist/checkpoints").glob("step-*/*.safetensors"))

@@ -17,7 +17,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_contract.combinations import complaints
+from disttrain_contract.combinations import validation_errors
 from disttrain_contract.strategy import METHODS, Compression, Parallelism, Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.strategies import make_strategy
@@ -96,7 +96,7 @@ def test_what_its_class_knows_nothing_of_is_refused_and_no_other_method_takes_it
     chosen: dict[str, Any], says: str
 ) -> None:
     """Cut models, for one, have classes of their own, which would take an unknown method for model averaging."""
-    (said,) = complaints(StrategyConfig(synchronization=Synchronization(method="oneMessage"), **chosen))
+    (said,) = validation_errors(StrategyConfig(synchronization=Synchronization(method="oneMessage"), **chosen))
     assert says in said
 
 

@@ -13,7 +13,7 @@ import torch
 from tests.integration.gloo.recovery.test_group_training import PLAIN, TASK, run, weights
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.strategies.precision import KEY, Precision
+from disttrain_runtime.strategies.precision import SCALER_KEY, Precision
 from support.cases import more
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -61,13 +61,13 @@ def test_half_the_width_trains_in_parameters_of_full_width(tmp_path: Path) -> No
 def test_a_step_that_overflows_is_left_out_and_the_scale_is_part_of_the_state() -> None:
     weight = torch.nn.Parameter(torch.ones(2))
     optimizer, precision = torch.optim.SGD([weight], lr=0.1), Precision("fp16", torch.device("cpu"))
-    precision.scaled((weight * torch.tensor([1.0, float("inf")])).sum()).backward()
-    precision.update(optimizer, None, [weight])
+    precision.scale_loss((weight * torch.tensor([1.0, float("inf")])).sum()).backward()
+    precision.step_optimizer(optimizer, None, [weight])
     assert weight.tolist() == [1.0, 1.0]
-    halved = precision.state()[KEY]["scale"]
+    halved = precision.state_dict()[SCALER_KEY]["scale"]
     other = Precision("fp16", torch.device("cpu"))
-    assert halved < other.state()[KEY]["scale"]
-    other.load(precision.state())
+    assert halved < other.state_dict()[SCALER_KEY]["scale"]
+    other.load_state_dict(precision.state_dict())
     optimizer.zero_grad()
     other.scaled(weight.sum()).backward()
     other.update(optimizer, None, [weight])

@@ -17,12 +17,12 @@ from tests.integration.gloo.strategies.test_pipeline import STEPS, run
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from support.cases import more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests
-from support.scenarios.local_sgd import config, weights, with_door
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from support.scenarios.local_sgd import config, weights, with_pause
 from support.scenarios.meshes import STEPS as MESH_STEPS
-from support.scenarios.meshes import SingleProcess, Way, shared_by_neighbours, trained, trained_with_slow_ring
-from support.scenarios.strategies import bytes_per_step, each
+from support.scenarios.meshes import MeshCase, ReferenceTrainer, shared_by_neighbours, trained, trained_with_slow_ring
+from support.scenarios.strategies import measure_bytes_per_step, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -35,8 +35,8 @@ METHODS = {
     "modelAveraging": Synchronization(method="modelAveraging", every_steps=3, synchronous_steps=1),
     "diLoCo": Synchronization(method="diLoCo", every_steps=3),
     "fragments": Synchronization(method="diLoCo", every_steps=6, fragments=2),
-    "gossip": Synchronization(method="gossip", every_steps=1, meet_every_steps=6),
-    "asyncRing": Synchronization(method="asyncRing", every_steps=1, max_staleness=2, meet_every_steps=6),
+    "gossip": Synchronization(method="gossip", every_steps=1, global_sync_every_steps=6),
+    "asyncRing": Synchronization(method="asyncRing", every_steps=1, max_staleness=2, global_sync_every_steps=6),
 }
 TURNS = {"roundRobin": Synchronization(method="roundRobin", every_steps=3)}
 """Replicas of several ranks come together more often than single ones: another training."""
@@ -46,9 +46,9 @@ UNEVEN = 33, 16
 """Samples, and how many in a batch: the last one of an epoch has one, and leaves a replica none."""
 
 
-def way(cut: str, method: str, **more: object) -> Way:
+def way(cut: str, method: str, **more: object) -> MeshCase:
     strategy = StrategyConfig(parallelism=CUTS[cut], synchronization=(METHODS | TURNS)[method], **more)  # type: ignore[arg-type]
-    return Way(4, strategy, *UNEVEN, per_worker=2)
+    return MeshCase(4, strategy, *UNEVEN, per_worker=2)
 
 
 @pytest.mark.more
@@ -56,9 +56,11 @@ def way(cut: str, method: str, **more: object) -> Way:
 def test_two_replicas_of_two_ranks_train_what_two_ranks_train(method: str) -> None:
     """Each with a whole model. Seven steps, which meet after 3, 6 and 7, and move weights by some 0.05. Where a gradient is next to nothing, Adam
     makes a step of what rounding leaves."""
-    whole = Way(2, StrategyConfig(synchronization=METHODS[method], max_grad_norm=0.5), *UNEVEN)
-    expected, _ = together(2, trained_with_slow_ring, whole)
-    found, *_ = together(4, each, {cut: way(cut, method, max_grad_norm=0.5) for cut in CUTS}, trained_with_slow_ring)
+    whole = MeshCase(2, StrategyConfig(synchronization=METHODS[method], max_grad_norm=0.5), *UNEVEN)
+    expected, _ = run_on_ranks(2, trained_with_slow_ring, whole)
+    found, *_ = run_on_ranks(
+        4, run_each, {cut: way(cut, method, max_grad_norm=0.5) for cut in CUTS}, trained_with_slow_ring
+    )
     for cut in CUTS:
         for name, value in expected.items():
             torch.testing.assert_close(
@@ -74,15 +76,15 @@ def test_two_replicas_of_two_ranks_train_what_two_ranks_train(method: str) -> No
 def test_in_turns_each_replica_tells_what_it_has_learnt_and_in_the_last_one_all_do() -> None:
     """Every second step, three replicas: the first, the second, then all; and all at the end."""
     turns = Synchronization(method="roundRobin", every_steps=2)
-    chosen = Way(6, StrategyConfig(parallelism=CUTS["tensor"], synchronization=turns), *UNEVEN)
-    found, *_ = together(6, trained, chosen)
+    chosen = MeshCase(6, StrategyConfig(parallelism=CUTS["tensor"], synchronization=turns), *UNEVEN)
+    found, *_ = run_on_ranks(6, trained, chosen)
     for name, value in in_turns(chosen, replicas=3, every=2).items():
         torch.testing.assert_close(torch.tensor(found[name]), value, rtol=5e-4, atol=5e-4)
 
 
-def in_turns(way: Way, replicas: int, every: int) -> dict[str, torch.Tensor]:
+def in_turns(way: MeshCase, replicas: int, every: int) -> dict[str, torch.Tensor]:
     """The formula, plainly: x_r = c + what r has learnt since its last turn, and c ← c + w_r (x_r - c) in its turn."""
-    group = [SingleProcess(way, r, replicas) for r in range(replicas)]
+    group = [ReferenceTrainer(way, r, replicas) for r in range(replicas)]
     common, untold = group[0].values(), [0] * replicas
     total = [0] * replicas
     for step in range(MESH_STEPS):
@@ -109,7 +111,7 @@ def test_a_death_between_two_meetings_costs_no_bit(tmp_path: Path, cut: str, cal
     chosen = replace(SPLIT, strategy=way(cut, "modelAveraging").config)
     run(tmp_path, "quiet", chosen, 4, env=TWO)
     loses_a_rank_and_goes_on(tmp_path, chosen, call)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -151,13 +153,13 @@ def test_di_lo_co_goes_on_from_the_volume_with_its_outer_momentum(tmp_path: Path
     chosen = config("diLoCo", "--optimizer=sgd", save=4, every_steps=4, fragments=fragments)
     chosen = replace(chosen, strategy=replace(chosen.strategy, parallelism=CUTS["tensor"]))
     run(tmp_path, "quiet", chosen, 4)
-    door = Door(tmp_path, 13)
-    with Ranks(tmp_path / "logs", with_door(chosen, tmp_path, 13), 4, job_dir=tmp_path / "job") as ranks:
+    door = StepGate(tmp_path, 13)
+    with Ranks(tmp_path / "logs", with_pause(chosen, tmp_path, 13), 4, job_dir=tmp_path / "job") as ranks:
         door.arrive()
         ranks.kill(1)
         ranks.ended()
-    assert run(tmp_path, "job", chosen, 4, incarnation=2).told.restores[0].step == 12
-    assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
+    assert run(tmp_path, "job", chosen, 4, incarnation=2).reports.restores[0].step == 12
+    assert checkpoint_digests(tmp_path / "job", 22) == checkpoint_digests(tmp_path / "quiet", 22)
 
 
 @pytest.mark.more
@@ -173,8 +175,8 @@ def test_compressed_changes_that_say_nearly_all_train_the_same(cut: str, method:
         "powerSGD": Compression(method="powerSGD", rank=24),
         "bf16": Compression(method="bf16"),
     }
-    found, *_ = together(
-        4, each, {name: replace(way(cut, method, compression=c), rounded=True) for name, c in how.items()}, trained
+    found, *_ = run_on_ranks(
+        4, run_each, {name: replace(way(cut, method, compression=c), rounded=True) for name, c in how.items()}, trained
     )
     for name, model in found.items():
         near = 4e-3 if name == "bf16" else 5e-4
@@ -193,9 +195,9 @@ def test_compressed_changes_that_say_nearly_all_train_the_same(cut: str, method:
 def test_compressed_averaging_of_a_cut_model_trains_what_that_of_whole_ones_trains(cut: str) -> None:
     """Changes are averaged, moments stay at home; the first step is synchronous."""
     every = Compression(method="topK", ratio=1.0)
-    whole = Way(2, StrategyConfig(synchronization=METHODS["modelAveraging"], compression=every), *UNEVEN)
-    expected, _ = together(2, trained, whole)
-    found, *_ = together(4, trained, way(cut, "modelAveraging", compression=every))
+    whole = MeshCase(2, StrategyConfig(synchronization=METHODS["modelAveraging"], compression=every), *UNEVEN)
+    expected, _ = run_on_ranks(2, trained, whole)
+    found, *_ = run_on_ranks(4, trained, way(cut, "modelAveraging", compression=every))
     torch.testing.assert_close(row_of(found), row_of(expected), rtol=5e-4, atol=5e-4)
 
 
@@ -209,9 +211,9 @@ def test_two_pipelines_of_workers_train_what_two_ranks_train(method: str) -> Non
     """`shard: hybrid`: each stage is cut over two ranks. What goes from one pipeline to the other is compressed, and loses nothing."""
     every, chosen = Compression(method="topK", ratio=1.0), METHODS.get(method, Synchronization())
     whole = StrategyConfig(synchronization=chosen, compression=every, max_grad_norm=0.5)
-    expected, _ = together(2, trained, Way(2, whole, 24, 8))
+    expected, _ = run_on_ranks(2, trained, MeshCase(2, whole, 24, 8))
     cut = replace(whole, parallelism=replace(CUTS["pipeline"], shard="hybrid", microbatches=2))
-    found, *_ = together(8, trained, Way(8, cut, 24, 8, per_worker=2))
+    found, *_ = run_on_ranks(8, trained, MeshCase(8, cut, 24, 8, per_worker=2))
     torch.testing.assert_close(row_of(found), row_of(expected), rtol=5e-4, atol=5e-4)
 
 
@@ -234,7 +236,7 @@ def test_compressed_progress_that_says_nearly_all_trains_the_same(cut: str, meth
         "rounded": True,
     }  # a replica without samples says nothing, and would keep its momentum's steps
     ways = {name: replace(way(cut, method, compression=c), **even) for name, c in how.items()}
-    found, *_ = together(4, each, ways, trained_with_slow_ring)
+    found, *_ = run_on_ranks(4, run_each, ways, trained_with_slow_ring)
     expected = torch.cat([torch.tensor(v).flatten() for v in found.pop("full").values()])
     away = {
         name: float((torch.cat([torch.tensor(v).flatten() for v in w.values()]) - expected).abs().max())
@@ -249,7 +251,7 @@ def test_compressed_progress_that_says_nearly_all_trains_the_same(cut: str, meth
 @pytest.mark.parametrize("compression", [Compression(), Compression(method="topK", ratio=0.2)])
 def test_the_ranks_of_a_replica_take_a_round_in_together(compression: Compression) -> None:
     """Though each of them hears of it at another time: else what both hold of the model would not stay alike."""
-    found = together(4, shared_by_neighbours, way("tensor", "asyncRing", compression=compression))
+    found = run_on_ranks(4, shared_by_neighbours, way("tensor", "asyncRing", compression=compression))
     assert found[0] == found[1] and found[2] == found[3]
     assert found[0] != found[2], "between two meetings replicas differ"
 
@@ -275,7 +277,9 @@ def test_between_two_meetings_replicas_exchange_nothing() -> None:
             compression=Compression(method="bf16", error_feedback=False),
         ),
     }
-    sent = together(4, each, configs, bytes_per_step, {"width": width, "batch_size": 8, "samples": 48}, 8)
+    sent = run_on_ranks(
+        4, run_each, configs, measure_bytes_per_step, {"width": width, "batch_size": 8, "samples": 48}, 8
+    )
     always, rarely, half = (sum(by_rank[name] for by_rank in sent) / 4 for name in configs)
     held = (12 + 1 + 2) * width / 2 * 4
     assert always - rarely == pytest.approx(held * (1 - 1 / every), rel=0.02)

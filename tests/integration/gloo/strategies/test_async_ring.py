@@ -16,7 +16,7 @@ import torch
 from disttrain_contract.messages import Progress
 from support.cases import more
 from support.scenarios.local_sgd import SLOW_RING, STEPS, config, run, weights
-from support.tasks.local_sgd import Replicas
+from support.tasks.local_sgd import SimulatedReplicas
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -25,7 +25,7 @@ def expected(
     world: int,
     every: int,
     staleness: int,
-    meet: int,
+    join_group: int,
     told: Callable[[torch.Tensor], torch.Tensor] | None = None,
 ) -> torch.Tensor:
     """The formula, plainly, for a ring in which every round takes as long as is allowed.
@@ -40,8 +40,8 @@ def expected(
             ring.begin(finished)
         while ring.rounds and finished - ring.rounds[0][0] >= staleness:
             ring.end()
-        if finished % meet == 0 or finished == STEPS:
-            ring.meet(finished)
+        if finished % join_group == 0 or finished == STEPS:
+            ring.synchronize(finished)
     return ring.common
 
 
@@ -49,7 +49,7 @@ class Ring:
     """What goes round."""
 
     def __init__(self, world: int, told: Callable[[torch.Tensor], torch.Tensor] | None) -> None:
-        self.group, self.told = Replicas(world), told
+        self.group, self.told = SimulatedReplicas(world), told
         self.common = self.group.parameters(0)
         self.rounds: list[tuple[int, list[torch.Tensor], np.ndarray]] = []
         self.since = np.zeros((world, 2))
@@ -75,7 +75,7 @@ class Ring:
         for rank, own in enumerate(learnt):
             self.group.put(rank, self.group.parameters(rank) + all_ - own)
 
-    def meet(self, finished: int) -> None:
+    def synchronize(self, finished: int) -> None:
         if self.told is not None:
             self.since += self.group.counts
             self.rounds.append((finished, self.learnt(), self.since[:, 0] / self.since[:, 1]))
@@ -91,20 +91,20 @@ class Ring:
 def test_without_staleness_it_is_the_averaging_of_progress_in_every_step(
     tmp_path: Path, world: int, accumulate: int
 ) -> None:
-    run(tmp_path, "job", config("asyncRing", accumulate=accumulate, max_staleness=0, meet_every_steps=7), world)
+    run(tmp_path, "job", config("asyncRing", accumulate=accumulate, max_staleness=0, global_sync_every_steps=7), world)
     torch.testing.assert_close(weights(tmp_path, "job"), expected(world, 1, 0, 7), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize(("every", "staleness"), [(1, 3), (2, 4)])
 def test_rounds_that_overlap_count_once(tmp_path: Path, every: int, staleness: int) -> None:
     """Rounds are made to take exactly as long as is allowed: then the result is the formula's."""
-    chosen = config("asyncRing", every_steps=every, max_staleness=staleness, meet_every_steps=11)
+    chosen = config("asyncRing", every_steps=every, max_staleness=staleness, global_sync_every_steps=11)
     run(tmp_path, "job", replace(chosen, entrypoint=SLOW_RING))
     torch.testing.assert_close(weights(tmp_path, "job"), expected(3, every, staleness, 11), rtol=1e-4, atol=1e-5)
 
 
 def test_staleness_is_measured_and_bounded(tmp_path: Path) -> None:
-    told = run(tmp_path, "job", config("asyncRing", max_staleness=2, meet_every_steps=5)).told
+    told = run(tmp_path, "job", config("asyncRing", max_staleness=2, global_sync_every_steps=5)).reports
     seen = [p.metrics for p in told.of(Progress) if "staleness" in p.metrics]
     assert seen
     assert all(0 <= m["staleness"] <= m["maxStaleness"] <= 2 and 0 <= m["waits"] <= 1 for m in seen)

@@ -13,7 +13,13 @@ from hypothesis import strategies as st
 
 from disttrain_runtime.distributed.mesh import spot_of
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.strategies.parallel.pipeline.balance import CHUNKS, Run, balanced, explicit, home
+from disttrain_runtime.strategies.parallel.pipeline.partition import (
+    VIRTUAL_STAGES_PER_RANK,
+    LayerRange,
+    get_stage_rank,
+    partition_by_cost,
+    partition_by_names,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -22,9 +28,9 @@ pytestmark = pytest.mark.torch
 def test_no_other_cut_has_a_cheaper_dearest_run(costs: list[int], parts: int) -> None:
     if parts > len(costs):
         with pytest.raises(EntrypointError, match="fewer stages"):
-            balanced(costs, parts, "1f1b")
+            partition_by_cost(costs, parts, "1f1b")
         return
-    runs = balanced(costs, parts, "1f1b")
+    runs = partition_by_cost(costs, parts, "1f1b")
     assert [a for a, _ in runs][1:] == [b for _, b in runs][:-1]
     assert (runs[0][0], runs[-1][1], len(runs)) == (0, len(costs), parts)
     assert all(a < b for a, b in runs)
@@ -43,22 +49,22 @@ def test_with_two_runs_a_rank_no_other_cut_of_a_models_blocks_has_a_cheaper_dear
         costs = [first, *[1] * blocks, last]
         every = ([0, *cut, len(costs)] for cut in combinations(range(1, len(costs)), 2 * stages - 1))
         cheapest = min(dearest_rank(costs, list(pairwise(ends)), stages, schedule) for ends in every)
-        runs = balanced(costs, stages, schedule)
+        runs = partition_by_cost(costs, stages, schedule)
         assert len(runs) == 2 * stages and all(a < b for a, b in runs)
         assert dearest_rank(costs, runs, stages, schedule) == cheapest, costs
 
 
-def dearest_rank(costs: list[int], runs: list[Run], stages: int, schedule: str) -> int:
+def dearest_rank(costs: list[int], runs: list[LayerRange], stages: int, schedule: str) -> int:
     ranks = [0] * stages
     for chunk, (first, end) in enumerate(runs):
-        ranks[home(chunk, stages, schedule)] += sum(costs[first:end])
+        ranks[get_stage_rank(chunk, stages, schedule)] += sum(costs[first:end])
     return max(ranks)
 
 
-@given(st.integers(1, 5), st.sampled_from(sorted(CHUNKS)))
+@given(st.integers(1, 5), st.sampled_from(sorted(VIRTUAL_STAGES_PER_RANK)))
 def test_every_stage_gets_equally_many_runs(stages: int, schedule: str) -> None:
-    homes = [home(chunk, stages, schedule) for chunk in range(CHUNKS[schedule] * stages)]
-    assert sorted(homes) == sorted(list(range(stages)) * CHUNKS[schedule])
+    homes = [get_stage_rank(chunk, stages, schedule) for chunk in range(VIRTUAL_STAGES_PER_RANK[schedule] * stages)]
+    assert sorted(homes) == sorted(list(range(stages)) * VIRTUAL_STAGES_PER_RANK[schedule])
     if schedule == "zeroBubble":
         assert homes == homes[::-1], "a V: the last run is where the first one is"
 
@@ -90,8 +96,8 @@ def test_a_stage_that_is_cut_lies_in_one_worker(copies: int, stages: int, cut: i
 )
 def test_a_cut_that_cannot_be_made_is_refused(begins: list[str], says: str) -> None:
     with pytest.raises(EntrypointError, match=says):
-        explicit(["a", "b", "c"], begins, 2)
+        partition_by_names(["a", "b", "c"], begins, 2)
 
 
 def test_a_cut_by_name() -> None:
-    assert explicit(["a", "b", "c"], ["c"], 2) == [(0, 2), (2, 3)]
+    assert partition_by_names(["a", "b", "c"], ["c"], 2) == [(0, 2), (2, 3)]

@@ -14,7 +14,7 @@ import torch
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies.sync import diloco as di_lo_co
 from disttrain_runtime.strategies.sync.diloco import DiLoCo
 from disttrain_runtime.strategies.sync.global_params import CommonModel
@@ -46,14 +46,14 @@ KINDS = {
 
 @pytest.fixture(autouse=True)
 def group() -> Iterator[None]:
-    with alone():
+    with single_rank_group():
         yield
 
 
 def batches(steps: int) -> list[Batch]:
     task = build()
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
-    return list(training_batches(task, order, (order.share(s, 0, 1) for s in range(steps)), CPU))
+    return list(training_batches(task, order, (order.batch_slice(s, 0, 1) for s in range(steps)), CPU))
 
 
 def made(kind: str, steps: int = 22) -> CommonModel:
@@ -61,7 +61,7 @@ def made(kind: str, steps: int = 22) -> CommonModel:
     torch.manual_seed(0)
     found = technique(build(steps), StrategyConfig(synchronization=Synchronization(**chosen)), CPU)
     found.join(Group(0, 1, CPU))
-    found.equalise()
+    found.broadcast_initial_state()
     return found
 
 
@@ -90,7 +90,7 @@ def test_it_comes_to_the_same_as_if_it_had_seen_the_end_of_the_exchange(
     with pytest.raises(ConnectionError):
         behind.step(last)
     assert not all(torch.equal(a, b) for a, b in zip(ahead.live, behind.live, strict=True))
-    behind.load(ahead.state())
+    behind.load_state_dict(ahead.state_dict())
     for a, b in zip(values(ahead), values(behind), strict=True):
         torch.testing.assert_close(a, b, rtol=1e-6, atol=1e-6)
     assert ahead.untold == behind.untold
@@ -104,7 +104,7 @@ def test_undone_it_is_as_at_the_last_meeting(kind: str) -> None:
     met, untold = [v.detach().clone() for v in values(strategy)], [astuple(s) for s in strategy.untold]
     strategy.step(batches(5)[-1])
     assert not all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
-    strategy.undo()
+    strategy.rollback()
     assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
     assert [astuple(s) for s in strategy.untold] == untold
 
@@ -114,7 +114,7 @@ def test_an_exchange_of_which_nothing_came_may_break_off_again(kind: str, monkey
     """Between GPUs that shows when the new common model is made already."""
     strategy = made(kind)
     *before, last = batches(4)
-    since = max(step for step in range(4) if not step or strategy.meets(step))
+    since = max(step for step in range(4) if not step or strategy.is_sync_step(step))
     for batch in before[:since]:
         strategy.step(batch)
     met = [v.detach().clone() for v in values(strategy)]
@@ -126,26 +126,26 @@ def test_an_exchange_of_which_nothing_came_may_break_off_again(kind: str, monkey
         with pytest.raises(ConnectionError):
             strategy.step(last)
         strategy.join(Group(0, 1, CPU))
-        strategy.undo()
+        strategy.rollback()
         assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
 
 
-@pytest.mark.parametrize("broken_off", range(12))
+@pytest.mark.parametrize("aborted_step", range(12))
 def test_fragments_go_back_to_their_last_meeting_from_wherever_they_are(
-    broken_off: int, monkeypatch: pytest.MonkeyPatch
+    aborted_step: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind the exchange of this step. In the last one fragments have a second turn."""
     quiet, strategy, steps = made("a fragment", 12), made("a fragment", 12), batches(12)
     for batch in steps:
         quiet.step(batch)
-    for batch in steps[:broken_off]:
+    for batch in steps[:aborted_step]:
         strategy.step(batch)
     with monkeypatch.context() as patch, suppress(ConnectionError):
         whole = strategy.come_together
         patch.setattr(strategy, "come_together", lambda: broken(whole()))
-        strategy.step(steps[broken_off])
+        strategy.step(steps[aborted_step])
     strategy.join(Group(0, 1, CPU))
-    strategy.undo()
+    strategy.rollback()
     for batch in steps[strategy.finished :]:
         strategy.step(batch)
     assert all(torch.equal(a, b) for a, b in zip(values(quiet), values(strategy), strict=True))
@@ -156,7 +156,7 @@ def test_a_new_rank_begins_at_the_common_model(kind: str) -> None:
     old, new = made(kind), made(kind)
     for batch in batches(4):
         old.step(batch)
-    new.load(old.state())
+    new.load_state_dict(old.state_dict())
     assert all(torch.equal(a, b) for a, b in zip(old.common, new.live, strict=True))
     assert not new.optimizer.state
     assert new.optimizer.param_groups[0]["lr"] == old.optimizer.param_groups[0]["lr"] != 0.01

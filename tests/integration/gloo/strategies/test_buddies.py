@@ -14,11 +14,11 @@ import torch
 from tests.integration.gloo.strategies.test_pipeline import STEPS, TASK, piped, run, state
 
 from disttrain_contract.env import EvaluationConfig, RunConfig
-from disttrain_contract.messages import Holding, RankEvent
+from disttrain_contract.messages import GroupAborted, RankEvent
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from support.cases import more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.parallel import BROKEN, broken_off_before_its_update, some_copy
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -33,13 +33,15 @@ def cut(**how: object) -> RunConfig:
     return replace(SPLIT, strategy=replace(SPLIT.strategy, parallelism=Parallelism(**how)))  # type: ignore[arg-type]
 
 
-def stopped(folder: Path, config: RunConfig, world: int, call: int, *later: int, **more: object) -> tuple[Ranks, Door]:
+def stopped(
+    folder: Path, config: RunConfig, world: int, call: int, *later: int, **more: object
+) -> tuple[Ranks, StepGate]:
     """The group with 8 finished steps, at this call of the loss on the rank that has it; copies that were begun have arrived.
 
     That is the last one, but the first one in zeroBubble's V. The first call has number -1; a microbatch without samples makes none.
     It stops at `later` calls, too.
     """
-    door = Door(folder, call)
+    door = StepGate(folder, call)
     rank = 0 if config.strategy.parallelism.schedule == "zeroBubble" else world - 1
     config = replace(config, args=(*config.args, f"--doors={folder}", f"--at={[call, *later]}", f"--rank={rank}"))
     ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", regroups=True, **more)  # type: ignore[arg-type]
@@ -49,13 +51,13 @@ def stopped(folder: Path, config: RunConfig, world: int, call: int, *later: int,
 
 
 def went_on(ranks: Ranks) -> list[tuple[int, str]]:
-    return [(r.step, r.source) for r in ranks.told.restores]
+    return [(r.step, r.source) for r in ranks.reports.restores]
 
 
 def holding(ranks: Ranks, *who: int) -> None:
     waiting = set(who)
-    while waiting - {rank for rank, event, _ in ranks.told.messages if event is RankEvent.HOLDING}:
-        ranks.wait_for(lambda rank, body: isinstance(body, Holding))
+    while waiting - {rank for rank, event, _ in ranks.reports.messages if event is RankEvent.GROUP_ABORTED}:
+        ranks.wait_for(lambda rank, body: isinstance(body, GroupAborted))
 
 
 @pytest.mark.matrix
@@ -93,7 +95,7 @@ def test_all_go_back_to_the_last_copies_and_no_bit_is_lost(
         assert ranks.ended() == [0] * world, "\n".join(ranks.output(r) for r in range(world))
         assert [ranks.processes[r].pid for r in others] == pids
     assert went_on(ranks) == [(0, "none"), (6, "buddy")]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -108,11 +110,11 @@ def test_stages_without_replicas_wait_for_each_other_only_if_their_group_may_gro
     config = replace(config, args=("--at=7",))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
         holding(ranks, 0, 1)
-        assert [ranks.told.of(Holding, rank)[0].failure.step for rank in (0, 1)] == held
+        assert [ranks.reports.of(GroupAborted, rank)[0].failure.step for rank in (0, 1)] == held
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(0)
     assert [step for step, _ in went_on(ranks)] == [0, goes_on]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -129,7 +131,7 @@ def test_a_part_that_a_replica_holds_costs_no_step(tmp_path: Path) -> None:
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 4, ranks.output(0)
     assert went_on(ranks) == [(0, "none"), (8, "survivor")]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -152,7 +154,7 @@ def test_a_death_in_a_grid_of_three_axes_costs_no_bit(
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * world, "\n".join(ranks.output(r) for r in range(world))
     assert went_on(ranks)[-1] in [(step, source) for step in steps]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -182,7 +184,7 @@ def test_ranks_that_move_up_trade_their_parts(tmp_path: Path) -> None:
         ranks.kill(0)
         door.open()
         holding(ranks, 1, 2, 3)
-        ranks.regroup(incarnation=2, seats=(1, 2))
+        ranks.regroup(incarnation=2, members=(1, 2))
         ranks.kill(3)
         assert ranks.ended()[1:3] == [0, 0], ranks.output(1)
     assert went_on(ranks)[1] == (8, "survivor")
@@ -199,9 +201,9 @@ def test_ranks_that_share_layers_move_up_and_back_again(tmp_path: Path) -> None:
             ranks.kill(victim)
         door.open()
         holding(ranks, 2, 3)
-        ranks.regroup(incarnation=2, seats=(2, 3))
+        ranks.regroup(incarnation=2, members=(2, 3))
         ranks.wait_for(lambda _, body: getattr(body, "source", "") == "survivor")
-        ranks.regroup(incarnation=3, seats=(2, 3, 0, 1))
+        ranks.regroup(incarnation=3, members=(2, 3, 0, 1))
         assert ranks.ended() == [0] * 4, ranks.output(2)
     assert [source for _, source in went_on(ranks)] == ["none", "survivor", "survivor"]
 
@@ -233,7 +235,7 @@ def test_a_rank_and_its_buddy_die_together(tmp_path: Path) -> None:
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 3, ranks.output(2)
     assert went_on(ranks) == [(0, "none"), (5, "volume")]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -241,7 +243,7 @@ def test_a_second_death_before_new_copies_are_made(tmp_path: Path) -> None:
     """The replacement dies as soon as it has its part: its buddy still has the copy."""
     config = cut(shard="full")
     run(tmp_path, "quiet", config, 3)
-    again = Door(tmp_path, 8)
+    again = StepGate(tmp_path, 8)
     ranks, door = stopped(tmp_path, config, 3, 7, 8)
     with ranks:
         ranks.kill(1)
@@ -255,7 +257,7 @@ def test_a_second_death_before_new_copies_are_made(tmp_path: Path) -> None:
         assert ranks.ended() == [0] * 3, ranks.output(0)
     assert went_on(ranks)[0:2] == [(0, "none"), (6, "buddy")]
     assert {source for _, source in went_on(ranks)[1:]} <= {"buddy", "survivor"}
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 ALONE = Synchronization(method="modelAveraging", every_steps=3)
@@ -277,11 +279,11 @@ def test_a_rank_that_is_broken_off_before_its_update_makes_it_when_others_have(
 ) -> None:
     """All of them had what it takes, or nobody would have got so far: no step is lost, no bit differs. Also where replicas come together
     in that step only."""
-    for went_on, weights, quiet in together(4, broken_off_before_its_update, victims, synchronization, before):
+    for went_on, weights, quiet in run_on_ranks(4, broken_off_before_its_update, victims, synchronization, before):
         assert went_on == (BROKEN + 1, "survivor")
         assert weights == quiet
 
 
 def test_pods_that_differ_in_how_often_they_copy_make_no_copies() -> None:
     """`buddyEverySteps` was set to 0 between the making of the two."""
-    assert together(2, some_copy) == [False, False]
+    assert run_on_ranks(2, some_copy) == [False, False]

@@ -19,10 +19,10 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.strategies.compression import COMPRESSORS
 from support.cases import more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests
-from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, run, weights, with_door
-from support.scenarios.strategies import bytes_per_step, each, one_behind
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, run, weights, with_pause
+from support.scenarios.strategies import measure_bytes_per_step, run_each, train_with_lagging_rank
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -54,12 +54,14 @@ def test_the_model_becomes_nearly_what_it_is_without(tmp_path: Path, method: str
 @pytest.mark.more
 def test_half_the_bytes_travel() -> None:
     def of(method: str, **more: Any) -> StrategyConfig:
-        meeting = {"meet_every_steps": 12} if method == "asyncRing" else {}  # or some would still be on their way
+        meeting = (
+            {"global_sync_every_steps": 12} if method == "asyncRing" else {}
+        )  # or some would still be on their way
         return StrategyConfig(synchronization=Synchronization(method=method, every_steps=EVERY, **meeting), **more)
 
     half = Compression(method="bf16", error_feedback=False)
     configs = {(m, c.method): of(m, compression=c) for m in METHODS for c in (Compression(), half)}
-    told = together(3, each, configs, bytes_per_step, WIDE, 12)
+    told = run_on_ranks(3, run_each, configs, measure_bytes_per_step, WIDE, 12)
     for method in METHODS:
         full, less = (sum(by_rank[method, c] for by_rank in told) for c in ("none", "bf16"))
         assert less / full == pytest.approx(0.5, rel=0.03), method
@@ -96,7 +98,7 @@ def test_in_its_turn_a_rank_tells_the_largest_changes_and_keeps_the_rest(tmp_pat
 @pytest.mark.parametrize("every", [1, *more(2)])
 def test_the_largest_changes_go_round_the_ring_and_the_rest_does_before_a_meeting(tmp_path: Path, every: int) -> None:
     """The last batch of an epoch has 2 samples, so one of three ranks has none to tell of."""
-    chosen = sparse(config("asyncRing", every_steps=every, max_staleness=3, meet_every_steps=8))
+    chosen = sparse(config("asyncRing", every_steps=every, max_staleness=3, global_sync_every_steps=8))
     run(tmp_path, "job", replace(chosen, entrypoint=SLOW_RING))
     formula = test_async_ring.expected(3, every, 3, 8, told=largest)
     torch.testing.assert_close(weights(tmp_path, "job"), formula, rtol=1e-3, atol=1e-4)
@@ -111,19 +113,19 @@ def test_models_are_averaged_by_their_largest_changes(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_in_gossip_a_rank_gives_away_just_what_its_letter_says(tmp_path: Path) -> None:
-    run(tmp_path, "job", sparse(config("gossip", meet_every_steps=6)))
+    run(tmp_path, "job", sparse(config("gossip", global_sync_every_steps=6)))
     torch.testing.assert_close(weights(tmp_path, "job"), test_gossip.expected(3, 6, largest), rtol=1e-3, atol=1e-4)
 
 
 @pytest.mark.more
 def test_compressed_gossip_goes_on_from_its_last_meeting_with_the_same_bits(tmp_path: Path) -> None:
     """Plain SGD, so that the dead rank had nothing of its own. Survivor and successor must know where all have met."""
-    chosen = sparse(config("gossip", "--optimizer=sgd", meet_every_steps=4))
+    chosen = sparse(config("gossip", "--optimizer=sgd", global_sync_every_steps=4))
     run(tmp_path, "quiet", chosen)
     with killed_at_13(tmp_path, chosen) as ranks:
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 NEARLY_ALL: dict[str, dict[str, Any]] = {"powerSGD": {"rank": 24}, "topK": {"ratio": 1.0}, "bf16": {}, "fp16": {}}
@@ -150,8 +152,8 @@ def test_a_turn_that_was_missed_is_made_up_for(tmp_path: Path, method: str) -> N
     with killed_at_13(tmp_path, chosen) as ranks:
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert ranks.told.restores[-1].step == 12
-    assert ranks.told.progress.metrics["accuracy"] > 0.6
+    assert ranks.reports.restores[-1].step == 12
+    assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 
 def sparse(run: RunConfig) -> RunConfig:
@@ -162,13 +164,13 @@ def sparse(run: RunConfig) -> RunConfig:
 def test_what_was_not_told_yet_is_in_the_checkpoint(tmp_path: Path) -> None:
     chosen = sparse(config("diLoCo", save=4, every_steps=4, fragments=2))
     run(tmp_path, "quiet", chosen)
-    door = Door(tmp_path, 13)
-    with Ranks(tmp_path / "logs", with_door(chosen, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
+    door = StepGate(tmp_path, 13)
+    with Ranks(tmp_path / "logs", with_pause(chosen, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
         door.arrive()
         ranks.kill(1)
         ranks.ended()
-    assert run(tmp_path, "job", chosen, incarnation=2).told.restores[0].step == 12
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert run(tmp_path, "job", chosen, incarnation=2).reports.restores[0].step == 12
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -176,6 +178,6 @@ def test_a_rank_that_missed_the_end_of_an_exchange_remembers_what_it_has_told() 
     """All others had its message, or they would not have got so far. Step 5 ends with an exchange."""
     rare = Synchronization(method="diLoCo", every_steps=2)
     configs = {m: StrategyConfig(synchronization=rare, compression=Compression(method=m)) for m in sorted(COMPRESSORS)}
-    for found in together(3, each, configs, one_behind, 5, 12, "outer_step"):
+    for found in run_on_ranks(3, run_each, configs, train_with_lagging_rank, 5, 12, "outer_step"):
         for method, (quiet, behind) in found.items():
             assert behind == quiet, method

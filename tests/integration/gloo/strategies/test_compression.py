@@ -19,24 +19,23 @@ from tests.integration.gloo.recovery.test_regroup import lose_rank_1, quiet, sto
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Compression, StrategyConfig
-from disttrain_runtime.distributed.group import SMALL, add_up
+from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_sum
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.compression import COMPRESSORS, make_compressor, names_of
 from disttrain_runtime.strategies.compression.half import narrow
 from disttrain_runtime.strategies.compression.top_k import TopK
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.cases import chosen, more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.strategies import (
-    Meet,
-    broken_off,
-    bytes_per_step,
-    each,
-    one_behind,
+    JoinGroup,
+    build_deterministic_task,
+    measure_bytes_per_step,
     overflowing,
-    smooth,
+    run_each,
+    train_with_aborted_step,
+    train_with_lagging_rank,
     trained,
 )
 from support.tasks.basic import build
@@ -72,7 +71,7 @@ def test_the_kernel_sends_the_bytes_of_the_formula() -> None:
     """Mean over the ranks: in a ring of three, pieces are not all of one size. Parts of a batch make one exchange together."""
     configs = {method: compressed(method) for method in ("none", *ALL)}
     configs["in parts"] = replace(PLAIN, accumulate=3)
-    sent = together(3, each, configs, bytes_per_step, WIDE, 10)
+    sent = run_on_ranks(3, run_each, configs, measure_bytes_per_step, WIDE, 10)
     formulas = on_wire(3)
     for method, formula in {**formulas, "in parts": formulas["none"]}.items():
         assert sum(by_rank[method] for by_rank in sent) / 3 == pytest.approx(formula, rel=0.02), method
@@ -90,8 +89,8 @@ def test_what_keeps_nearly_all_trains_what_one_rank_trains(world: int) -> None:
         for m in tolerances
         for parts in (1, 3)
     }
-    (one,) = together(1, trained, PLAIN, {}, 15)
-    for several in together(world, each, configs, trained, {}, 15):
+    (one,) = run_on_ranks(1, trained, PLAIN, {}, 15)
+    for several in run_on_ranks(world, run_each, configs, trained, {}, 15):
         for name, weights in several.items():
             tolerance = tolerances[name.split()[0]]
             torch.testing.assert_close(
@@ -105,7 +104,7 @@ def test_what_keeps_nearly_all_trains_what_one_rank_trains(world: int) -> None:
 
 def test_replicas_stay_equal_bit_for_bit_with_accumulation_clipping_and_half_precision() -> None:
     configs = {m: compressed(m, accumulate=2, max_grad_norm=0.5, precision="bf16") for m in ALL}
-    first, *others = together(3, each, configs, trained, {}, 12)
+    first, *others = run_on_ranks(3, run_each, configs, trained, {}, 12)
     assert all(weights == first for weights in others)
     assert all(map(math.isfinite, (weight for weights in first.values() for weight in weights)))
 
@@ -119,7 +118,7 @@ def test_with_error_feedback_a_coarse_message_trains_and_without_it_trains_worse
         for m, more in coarse.items()
         for feedback in (True, False)
     }
-    found, _ = together(2, each, {"none": PLAIN, **configs}, trained, {"learning_rate": 0.01}, 100)
+    found, _ = run_on_ranks(2, run_each, {"none": PLAIN, **configs}, trained, {"learning_rate": 0.01}, 100)
     reference = torch.tensor(found["none"])
     far = {name: float((torch.tensor(weights) - reference).norm()) for name, weights in found.items()}
     for method in coarse:
@@ -127,21 +126,21 @@ def test_with_error_feedback_a_coarse_message_trains_and_without_it_trains_worse
 
 
 def test_a_step_that_is_broken_off_has_used_up_no_residual() -> None:
-    for by_method in together(2, each, {m: compressed(m) for m in ALL}, broken_off, 5, 9):
+    for by_method in run_on_ranks(2, run_each, {m: compressed(m) for m in ALL}, train_with_aborted_step, 5, 9):
         for method, (expected, found) in by_method.items():
             assert found == expected, method
 
 
 @pytest.mark.more
 def test_a_rank_that_is_given_its_peers_step_keeps_the_residual_that_it_had_in_it() -> None:
-    for by_method in together(3, each, {m: compressed(m) for m in ALL}, one_behind, 5, 9):
+    for by_method in run_on_ranks(3, run_each, {m: compressed(m) for m in ALL}, train_with_lagging_rank, 5, 9):
         for expected, found in by_method.values():
             torch.testing.assert_close(torch.tensor(found), torch.tensor(expected), rtol=1e-6, atol=1e-7)
 
 
 def test_an_overflow_leaves_the_step_out_and_the_residual_as_it_was() -> None:
     configs = {m: compressed(m, precision="fp16") for m in ALL}
-    for by_method in together(2, each, configs, overflowing, 6):
+    for by_method in run_on_ranks(2, run_each, configs, overflowing, 6):
         for method, (fell, weights_stay, residual_stays) in by_method.items():
             assert fell and weights_stay and residual_stays, method
 
@@ -159,7 +158,7 @@ def job(method: str, steps: int, *args: str, every: int = 100, feedback: bool = 
 @pytest.mark.parametrize("method", chosen(ALL, "powerSGD", "topK"))
 def test_killed_and_restored_from_the_volume_equals_never_killed_bit_for_bit(tmp_path: Path, method: str) -> None:
     """Each rank's residual is in the checkpoint."""
-    config, door = job(method, 14, "--norm=false", every=7), Door(tmp_path, 9)
+    config, door = job(method, 14, "--norm=false", every=7), StepGate(tmp_path, 9)
     stopped = replace(config, args=(*config.args, f"--doors={tmp_path}", "--at=[9]"))
     with Ranks(tmp_path / "logs", stopped, 2, job_dir=tmp_path / "job") as ranks:
         door.arrive()
@@ -168,9 +167,9 @@ def test_killed_and_restored_from_the_volume_equals_never_killed_bit_for_bit(tmp
     for folder, incarnation in (("job", 2), ("quiet", 1)):
         with Ranks(tmp_path / folder / "logs", config, 2, job_dir=tmp_path / folder, incarnation=incarnation) as ranks:
             assert ranks.ended() == [0, 0], ranks.output(0)
-        assert ranks.told.restores[-1].step == (7 if folder == "job" else 0)
-    assert digests(tmp_path / "job", 14) == digests(tmp_path / "quiet", 14)
-    assert {"rank_0.safetensors", "rank_1.safetensors"} <= digests(tmp_path / "job", 14).keys()
+        assert ranks.reports.restores[-1].step == (7 if folder == "job" else 0)
+    assert checkpoint_digests(tmp_path / "job", 14) == checkpoint_digests(tmp_path / "quiet", 14)
+    assert {"rank_0.safetensors", "rank_1.safetensors"} <= checkpoint_digests(tmp_path / "job", 14).keys()
 
 
 def test_without_error_feedback_a_killed_rank_costs_no_step_and_no_bit(tmp_path: Path) -> None:
@@ -178,8 +177,8 @@ def test_without_error_feedback_a_killed_rank_costs_no_step_and_no_bit(tmp_path:
     config = job("powerSGD", 24, feedback=False)
     ranks, _ = stopped_at(tmp_path, at=13, config=config)
     lose_rank_1(ranks)
-    assert ranks.told.restores[-1] == Restore(step=13, source="survivor")
-    assert digests(tmp_path / "job", 24) == quiet(tmp_path, config)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", 24) == quiet(tmp_path, config)
 
 
 @pytest.mark.more
@@ -191,9 +190,9 @@ def test_a_dead_ranks_replacement_begins_with_no_residual_and_training_ends_near
     config = job(method, 24)
     ranks, _ = stopped_at(tmp_path, at=13, config=config)
     lose_rank_1(ranks)
-    assert ranks.told.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     quiet(tmp_path, config)
-    reseed(0, Stream.BUILD, 0, 0)
+    reseed(0, RngStream.BUILD, 0, 0)
     begun = in_a_row(build().model.state_dict())
     found, expected = (
         in_a_row(load_file(tmp_path / name / "checkpoints" / "step-00000024" / "model.safetensors"))
@@ -212,25 +211,25 @@ def test_residuals_of_two_become_their_mean_on_each_of_three() -> None:
     compressor = make_compressor(Compression(method="sign"), names_of(torch.nn.Linear(2, 1, bias=False)))
     assert compressor is not None
     parts = [{"residual": {"weight": torch.tensor([1.0, 2.0])}}, {"residual": {"weight": torch.tensor([3.0, 0.0])}}]
-    compressor.load_own(parts, rank=2, world_size=3)
-    assert compressor.own()["residual"]["weight"].tolist() == [2.0, 1.0]
-    compressor.load_own(parts, rank=1, world_size=2)
-    assert compressor.own()["residual"]["weight"].tolist() == [3.0, 0.0]
-    compressor.load_own([], rank=0, world_size=2)
-    assert compressor.own()["residual"] == {}
+    compressor.load_rank_local_state(parts, rank=2, world_size=3)
+    assert compressor.rank_local_state()["residual"]["weight"].tolist() == [2.0, 1.0]
+    compressor.load_rank_local_state(parts, rank=1, world_size=2)
+    assert compressor.rank_local_state()["residual"]["weight"].tolist() == [3.0, 0.0]
+    compressor.load_rank_local_state([], rank=0, world_size=2)
+    assert compressor.rank_local_state()["residual"] == {}
 
 
-@pytest.mark.parametrize("bytes_", [SMALL // 4, SMALL])
+@pytest.mark.parametrize("bytes_", [SMALL_MESSAGE_BYTES // 4, SMALL_MESSAGE_BYTES])
 def test_a_sum_has_the_same_bits_on_every_rank_whichever_way_it_goes(bytes_: int) -> None:
-    one, *others = together(3, summed, bytes_ // 4)
+    one, *others = run_on_ranks(3, summed, bytes_ // 4)
     assert all(other == one for other in others)
     torch.testing.assert_close(torch.tensor(one), sum(drawn(rank, bytes_ // 4) for rank in range(3)))
 
 
-def summed(meet: Meet, count: int) -> list[float]:
-    group, _ = meet()
+def summed(join_group: JoinGroup, count: int) -> list[float]:
+    group, _ = join_group()
     values = drawn(group.rank, count)
-    add_up(values)
+    all_reduce_sum(values)
     return values.tolist()
 
 
@@ -264,14 +263,14 @@ def test_a_coarse_message_trains_what_the_formula_of_its_paper_trains(world: int
     """Through the end of an epoch, whose batch has 4 samples in place of 8; whole batches, and parts of them."""
     expected = with_feedback(world, 8, told)
     configs = {parts: StrategyConfig(compression=how, accumulate=parts) for parts in (1, 3)}
-    for found in together(world, each, configs, trained, UNTIED, 8):
+    for found in run_on_ranks(world, run_each, configs, trained, UNTIED, 8):
         for weights in found.values():
             torch.testing.assert_close(torch.tensor(weights), expected, rtol=1e-5, atol=1e-6)
 
 
 def with_feedback(world: int, steps: int, told: Any) -> torch.Tensor:
     """v = g + e, sent what is `told` of v, e ← v - what was sent; all ranks apply the mean."""
-    task = smooth(**UNTIED)
+    task = build_deterministic_task(**UNTIED)
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
     parameters = list(task.model.parameters())
     optimizer = task.optimizer(parameters)
@@ -282,7 +281,7 @@ def with_feedback(world: int, steps: int, told: Any) -> torch.Tensor:
         for p in parameters:
             p.grad = torch.zeros_like(p)
         for rank, residual in enumerate(residuals):
-            share = order.share(step, rank, world)
+            share = order.batch_slice(step, rank, world)
             inputs, targets = zip(*(task.train_data[i] for i in share.indices), strict=True)
             loss = share.weight(world) * task.loss(task.model(torch.stack(inputs)), torch.stack(targets))
             values = [g + e for g, e in zip(torch.autograd.grad(loss, parameters), residual, strict=True)]

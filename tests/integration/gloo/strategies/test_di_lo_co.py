@@ -16,7 +16,7 @@ from tests.integration.gloo.strategies.test_local_recovery import killed_at_13
 from disttrain_runtime.strategies.sync.diloco import fragments
 from support.cases import more
 from support.scenarios.local_sgd import STEPS, WORLD, config, run, weights
-from support.tasks.local_sgd import Replicas
+from support.tasks.local_sgd import SimulatedReplicas
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -37,7 +37,7 @@ def expected(
     `died`: after so many steps rank `of` has a successor, which begins at the common model. `told`: what arrives of what a rank tells; the rest
     is part of what it tells next.
     """
-    group = Replicas(world, **arguments)
+    group = SimulatedReplicas(world, **arguments)
     sizes = [p.numel() for p in group.models[0].parameters()]
     ends = np.cumsum(sizes)
     places = [slice(ends[f[0]] - sizes[f[0]], ends[f[-1]]) for f in fragments(sizes, parts)]

@@ -17,7 +17,7 @@ from disttrain_contract.messages import Progress
 from disttrain_runtime.strategies.sync.gossip import sends
 from support.cases import more
 from support.scenarios.local_sgd import STEPS, config, run, weights
-from support.tasks.local_sgd import Replicas
+from support.tasks.local_sgd import SimulatedReplicas
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -55,9 +55,9 @@ def test_pairs_are_drawn_anew() -> None:
     assert partners == [set(range(1, 8))] * 2
 
 
-def expected(world: int, meet: int, told: Callable[[torch.Tensor], torch.Tensor] | None = None) -> torch.Tensor:
+def expected(world: int, join_group: int, told: Callable[[torch.Tensor], torch.Tensor] | None = None) -> torch.Tensor:
     """The formula, plainly. `told`: what compression leaves of how far a rank has come since the last meeting."""
-    group = Replicas(world)
+    group = SimulatedReplicas(world)
     met = group.parameters(0)
     for step in range(STEPS):
         before = [group.parameters(r) for r in range(world)]
@@ -72,7 +72,7 @@ def expected(world: int, meet: int, told: Callable[[torch.Tensor], torch.Tensor]
         if told is not None:
             letters = torch.stack([told(x - met) for x in after])
             mixed = after + torch.tensor(mixing(step + 1, world)) @ letters - letters
-        if (step + 1) % meet == 0 or step + 1 == STEPS:
+        if (step + 1) % join_group == 0 or step + 1 == STEPS:
             met = mixed.mean(dim=0)
             mixed = met.expand(world, -1)
         for rank in range(world):
@@ -83,7 +83,7 @@ def expected(world: int, meet: int, told: Callable[[torch.Tensor], torch.Tensor]
 @pytest.mark.parametrize(("world", "accumulate"), [(3, 1), *more((2, 1), (4, 3))])
 def test_it_is_the_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     """The smallest batch of an epoch has two samples: a third rank has none, and its step does not count. Four are two pairs at once."""
-    told = run(tmp_path, "job", config("gossip", accumulate=accumulate, meet_every_steps=6), world).told
+    told = run(tmp_path, "job", config("gossip", accumulate=accumulate, global_sync_every_steps=6), world).reports
     torch.testing.assert_close(weights(tmp_path, "job"), expected(world, 6), rtol=1e-4, atol=2e-5)
     distance = told.progress.metrics["replicaDistance"]
     assert distance >= 0
@@ -94,7 +94,9 @@ def test_it_is_the_formula(tmp_path: Path, world: int, accumulate: int) -> None:
 @pytest.mark.more
 def test_replicas_are_the_further_apart_the_rarer_they_talk(tmp_path: Path) -> None:
     def distance(every: int) -> float:
-        told = run(tmp_path, f"every-{every}", config("gossip", every_steps=every, meet_every_steps=STEPS)).told
+        told = run(
+            tmp_path, f"every-{every}", config("gossip", every_steps=every, global_sync_every_steps=STEPS)
+        ).reports
         return told.of(Progress)[-1].metrics["replicaDistance"]
 
     assert 0 < distance(1) < distance(20)

@@ -15,8 +15,8 @@ from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.distributed.buckets import Room, pack, unpack
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.snapshot import Kept, place_of
-from support.harness.gloo_group import together
-from support.scenarios.strategies import Meet, Run, smooth
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -65,15 +65,15 @@ def test_differences_are_packed_in_the_same_memory_again_and_widened() -> None:
 
 
 def test_averages_are_what_model_averaging_goes_back_to_and_no_later_average_changes_them() -> None:
-    for same, alone in together(2, meetings, 3):
+    for same, alone in run_on_ranks(2, meetings, 3):
         assert same == [True] * 3
         assert alone
 
 
-def meetings(meet: Meet, count: int) -> tuple[list[bool], bool]:
+def meetings(join_group: JoinGroup, count: int) -> tuple[list[bool], bool]:
     """Behind each meeting, and one broken step: whether all is as it was. Whether two meetings use memory of their own."""
     config = StrategyConfig(synchronization=Synchronization(method="modelAveraging", every_steps=2))
-    run = Run(meet, config, smooth())
+    run = RankTrainer(join_group, config, build_deterministic_task())
     strategy: Any = run.strategy
     same, places = [], []
     for number in range(count):
@@ -84,7 +84,7 @@ def meetings(meet: Meet, count: int) -> tuple[list[bool], bool]:
         try:
             run.train(range(2 * number + 2, 2 * number + 4))  # breaks off in the middle of the next meeting
         except ConnectionError:
-            strategy.undo()
+            strategy.rollback()
         strategy.share_scale = average
         same.append(torch.equal(run.weights, met))
     run.done()

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.strategies.parallel.pipeline.balance import CHUNKS
+from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
 from support.cases import more
-from support.harness.gloo_group import together
-from support.scenarios.meshes import Way, drawn, one_process, trained
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.meshes import MeshCase, drawn, train_reference, trained
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -33,16 +33,16 @@ def stages(count: int, schedule: str, microbatches: int, **more: object) -> Stra
 
 
 CHOSEN = [
-    Way(8, stages(2, "1f1b", 4, tensor=2)),
-    Way(8, replace(stages(2, "1f1b", 4, tensor=2, shard="full"), activation_checkpointing=True)),
-    Way(4, stages(2, "1f1b", 2, shard="full"), 29, 8),  # the last batch has 3 samples for one replica and 2 for the other: pieces of 2, and of 1
-    Way(4, stages(2, "interleaved1f1b", 4)),
-    Way(4, stages(2, "zeroBubble", 3, tensor=2)),
-    Way(8, StrategyConfig(parallelism=Parallelism(shard="hybrid", tensor=2), max_grad_norm=0.5), per_worker=4),
-    Way(4, StrategyConfig(parallelism=Parallelism(tensor=2), accumulate=3, max_grad_norm=0.5), samples=33, batch_size=16),
-    Way(4, stages(2, "zeroBubble", 3, shard="hybrid"), per_worker=2),
-    Way(8, stages(2, "1f1b", 2, shard="hybrid"), per_worker=2),
-    Way(8, stages(2, "gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
+    MeshCase(8, stages(2, "1f1b", 4, tensor=2)),
+    MeshCase(8, replace(stages(2, "1f1b", 4, tensor=2, shard="full"), activation_checkpointing=True)),
+    MeshCase(4, stages(2, "1f1b", 2, shard="full"), 29, 8),  # the last batch has 3 samples for one replica and 2 for the other: pieces of 2, and of 1
+    MeshCase(4, stages(2, "interleaved1f1b", 4)),
+    MeshCase(4, stages(2, "zeroBubble", 3, tensor=2)),
+    MeshCase(8, StrategyConfig(parallelism=Parallelism(shard="hybrid", tensor=2), max_grad_norm=0.5), per_worker=4),
+    MeshCase(4, StrategyConfig(parallelism=Parallelism(tensor=2), accumulate=3, max_grad_norm=0.5), samples=33, batch_size=16),
+    MeshCase(4, stages(2, "zeroBubble", 3, shard="hybrid"), per_worker=2),
+    MeshCase(8, stages(2, "1f1b", 2, shard="hybrid"), per_worker=2),
+    MeshCase(8, stages(2, "gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
 ]  # fmt: skip
 
 
@@ -52,9 +52,9 @@ CHOSEN = [
     [CHOSEN[0], *CHOSEN[2:4], CHOSEN[7], *SAMPLE[::2], *more(CHOSEN[1], *CHOSEN[4:7], *CHOSEN[8:], *SAMPLE[1::2])],
     ids=lambda way: f"{way.world}-{way}",
 )
-def test_it_trains_what_one_process_trains(way: Way) -> None:
+def test_it_trains_what_one_process_trains(way: MeshCase) -> None:
     """Within what the order of additions changes in seven steps of AdamW: the tolerance of the strategies' own tests."""
-    found, *others = together(way.world, trained, way)
+    found, *others = run_on_ranks(way.world, trained, way)
     assert others == [None] * (way.world - 1), "a whole model is rank 0's alone"
     expected = reference(way.samples, way.batch_size, way.sequences, way.config.max_grad_norm)
     assert list(found) == list(expected)
@@ -67,13 +67,13 @@ def test_it_trains_what_one_process_trains(way: Way) -> None:
 @cache
 def reference(samples: int, batch_size: int, sequences: bool, limit: float | None) -> dict[str, Tensor]:
     config = StrategyConfig(max_grad_norm=limit)
-    return one_process(Way(1, config, samples, batch_size, sequences=sequences))
+    return train_reference(MeshCase(1, config, samples, batch_size, sequences=sequences))
 
 
 def test_the_sample_has_something_of_everything() -> None:
     """Or a change of what is drawn would quietly leave a whole axis out."""
     cuts = [way.config.parallelism for way in SAMPLE]
-    assert {cut.schedule for cut in cuts if cut.stages > 1} == set(CHUNKS)
+    assert {cut.schedule for cut in cuts if cut.stages > 1} == set(VIRTUAL_STAGES_PER_RANK)
     assert {cut.stages for cut in cuts} == {cut.tensor for cut in cuts} == {1, 2, 3, 4}
     assert {cut.shard for cut in cuts} == {"none", "full", "hybrid"}
     assert {bool(cut.split) for cut in cuts if cut.stages > 1} == {True, False} == {cut.sequence for cut in cuts}

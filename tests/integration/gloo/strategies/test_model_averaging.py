@@ -13,14 +13,14 @@ import torch
 from disttrain_contract.messages import Failure
 from support.cases import more
 from support.scenarios.local_sgd import STEPS, config, run, weights
-from support.tasks.local_sgd import Replicas
+from support.tasks.local_sgd import SimulatedReplicas
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
 def averaged(world: int, every: int, synchronous: int = 0, optimizer: str = "adamw") -> torch.Tensor:
     """The formula, plainly."""
-    group = Replicas(world, optimizer=optimizer)
+    group = SimulatedReplicas(world, optimizer=optimizer)
     for step in range(STEPS):
         group.step(step)
         finished = step + 1
@@ -69,7 +69,7 @@ def test_averaging_momentum_sgd_in_every_step_is_all_reduce(tmp_path: Path, accu
 def test_batch_statistics_are_averaged_too(tmp_path: Path) -> None:
     """Evaluated alike by a group and by one rank that goes on from its checkpoint."""
     norm = config("modelAveraging", "--norm=true", "--samples=48", every_steps=4)
-    first = run(tmp_path, "job", norm).told.progress
+    first = run(tmp_path, "job", norm).reports.progress
     again = run(tmp_path, "job", norm, world=1, incarnation=2)
-    assert not again.told.of(Failure)
-    assert again.told.progress.metrics["evalLoss"] == pytest.approx(first.metrics["evalLoss"], rel=1e-5)
+    assert not again.reports.of(Failure)
+    assert again.reports.progress.metrics["evalLoss"] == pytest.approx(first.metrics["evalLoss"], rel=1e-5)

@@ -24,15 +24,15 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.microbatch import cut
+from disttrain_runtime.strategies.microbatch import slice_samples
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch, to_device, training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.cases import more
-from support.harness.gloo_group import together
+from support.harness.gloo_group import run_on_ranks
 from support.scenarios.unusual_models import (
     PARTS,
     SHARD,
@@ -54,7 +54,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 @pytest.mark.more
 def test_two_ranks_with_odd_parameters() -> None:
-    one, other = together(2, of_two)
+    one, other = run_on_ranks(2, of_two)
     assert one["left out"] == other["left out"] == [2.0, 2.0, 3.0, None], "zeros are added where one pass left it out"
     steps, mean, _ = one["single number"]
     assert (steps, mean) == (1.0, pytest.approx(0.1 * 15)), "moments are averaged, steps are not"
@@ -78,7 +78,7 @@ def test_two_ranks_with_odd_parameters() -> None:
     ],
 )
 def test_they_train_the_same_model_cut_and_whole(make: Callable[[], Task], way: StrategyConfig) -> None:
-    found, _ = together(2, trained, {"whole": StrategyConfig(), "cut": way}, make)
+    found, _ = run_on_ranks(2, trained, {"whole": StrategyConfig(), "cut": way}, make)
     for name, value in found["whole"].items():
         torch.testing.assert_close(
             torch.tensor(found["cut"][name]), torch.tensor(value), msg=lambda m, n=name: f"{n}: {m}"
@@ -125,8 +125,8 @@ def test_normalised_images_need_no_second_sample_unless_all_of_them_was_pooled(
     task = replace(pooled(), model=model, train_data=data)
     strategy = make_strategy(StrategyConfig(), task, torch.device("cpu"))
     order = SampleOrder(seed=0, samples=9, batch_size=4)
-    with alone():
-        strategy.rehearse(next(training_batches(task, order, [order.share(0, 0, 2)], torch.device("cpu"))))
+    with single_rank_group():
+        strategy.warm_up(next(training_batches(task, order, [order.batch_slice(0, 0, 2)], torch.device("cpu"))))
         with nullcontext() if works else pytest.raises(TaskError, match="needs 2 samples per replica"):
             strategy.join(Group(0, 1, torch.device("cpu")))
 
@@ -143,13 +143,13 @@ class Encoding(UserDict[str, torch.Tensor]):
 def test_what_a_tokenizer_gives_is_moved_and_cut_although_it_is_no_dict() -> None:
     given = Encoding(ids=torch.ones(4, 2))
     assert to_device(given, torch.device("meta")).ids.is_meta
-    assert cut(given, 0, 2, 4).ids.shape == (2, 2) and given.ids.shape == (4, 2)
+    assert slice_samples(given, 0, 2, 4).ids.shape == (2, 2) and given.ids.shape == (4, 2)
 
 
 @pytest.mark.more
 def test_ranks_of_a_replica_stay_alike_when_one_of_them_was_replaced(tmp_path: Path) -> None:
     """The new one has the moments of another replica."""
-    found = together(4, replaced, way("tensor", "diLoCo"), tmp_path)
+    found = run_on_ranks(4, replaced, way("tensor", "diLoCo"), tmp_path)
     for one, other in (found[:2], found[2:]):
         assert one == other
         assert one[1], "the mask is no number any more"
@@ -171,8 +171,8 @@ def test_with_more_epochs_the_schedule_is_that_of_a_run_that_always_had_them() -
     short, long = stepped(strategy(4), 4), stepped(strategy(8), 4)
     for steps, same in ((8, long), (4, short)):
         again = strategy(steps)
-        again.load(short.state())
-        again.follow_arguments(4)
+        again.load_state_dict(short.state_dict())
+        again.reapply_hyperparameters(4)
         assert [again.learning_rate, stepped(again, 2).learning_rate] == [
             same.learning_rate,
             stepped(deepcopy(same), 2).learning_rate,
@@ -191,8 +191,8 @@ def test_a_cycle_has_the_bounds_that_the_job_asks_for_now() -> None:
         return one
 
     again = strategy(0.01)
-    again.load(stepped(strategy(0.1), 4).state())
-    again.follow_arguments(4)
+    again.load_state_dict(stepped(strategy(0.1), 4).state_dict())
+    again.reapply_hyperparameters(4)
     assert stepped(again, 2).learning_rate == pytest.approx(stepped(strategy(0.01), 6).learning_rate)
 
 
@@ -210,13 +210,13 @@ def test_without_a_schedule_the_rate_is_the_one_that_the_job_asks_for_now() -> N
         return make_strategy(StrategyConfig(), task, torch.device("cpu"))
 
     again = strategy(0.01)
-    again.load(strategy(0.1).state())
-    again.follow_arguments(4)
+    again.load_state_dict(strategy(0.1).state_dict())
+    again.reapply_hyperparameters(4)
     assert again.learning_rate == 0.01
 
 
 def test_parameter_servers_follow_the_present_arguments_too() -> None:
-    with alone():
+    with single_rank_group():
         old, new = (
             make_strategy(
                 method("parameterServer"),
@@ -227,9 +227,9 @@ def test_parameter_servers_follow_the_present_arguments_too() -> None:
         )
         for strategy in (old, new):
             strategy.join(Group(0, 1, torch.device("cpu")))
-            strategy.equalise()
-        new.load(old.state())
-        new.follow_arguments(4)
+            strategy.broadcast_initial_state()
+        new.load_state_dict(old.state_dict())
+        new.reapply_hyperparameters(4)
         assert new.learning_rate == 0.01
 
 
@@ -246,14 +246,14 @@ def test_a_compiled_model_is_saved_under_its_own_names() -> None:
         make_strategy(StrategyConfig(), replace(pooled(), model=m), torch.device("cpu"))
         for m in (Pooled(), torch.compile(Pooled()))
     )
-    assert compiled.state()["model"].keys() == plain.state()["model"].keys()
-    compiled.load(plain.state())
+    assert compiled.state_dict()["model"].keys() == plain.state_dict()["model"].keys()
+    compiled.load_state_dict(plain.state_dict())
     assert compiled.fingerprint() == plain.fingerprint()
 
 
 @pytest.mark.more
 def test_a_compiled_model_that_is_cut_is_saved_under_its_own_names() -> None:
-    found, _ = together(2, trained, {"cut": SHARD}, compiled)
+    found, _ = run_on_ranks(2, trained, {"cut": SHARD}, compiled)
     assert set(found["cut"]) == set(Pooled().state_dict())
 
 
@@ -279,8 +279,8 @@ def rehearsed(model: nn.Module, config: StrategyConfig) -> tuple[Any, Batch]:
     """One rank's strategy, and what it may train on. There must be a group."""
     task, cpu = replace(pooled(), model=model), torch.device("cpu")
     strategy, order = make_strategy(config, task, cpu), SampleOrder(seed=0, samples=8, batch_size=4)
-    batch = next(training_batches(task, order, [order.share(0, 0, 1)], cpu))
-    strategy.rehearse(batch)
+    batch = next(training_batches(task, order, [order.batch_slice(0, 0, 1)], cpu))
+    strategy.warm_up(batch)
     strategy.join(Group(0, 1, cpu))
     return strategy, batch
 
@@ -290,7 +290,7 @@ def rehearsed(model: nn.Module, config: StrategyConfig) -> tuple[Any, Batch]:
 )
 def test_who_leaves_out_a_layer_that_the_others_wait_for_is_told_so(uses: list[bool], what: str) -> None:
     """A batch in parts is exchanged with the last one; the gradients of the first are there, but nobody would have sent them."""
-    with alone():
+    with single_rank_group():
         strategy, batch = rehearsed(Sometimes(True, *uses), StrategyConfig(accumulate=len(uses)))
         with pytest.raises(TaskError, match=f"has not used {what}, which earlier ones did"):
             strategy.step(batch)
@@ -300,13 +300,13 @@ def test_who_leaves_out_a_layer_that_the_others_wait_for_is_told_so(uses: list[b
 def test_what_is_left_to_send_of_a_layer_waits_until_a_pass_uses_it() -> None:
     """The optimizer passes over it, whatever was sent."""
     found = []
-    with alone():
+    with single_rank_group():
         strategy, batch = rehearsed(
             Sometimes(False, True, False, False, True), StrategyConfig(compression=Compression(method="sign"))
         )
         for _ in range(4):
             strategy.step(batch)
-            found.append(strategy.own()["residual"]["second.weight"].clone())
+            found.append(strategy.rank_local_state()["residual"]["second.weight"].clone())
     used, *others = found
     assert used.any() and [torch.equal(used, other) for other in others] == [True, True, False]
 
@@ -324,5 +324,5 @@ def test_a_warm_up_is_not_gone_through_again_step_by_step_after_a_restore() -> N
     made = strategy.schedule  # type: ignore[attr-defined]
     for _ in range(5):
         made.step()
-    strategy.follow_arguments(10**9)
+    strategy.reapply_hyperparameters(10**9)
     assert made.last_epoch == 5

@@ -19,10 +19,10 @@ from torch import Tensor, nn
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
 from disttrain_runtime.task import Loss, Task
 from support.harness.gloo_ranks import Ranks
@@ -70,10 +70,10 @@ def test_a_penalty_on_the_tasks_model_is_refused_where_a_copy_is_cut(privacy: ob
     config = StrategyConfig(parallelism=Parallelism(shard="full"), privacy=privacy)  # type: ignore[arg-type]
     task = penalised(samples=60, batch_size=10)
     strategy = make_strategy(config, task, CPU)
-    assert isinstance(strategy, Parted)
-    with alone():
+    assert isinstance(strategy, ShardedStrategy)
+    with single_rank_group():
         strategy.join(Group(0, 1, CPU))
-        strategy.equalise()
+        strategy.broadcast_initial_state()
         way: Callable[..., object] = strategy.step if privacy is None else strategy.hear  # type: ignore[attr-defined]
         with pytest.raises(TaskError, match="uses the model's parameter"):
             way(batch_of(task))

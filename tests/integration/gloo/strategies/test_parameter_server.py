@@ -19,15 +19,23 @@ from tests.integration.gloo.recovery.test_regroup import holding, stopped_at
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
-from disttrain_runtime.checkpoint.structure import tensors_in
+from disttrain_runtime.checkpoint.structure import collect_tensors
 from disttrain_runtime.distributed.buffer_pool import Pool
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import Parts
 from disttrain_runtime.strategies.sync.parameter_server.server import ShardServer
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import MEETING
 from support.cases import more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Ranks, digests
-from support.scenarios.strategies import Meet, Run, bytes_per_step, each, smooth, stale, trained
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
+from support.scenarios.strategies import (
+    JoinGroup,
+    RankTrainer,
+    build_deterministic_task,
+    measure_bytes_per_step,
+    run_each,
+    stale,
+    trained,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -45,15 +53,17 @@ def test_synchronous_servers_train_what_one_rank_trains(world: int) -> None:
     configs = {"one": served(1), "two": served(2), "all": served(), "parts": served(2, 0, accumulate=2)}
     clipped = {f"clipped {n}": served(n, max_grad_norm=0.2) for n in (1, world)}
     steps = 2 * MEETING
-    alone = together(1, each, {"plain": PLAIN, "clipped": replace(PLAIN, max_grad_norm=0.2)}, trained, {}, steps)[0]
-    for found in together(world, each, configs | clipped, trained, {}, steps):
+    alone = run_on_ranks(
+        1, run_each, {"plain": PLAIN, "clipped": replace(PLAIN, max_grad_norm=0.2)}, trained, {}, steps
+    )[0]
+    for found in run_on_ranks(world, run_each, configs | clipped, trained, {}, steps):
         for name, several in found.items():
             one = alone["clipped" if "clipped" in name else "plain"]
             torch.testing.assert_close(torch.tensor(several), torch.tensor(one), rtol=2e-5, atol=2e-6)
 
 
 def test_a_rank_that_is_alone_serves_itself() -> None:
-    found = together(1, each, {"plain": PLAIN, "served": served()}, trained, {}, MEETING)[0]
+    found = run_on_ranks(1, run_each, {"plain": PLAIN, "served": served()}, trained, {}, MEETING)[0]
     assert found["served"] == found["plain"]
 
 
@@ -64,7 +74,7 @@ def test_the_kernel_sends_the_bytes_of_the_formula() -> None:
     task = {"width": width, "batch_size": 8, "samples": 48, "steps": 2 * MEETING}
     parameters = 12 * width + width + 2 * width + 2
     formula = (ranks - 1) * 4 * parameters * (2 + 1 / MEETING)
-    told = together(ranks, each, {"1": served(1), "3": served()}, bytes_per_step, task, MEETING)
+    told = run_on_ranks(ranks, run_each, {"1": served(1), "3": served()}, measure_bytes_per_step, task, MEETING)
     for by_rank in zip(*(by_config.values() for by_config in told), strict=True):
         assert sum(by_rank) == pytest.approx(formula, rel=0.02)
 
@@ -74,10 +84,10 @@ def test_gradients_of_half_the_width_are_a_quarter_of_the_bytes_less_and_train_t
     width = 16384
     task = {"width": width, "batch_size": 8, "samples": 48, "steps": 2 * MEETING}
     half = served(compression=Compression(method="bf16", error_feedback=False))
-    sent = together(3, each, {"full": served(), "half": half}, bytes_per_step, task, MEETING)
+    sent = run_on_ranks(3, run_each, {"full": served(), "half": half}, measure_bytes_per_step, task, MEETING)
     saved = sum(by_rank["full"] - by_rank["half"] for by_rank in sent)
     assert saved == pytest.approx(2 * 2 * (12 + 1 + 2) * width, rel=0.02)
-    for found in together(3, each, {"full": served(), "half": half}, trained, {}, MEETING):
+    for found in run_on_ranks(3, run_each, {"full": served(), "half": half}, trained, {}, MEETING):
         full, rounded = torch.tensor(found["full"]), torch.tensor(found["half"])
         assert not torch.equal(full, rounded)
         torch.testing.assert_close(rounded, full, rtol=4e-3, atol=4e-3)
@@ -87,7 +97,7 @@ def test_gradients_of_half_the_width_are_a_quarter_of_the_bytes_less_and_train_t
 def test_a_slow_rank_makes_the_others_train_with_older_parameters_and_never_older_than_the_bound() -> None:
     """All at their own pace, until the bound holds the quick ones; at the meeting all are together again."""
     for bound in (1, 3):
-        told = together(3, stale, served(2, bound), MEETING)
+        told = run_on_ranks(3, stale, served(2, bound), MEETING)
         ages, finished = [t[0] for t in told], [t[1] for t in told]
         assert max(ages[0]) == bound and max(max(a) for a in ages) <= bound
         assert finished[0] == finished[1] == finished[2]
@@ -96,7 +106,7 @@ def test_a_slow_rank_makes_the_others_train_with_older_parameters_and_never_olde
 
 @pytest.mark.more
 def test_synchronous_servers_never_use_old_parameters() -> None:
-    assert all(set(ages) == {0} for ages, *_ in together(3, stale, served(2, 0), MEETING))
+    assert all(set(ages) == {0} for ages, *_ in run_on_ranks(3, stale, served(2, 0), MEETING))
 
 
 TASK = RunConfig(
@@ -119,14 +129,14 @@ def test_whoever_dies_a_server_too_the_group_goes_on_from_the_last_meeting_and_c
         holding(ranks, *({0, 1, 2} - {victim}))
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    assert ranks.told.restores[-1] == Restore(step=MEETING, source="survivor")
-    assert digests(tmp_path / "job", 24) == quiet_digests(tmp_path)
+    assert ranks.reports.restores[-1] == Restore(step=MEETING, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", 24) == quiet_digests(tmp_path)
 
 
 def quiet_digests(folder: Path) -> dict[str, str]:
     with Ranks(folder / "quiet-logs", TASK, 3, job_dir=folder / "quiet") as ranks:
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    return digests(folder / "quiet", 24)
+    return checkpoint_digests(folder / "quiet", 24)
 
 
 @pytest.mark.more
@@ -138,8 +148,8 @@ def test_an_asynchronous_server_is_replaced_in_the_middle_of_a_leg(tmp_path: Pat
         holding(ranks, 1, 2)
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    assert ranks.told.restores[-1] == Restore(step=MEETING, source="survivor")
-    assert ranks.told.progress.metrics["stalenessMax"] <= 2
+    assert ranks.reports.restores[-1] == Restore(step=MEETING, source="survivor")
+    assert ranks.reports.progress.metrics["stalenessMax"] <= 2
     lines = map(json.loads, (tmp_path / "job" / "metrics.jsonl").read_text().splitlines())
     last = [line["training"] for line in lines if "training" in line][-1]
     assert set(last) == {"lr", "stalenessMean", "stalenessMax"}
@@ -160,7 +170,7 @@ def test_a_checkpoint_of_three_servers_goes_on_with_one(tmp_path: Path) -> None:
     for file in (last := tmp_path / "job" / "checkpoints" / "step-00000024").iterdir():
         file.unlink()
     last.rmdir()
-    told = run("job", 2, served(1)).told
+    told = run("job", 2, served(1)).reports
     assert told.restores[0].step == MEETING
     for name, value in weights(tmp_path, "quiet", 24).items():
         torch.testing.assert_close(weights(tmp_path, "job", 24)[name], value, rtol=2e-4, atol=2e-5)
@@ -176,7 +186,7 @@ def test_parts_are_whole_tensors_of_nearly_equal_size_and_no_server_goes_without
 def test_a_server_has_memory_for_its_own_part_only_and_the_optimizer_sees_every_shape() -> None:
     """What an optimizer does may depend on a parameter's shape or place."""
     seen: list[tuple[int, ...]] = []
-    task = smooth()
+    task = build_deterministic_task()
     make = task.optimizer
 
     def spy(parameters: Any) -> torch.optim.Optimizer:
@@ -186,7 +196,7 @@ def test_a_server_has_memory_for_its_own_part_only_and_the_optimizer_sees_every_
 
     first, *others = task.model.parameters()
     server = ShardServer(replace(task, optimizer=spy), task.model, [first], None)
-    server.load({"model": task.model.state_dict(), **server.state()})
+    server.load_state_dict({"model": task.model.state_dict(), **server.state_dict()})
     assert seen == [tuple(p.shape) for p in (first, *others)]
     before = first.detach().clone()
     for sign in (1.0, 3.0):
@@ -194,7 +204,7 @@ def test_a_server_has_memory_for_its_own_part_only_and_the_optimizer_sees_every_
     after = torch.empty(first.numel())
     server.update(2, lambda own: own, after)
     torch.testing.assert_close(after, before.reshape(-1) - 0.05 * 2.0)
-    assert list(server.state()["optimizer"]["state"]) == [0]
+    assert list(server.state_dict()["optimizer"]["state"]) == [0]
 
 
 def test_a_row_is_used_again_when_its_last_user_is_done_with_it() -> None:
@@ -209,19 +219,19 @@ def test_a_row_is_used_again_when_its_last_user_is_done_with_it() -> None:
 
 
 def test_what_a_server_does_after_a_restore_does_not_reach_into_what_it_would_go_back_to() -> None:
-    assert together(1, restored_and_updated, served()) == [True]
+    assert run_on_ranks(1, restored_and_updated, served()) == [True]
 
 
-def restored_and_updated(meet: Meet, config: StrategyConfig) -> bool:
-    run = Run(meet, config, smooth()).train(range(MEETING))
+def restored_and_updated(join_group: JoinGroup, config: StrategyConfig) -> bool:
+    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(MEETING))
     strategy: Any = run.strategy
-    strategy.load(deepcopy(strategy.state()))
-    met, server = deepcopy(strategy.state()), strategy._server
+    strategy.load_state_dict(deepcopy(strategy.state_dict()))
+    met, server = deepcopy(strategy.state_dict()), strategy._server
     count = sum(p.numel() for p in strategy.trained)
     server.add(torch.ones(count))
     server.update(1, lambda own: own, torch.empty(count))
     run.done()
-    pairs = zip(tensors_in(met), tensors_in(strategy.state()), strict=True)
+    pairs = zip(collect_tensors(met), collect_tensors(strategy.state_dict()), strict=True)
     return all(torch.equal(before, after) for before, after in pairs)
 
 
@@ -236,7 +246,7 @@ NEARLY_ALL = {
 def test_gradients_that_say_nearly_all_train_the_same() -> None:
     """With error feedback; each server gets letters of its own part."""
     configs = {"full": served(2), **{name: served(2, compression=c) for name, c in NEARLY_ALL.items()}}
-    found = together(3, each, configs, trained, {}, 2 * MEETING)[0]
+    found = run_on_ranks(3, run_each, configs, trained, {}, 2 * MEETING)[0]
     for name in NEARLY_ALL:
         near = 4e-3 if name == "bf16" else 1e-4
         torch.testing.assert_close(torch.tensor(found[name]), torch.tensor(found["full"]), rtol=near, atol=near)
@@ -253,7 +263,7 @@ def test_what_was_left_to_send_at_the_last_meeting_is_sent_after_a_death(tmp_pat
         holding(ranks, 0, 1)
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    assert ranks.told.restores[-1] == Restore(step=MEETING, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=MEETING, source="survivor")
 
 
 @pytest.mark.more
@@ -265,14 +275,14 @@ def test_letters_left_to_send_are_in_the_checkpoint(tmp_path: Path) -> None:
     )
     with Ranks(tmp_path / "quiet-logs", config, 3, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    quiet = digests(tmp_path / "job", 24)
+    quiet = checkpoint_digests(tmp_path / "job", 24)
     for file in (last := tmp_path / "job" / "checkpoints" / "step-00000024").iterdir():
         file.unlink()
     last.rmdir()
     with Ranks(tmp_path / "logs", config, 3, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert ranks.ended() == [0] * 3, ranks.output(0)
-    assert ranks.told.restores[0].step == MEETING
-    assert digests(tmp_path / "job", 24) == quiet
+    assert ranks.reports.restores[0].step == MEETING
+    assert checkpoint_digests(tmp_path / "job", 24) == quiet
 
 
 @pytest.mark.more
@@ -283,7 +293,7 @@ def test_with_loss_scaling_servers_train_what_all_reduce_trains() -> None:
         "late": served(2, 1, precision="fp16", compression=Compression(method="topK", ratio=1.0)),
         "plain": replace(PLAIN, precision="fp16", max_grad_norm=0.2),
     }
-    found = together(3, each, configs, trained, {}, 2 * MEETING)
+    found = run_on_ranks(3, run_each, configs, trained, {}, 2 * MEETING)
     assert all(told == found[0] for told in found)
     torch.testing.assert_close(torch.tensor(found[0]["servers"]), torch.tensor(found[0]["plain"]), rtol=5e-3, atol=5e-3)
 
@@ -291,15 +301,15 @@ def test_with_loss_scaling_servers_train_what_all_reduce_trains() -> None:
 @pytest.mark.more
 def test_a_step_that_overflows_on_one_rank_is_taken_by_no_server_and_at_a_meeting_all_scale_alike() -> None:
     for compression in (Compression(), Compression(method="sign")):
-        told = together(3, one_overflows, served(2, precision="fp16", compression=compression))
+        told = run_on_ranks(3, one_overflows, served(2, precision="fp16", compression=compression))
         assert [same for same, _ in told] == [True] * 3
         (scale,) = {scale for _, scale in told}
         assert scale == 2.0**15, "half of what it was"
 
 
-def one_overflows(meet: Meet, config: StrategyConfig) -> tuple[bool, float]:
+def one_overflows(join_group: JoinGroup, config: StrategyConfig) -> tuple[bool, float]:
     """In the first step of a leg, on the last rank. Whether the second one begins with the weights that the first one began with."""
-    run = Run(meet, config, smooth()).train(range(MEETING))
+    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(MEETING))
     strategy: Any = run.strategy
     before, seen, passes = run.weights, [], strategy.backward
 

@@ -14,25 +14,25 @@ from torch import nn
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.parallel.pipeline.stage import forward_phase
+from disttrain_runtime.strategies.parallel.pipeline.stage import get_forward_phase
 from disttrain_runtime.strategies.replica import Replica
-from support.harness.gloo_group import together
-from support.scenarios.strategies import Meet, Run, each, smooth
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
 def test_a_stage_that_waits_for_its_first_microbatch_says_so() -> None:
     """Or it would be blamed when the stage before it hangs."""
-    _, last = together(2, phases, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)))
-    assert last[:2] == [Phase.SYNCHRONISING, Phase.FORWARD]
+    _, last = run_on_ranks(2, phases, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)))
+    assert last[:2] == [Phase.SYNCHRONIZING, Phase.FORWARD]
 
 
 def test_on_a_gpu_a_stage_may_wait_for_another_one_anywhere() -> None:
     """The processor runs ahead of what the device waits for, until it has to stop."""
     cpu, gpu = torch.device("cpu"), torch.device("cuda")
-    assert forward_phase(cpu, shared=False) is Phase.FORWARD
-    assert forward_phase(gpu, shared=False) is forward_phase(cpu, shared=True) is Phase.SYNCHRONISING
+    assert get_forward_phase(cpu, shared=False) is Phase.FORWARD
+    assert get_forward_phase(gpu, shared=False) is get_forward_phase(cpu, shared=True) is Phase.SYNCHRONIZING
 
 
 @pytest.mark.more
@@ -44,9 +44,11 @@ def test_ranks_that_compute_a_layer_together_never_say_that_they_wait_for_nobody
         "stages, too": Parallelism(stages=2, microbatches=4, tensor=2),
         "stages alone": Parallelism(stages=2, microbatches=4),
     }
-    for told in together(4, each, {name: StrategyConfig(parallelism=way) for name, way in ways.items()}, phases):
+    for told in run_on_ranks(
+        4, run_each, {name: StrategyConfig(parallelism=way) for name, way in ways.items()}, phases
+    ):
         assert [name for name, found in told.items() if Phase.FORWARD in found] == ["stages alone"]
-        assert all({Phase.SYNCHRONISING, Phase.BACKWARD} <= set(found) for found in told.values())
+        assert all({Phase.SYNCHRONIZING, Phase.BACKWARD} <= set(found) for found in told.values())
 
 
 def test_batch_statistics_of_all_ranks_are_waited_for() -> None:
@@ -74,17 +76,17 @@ def test_a_gpu_that_tries_its_kernels_for_a_new_shape_is_given_time(monkeypatch:
 
 def listened(model: nn.Module) -> tuple[Replica, list[Phase]]:
     """A strategy, and what it will say."""
-    strategy = make_strategy(StrategyConfig(), replace(smooth(), model=model), torch.device("cpu"))
+    strategy = make_strategy(StrategyConfig(), replace(build_deterministic_task(), model=model), torch.device("cpu"))
     found: list[Phase] = []
     strategy.enter = found.append
     assert isinstance(strategy, Replica)
     return strategy, found
 
 
-def phases(meet: Meet, config: StrategyConfig) -> list[Phase]:
+def phases(join_group: JoinGroup, config: StrategyConfig) -> list[Phase]:
     """What a rank says that it does in a step."""
     blocks = [nn.Sequential(nn.Linear(12, 16), nn.Tanh(), nn.Linear(16, 12)) for _ in range(2)]
-    run = Run(meet, config, replace(smooth(), model=nn.Sequential(*blocks)))
+    run = RankTrainer(join_group, config, replace(build_deterministic_task(), model=nn.Sequential(*blocks)))
     found: list[Phase] = []
     run.strategy.enter = found.append
     run.train(range(1)).done()

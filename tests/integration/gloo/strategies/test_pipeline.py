@@ -18,11 +18,17 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import FailureClass, Progress
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.checkpoint.restore import assemble
-from disttrain_runtime.checkpoint.structure import take_apart
+from disttrain_runtime.checkpoint.structure import flatten_state
 from support.cases import more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests, files_of
-from support.scenarios.strategies import Meet, Run, bytes_per_step, each, smooth
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files
+from support.scenarios.strategies import (
+    JoinGroup,
+    RankTrainer,
+    build_deterministic_task,
+    measure_bytes_per_step,
+    run_each,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -51,8 +57,8 @@ def run(folder: Path, name: str, config: RunConfig, world: int, **more: Any) -> 
 
 def state(folder: Path, name: str, step: int = STEPS) -> dict[str, torch.Tensor]:
     at = folder / name / "checkpoints" / f"step-{step:08d}"
-    whole = assemble((file, (at / file).read_bytes()) for file in files_of(folder / name, step))
-    _, tensors = take_apart({key: whole[key] for key in ("model", "optimizer")})
+    whole = assemble((file, (at / file).read_bytes()) for file in checkpoint_files(folder / name, step))
+    _, tensors = flatten_state({key: whole[key] for key in ("model", "optimizer")})
     return {f"{key}:{name}": value for key, named in tensors.items() for name, value in named.items()}
 
 
@@ -60,7 +66,7 @@ def state(folder: Path, name: str, step: int = STEPS) -> dict[str, torch.Tensor]
 def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Tensor], dict[str, float], float]:
     """What one process with the whole model comes to."""
     folder = tmp_path_factory.mktemp("alone")
-    told = run(folder, "one", TASK, 1).told
+    told = run(folder, "one", TASK, 1).reports
     return state(folder, "one"), dict(told.progress.metrics), told.of(Progress)[0].loss
 
 
@@ -90,7 +96,7 @@ def test_every_schedule_trains_what_one_process_trains(
     shard: str,
 ) -> None:
     """Also with two replicas, over which each stage may be cut, a last batch of 5 samples in 4 microbatches, and clipping over all stages."""
-    told = run(tmp_path, "job", piped(stages, schedule, shard=shard), world).told
+    told = run(tmp_path, "job", piped(stages, schedule, shard=shard), world).reports
     weights, metrics, loss = alone
     found = state(tmp_path, "job")
     assert found.keys() == weights.keys()
@@ -106,7 +112,7 @@ def test_both_halves_of_a_backward_pass_compute_layers_again_without_another_bit
     config = piped(2, "zeroBubble", config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))
     run(tmp_path, "kept", config, 2)
     run(tmp_path, "again", replace(config, strategy=replace(config.strategy, activation_checkpointing=True)), 2)
-    assert digests(tmp_path / "again", STEPS) == digests(tmp_path / "kept", STEPS)
+    assert checkpoint_digests(tmp_path / "again", STEPS) == checkpoint_digests(tmp_path / "kept", STEPS)
 
 
 @pytest.mark.more
@@ -116,7 +122,7 @@ def test_a_killed_stage_of_two_replicas_costs_no_step_and_no_bit(tmp_path: Path,
     config = piped(2, config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))
     config = replace(config, strategy=replace(config.strategy, activation_checkpointing=True))
     run(tmp_path, "quiet", config, 4)
-    door = Door(tmp_path, 8 * 4)  # the loss is asked for once in a microbatch, on the last stage only
+    door = StepGate(tmp_path, 8 * 4)  # the loss is asked for once in a microbatch, on the last stage only
     config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{8 * 4}]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, 4, job_dir=tmp_path / "job", regroups=True) as ranks:
         pid = ranks.processes[2].pid
@@ -126,8 +132,8 @@ def test_a_killed_stage_of_two_replicas_costs_no_step_and_no_bit(tmp_path: Path,
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 4, "\n".join(ranks.output(r) for r in range(4))
         assert ranks.processes[2].pid == pid
-    assert [(r.step, r.source) for r in ranks.told.restores] == [(0, "none"), (8, "survivor")]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert [(r.step, r.source) for r in ranks.reports.restores] == [(0, "none"), (8, "survivor")]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -135,7 +141,7 @@ def test_without_a_checkpoint_or_copies_survivors_begin_again_at_the_very_beginn
     """What they have trained is no part of it."""
     config = piped(2, config=replace(TASK, buddy_every_steps=0))
     run(tmp_path, "quiet", config, 2)
-    door = Door(tmp_path, 3 * 4)
+    door = StepGate(tmp_path, 3 * 4)
     config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{3 * 4}]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
         door.arrive()
@@ -145,7 +151,7 @@ def test_without_a_checkpoint_or_copies_survivors_begin_again_at_the_very_beginn
         door.arrive()  # the new rank 1, too
         door.open()
         assert ranks.ended() == [0] * 2, ranks.output(0) + ranks.output(1)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
@@ -160,7 +166,7 @@ def test_a_checkpoint_goes_from_one_cut_into_another_and_into_no_cut_at_all(
     for incarnation, (world, config) in enumerate(ways, start=1):
         steps = 3 * incarnation
         stop = replace(config, args=(*config.args, f"--until={steps}"))
-        told = run(tmp_path, "job", stop, world, incarnation=incarnation).told
+        told = run(tmp_path, "job", stop, world, incarnation=incarnation).reports
         restore = told.restores[-1]
         assert (restore.step, restore.source) == (steps - 3, "volume" if incarnation > 1 else "none")
     found = state(tmp_path, "job")
@@ -172,20 +178,20 @@ def test_parameters_that_are_cut_over_replicas_are_gathered_once_for_all_microba
     """As many bytes as their gradients' all-reduce takes where nothing is cut."""
     plain = piped(2, microbatches=4).strategy
     cut = piped(2, microbatches=4, shard="full").strategy
-    sent = together(4, each, {"plain": plain, "cut": cut}, bytes_per_step, {"width": 2048}, 4)
+    sent = run_on_ranks(4, run_each, {"plain": plain, "cut": cut}, measure_bytes_per_step, {"width": 2048}, 4)
     for told in sent:
         assert told["cut"] == pytest.approx(told["plain"], rel=0.05)
 
 
 def test_layers_are_cut_by_what_they_cost_when_they_are_measured() -> None:
     """Of five layers the last one takes nearly all of the time, and not the one with nearly all of the parameters."""
-    assert together(2, cut_of, piped(2).strategy) == [[(0, 4), (4, 5)]] * 2
+    assert run_on_ranks(2, cut_of, piped(2).strategy) == [[(0, 4), (4, 5)]] * 2
 
 
-def cut_of(meet: Meet, config: StrategyConfig) -> list[tuple[int, int]]:
+def cut_of(join_group: JoinGroup, config: StrategyConfig) -> list[tuple[int, int]]:
     """Which layers each stage gets."""
     model = nn.Sequential(nn.Linear(12, 512), nn.Linear(512, 2), nn.Linear(2, 2), nn.Linear(2, 2), Slow())
-    run = Run(meet, config, replace(smooth(), model=model)).done()
+    run = RankTrainer(join_group, config, replace(build_deterministic_task(), model=model)).done()
     return list(run.strategy.cuts()["bounds"])  # type: ignore[attr-defined]
 
 
@@ -200,7 +206,7 @@ class Slow(nn.Module):
 
 def test_half_precision_passes_between_stages(tmp_path: Path) -> None:
     config = piped(2)
-    told = run(tmp_path, "job", replace(config, strategy=replace(config.strategy, precision="bf16")), 2).told
+    told = run(tmp_path, "job", replace(config, strategy=replace(config.strategy, precision="bf16")), 2).reports
     assert told.progress.metrics["accuracy"] > 0.8
 
 
@@ -220,7 +226,7 @@ def test_what_cannot_be_cut_is_said_by_every_rank_that_meets_it(
     config = replace(config, strategy=replace(config.strategy, max_grad_norm=None))
     with Ranks(tmp_path / "logs", config, world, job_dir=tmp_path / "job") as ranks:
         ranks.ended()
-        assert ranks.told.says(says), ranks.output(0)
+        assert ranks.reports.all_failed_with(says), ranks.output(0)
 
 
 def test_a_mistake_in_a_layer_is_told_as_it_is(tmp_path: Path) -> None:
@@ -228,7 +234,7 @@ def test_a_mistake_in_a_layer_is_told_as_it_is(tmp_path: Path) -> None:
     config = piped(2, split=("4",), config=replace(TASK, args=(*TASK.args, "--stumbles=true")))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
         ranks.ended()
-        failure = ranks.told.failure(1)
+        failure = ranks.reports.failure(1)
     assert failure.message == "ValueError: the layer stumbled" and "in forward" in failure.traceback
 
 
@@ -238,7 +244,7 @@ def test_a_loss_that_is_no_number_ends_the_step_before_anything_has_changed(tmp_
     )
     with Ranks(tmp_path / "logs", piped(2, config=spoilt), 2, job_dir=tmp_path / "job") as ranks:
         ranks.ended()
-        failure = ranks.told.failure(1)
+        failure = ranks.reports.failure(1)
     assert failure.failure_class == FailureClass.NON_FINITE and "the loss of rank 1 is nan in step 3" in failure.message
-    assert digests(tmp_path / "job", 3), "the checkpoint of the step before is the newest"
+    assert checkpoint_digests(tmp_path / "job", 3), "the checkpoint of the step before is the newest"
     assert not (tmp_path / "job" / "checkpoints" / "step-00000004").exists()

@@ -14,12 +14,12 @@ import torch
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from disttrain_contract.strategy import Compression
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies.compression import make_compressor, names_of, power_sgd
 from disttrain_runtime.strategies.compression.bucket_view import Shown
 from disttrain_runtime.strategies.compression.power_sgd import PowerSGD
-from support.harness.gloo_group import together
-from support.scenarios.strategies import Meet
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.strategies import JoinGroup
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -29,7 +29,7 @@ STEPS = 100
 def test_power_sgd_says_what_torchs_hook_says_in_two_messages() -> None:
     """Three of one shape, one alone, a bias; a rank for each of both ways to orthogonalise. The second step starts warm."""
     for rank in (2, 4):
-        for ours, torchs, messages in together(2, beside_torchs, rank):
+        for ours, torchs, messages in run_on_ranks(2, beside_torchs, rank):
             assert messages == 2
             for mine, theirs in zip(ours, torchs, strict=True):
                 torch.testing.assert_close(torch.tensor(mine), torch.tensor(theirs), rtol=1e-4, atol=1e-6)
@@ -37,14 +37,14 @@ def test_power_sgd_says_what_torchs_hook_says_in_two_messages() -> None:
 
 def test_what_sets_a_rank_apart_leaves_its_residual_and_is_no_burst_when_its_peer_dies() -> None:
     """Gradients that differ in the same way in every step. In the mean that cancels; in the residual of each rank it would add up."""
-    for residual, burst in together(2, set_apart):
+    for residual, burst in run_on_ranks(2, set_apart):
         assert residual < 30, "gradients, and not one for each step"
         assert burst < 10
 
 
-def set_apart(meet: Meet) -> tuple[float, float]:
+def set_apart(join_group: JoinGroup) -> tuple[float, float]:
     """In lengths of a gradient: this rank's residual in the end, and the largest mean behind the death of rank 1, whose successor has none."""
-    group, _ = meet()
+    group, _ = join_group()
     layer = torch.nn.Linear(16, 12, bias=False)
     compressor = make_compressor(Compression(method="powerSGD"), names_of(layer))
     assert compressor is not None
@@ -59,9 +59,9 @@ def set_apart(meet: Meet) -> tuple[float, float]:
 
     for _ in range(STEPS):
         sent()
-    residual = float(compressor.own()["residual"]["weight"].norm() / apart.norm())
+    residual = float(compressor.rank_local_state()["residual"]["weight"].norm() / apart.norm())
     if group.rank == 1:
-        compressor.load_own([], rank=1, world_size=2)
+        compressor.load_rank_local_state([], rank=1, world_size=2)
     return residual, max(sent() for _ in range(5))
 
 
@@ -71,7 +71,7 @@ def test_a_second_direction_is_said_as_soon_as_there_is_one() -> None:
     compressor = make_compressor(Compression(method="powerSGD", rank=2, error_feedback=False), names_of(words))
     assert compressor is not None
     one, two = (torch.diag(torch.tensor([1.0] * n + [0.0] * (16 - n))) for n in (1, 2))
-    with alone():
+    with single_rank_group():
         for gradient in (one, one, two):
             values = gradient.reshape(-1).clone()
             compressor.hook(Shown(0, values, [words.weight])).wait()
@@ -79,9 +79,9 @@ def test_a_second_direction_is_said_as_soon_as_there_is_one() -> None:
             torch.testing.assert_close(values.view(16, 16), gradient)
 
 
-def beside_torchs(meet: Meet, rank: int) -> tuple[list[list[float]], list[list[float]], int]:
+def beside_torchs(join_group: JoinGroup, rank: int) -> tuple[list[list[float]], list[list[float]], int]:
     """Means of two steps by both hooks, and the messages of a step of ours."""
-    group, _ = meet()
+    group, _ = join_group()
     model = torch.nn.Sequential(*(torch.nn.Linear(24, 24, bias=False) for _ in range(3)), torch.nn.Linear(24, 40))
     compressor = make_compressor(Compression(method="powerSGD", rank=rank, error_feedback=False), names_of(model))
     state = PowerSGDState(None, rank, start_powerSGD_iter=2, use_error_feedback=False, orthogonalization_epsilon=1e-8)
@@ -132,5 +132,5 @@ class OneBucket:
 @contextmanager
 def counting() -> Iterator[Callable[[], int]]:
     """Sums over all ranks made inside."""
-    with patch.object(power_sgd, "add_up", wraps=power_sgd.add_up) as made:
+    with patch.object(power_sgd, "all_reduce_sum", wraps=power_sgd.all_reduce_sum) as made:
         yield lambda: made.call_count

@@ -25,8 +25,9 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Progress, Restore
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.privacy.accountant import Span, noise_key, poisson
 from disttrain_runtime.strategies.privacy.accounted_steps import drawn_share
@@ -35,11 +36,9 @@ from disttrain_runtime.strategies.privacy.noise import noisy
 from disttrain_runtime.strategies.privacy.private import Private, require_single_samples
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.cases import more
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.tasks import parallel as split_tasks
 from support.tasks.basic import build
 
@@ -93,11 +92,11 @@ def plain(**more: Any) -> Task:
     return build(steps=STEPS, samples=SAMPLES, batch_size=BATCH, noise=0, dropout=0, norm=False, **more)
 
 
-def one_process(
+def train_reference(
     secret: bytes, span: Span, privacy: Privacy = PRIVACY, make: Callable[[], Task] = plain, limit: float | None = None
 ) -> dict[str, torch.Tensor]:
     """The formula, sample by sample. `limit`: of the norm of the whole gradient, noise and all."""
-    reseed(0, Stream.BUILD, 0, 0)
+    reseed(0, RngStream.BUILD, 0, 0)
     task = make()
     parameters = list(task.model.parameters())
     optimizer = task.optimizer(parameters)
@@ -130,10 +129,10 @@ def test_any_number_of_ranks_trains_what_the_formula_says_sample_by_sample(
     """Batches are drawn by chance: of any size, so that ranks may go without. Layers that the loss has no need of get noise, and nothing else."""
     strategy = StrategyConfig(privacy=PRIVACY, accumulate=accumulate)
     config = replace(TASK, args=(*PLAIN, "--beside=true"), strategy=strategy)
-    told = run(tmp_path, volume(tmp_path, "job"), config, world=world).told
+    told = run(tmp_path, volume(tmp_path, "job"), config, world=world).reports
     (span,) = book(tmp_path / "job").spans
     assert (span.world_size, span.first, span.end) == (world, 0, STEPS)
-    expected = one_process(b"s" * 32, span, make=partial(plain, beside=True))
+    expected = train_reference(b"s" * 32, span, make=partial(plain, beside=True))
     found = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
     for name, value in expected.items():
         torch.testing.assert_close(found[name], value, rtol=2e-5, atol=2e-6)
@@ -158,11 +157,11 @@ def test_whatever_else_is_chosen_the_sum_is_the_same(tmp_path: Path, chosen: dic
     """Blocks that are computed again count once; the whole gradient is clipped behind its noise, which costs no privacy."""
     strategy, entrypoint = StrategyConfig(privacy=PRIVACY, **chosen), "support.tasks.parallel:build"
     config = replace(TASK, entrypoint=entrypoint, args=(*PLAIN[:3], "--sgd=0.5"), strategy=strategy)
-    told = run(tmp_path, volume(tmp_path, "job"), config, world=3).told
+    told = run(tmp_path, volume(tmp_path, "job"), config, world=3).reports
     (span,) = book(tmp_path / "job").spans
     make = partial(split_tasks.build, steps=STEPS, samples=SAMPLES, batch_size=BATCH, sgd=0.5)
     found = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
-    for name, value in one_process(b"s" * 32, span, make=make, limit=0.2).items():
+    for name, value in train_reference(b"s" * 32, span, make=make, limit=0.2).items():
         torch.testing.assert_close(found[name], value, rtol=2e-5, atol=2e-6)
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
@@ -171,7 +170,7 @@ def test_whatever_else_is_chosen_the_sum_is_the_same(tmp_path: Path, chosen: dic
 def test_steps_that_servers_run_again_after_a_death_are_the_same_releases(tmp_path: Path) -> None:
     """All go back to the meeting after step 16."""
     strategy = StrategyConfig(privacy=PRIVACY, synchronization=Synchronization(method="parameterServer"))
-    door = Door(tmp_path, 19)
+    door = StepGate(tmp_path, 19)
     config = replace(TASK, args=("--steps=24", *PLAIN[1:], f"--doors={tmp_path}", "--at=[19]"), strategy=strategy)
     for name in ("quiet", "job"):
         with Ranks(tmp_path / f"{name}-logs", config, 2, job_dir=volume(tmp_path, name), regroups=True) as ranks:
@@ -182,8 +181,8 @@ def test_steps_that_servers_run_again_after_a_death_are_the_same_releases(tmp_pa
             if name == "job":
                 ranks.regroup(incarnation=2)
             assert ranks.ended() == [0, 0], ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=16, source="survivor")
-    assert digests(tmp_path / "job", 24) == digests(tmp_path / "quiet", 24)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=16, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", 24) == checkpoint_digests(tmp_path / "quiet", 24)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
 
 
@@ -204,14 +203,14 @@ def private(model: nn.Module, precision: str = "fp32", **chosen: Any) -> Private
     config = StrategyConfig(privacy=PRIVACY, precision=precision, **chosen)
     strategy = make_strategy(config, replace(plain(), model=model), torch.device("cpu"))
     assert isinstance(strategy, Private)
-    with alone():
+    with single_rank_group():
         strategy.join(Group(0, 1, torch.device("cpu")))
     return strategy
 
 
 def batch_of(task: Task, step: int = 0) -> Batch:
     order = SampleOrder(seed=0, samples=SAMPLES, batch_size=BATCH)
-    return next(training_batches(task, order, [order.share(step, 0, 1)], torch.device("cpu")))
+    return next(training_batches(task, order, [order.batch_slice(step, 0, 1)], torch.device("cpu")))
 
 
 def test_what_one_pass_leaves_out_the_next_one_does_not_mistake() -> None:
@@ -263,17 +262,17 @@ class Scaled(nn.Linear):
 
 def test_a_parameter_may_be_one_number() -> None:
     strategy = private(Scaled())
-    strategy.rehearse(batch_of(strategy.task))
+    strategy.warm_up(batch_of(strategy.task))
 
 
 def test_what_is_clipped_is_a_sample_and_no_piece_of_one() -> None:
     tokens, records = private(ByToken()), private(nn.Linear(12, 2))
     records.task = replace(records.task, collate=in_pieces)
     for strategy, says in ((tokens, "'head.weight' saw 30"), (records, "'weight' saw 20")):
-        for way in (strategy.clipped, strategy.rehearse):
+        for way in (strategy.clipped, strategy.warm_up):
             with pytest.raises(TaskError, match=f"{says} rows of 10 samples"):
                 way(batch_of(strategy.task))
-            strategy.undo()
+            strategy.rollback()
 
 
 class Tied(nn.Module):
@@ -316,7 +315,7 @@ class Circle(nn.Module):
 def test_layers_whose_gradients_opacus_has_only_nearly_are_trained_all_the_same() -> None:
     torch.manual_seed(0)
     strategy = private(Circle())
-    strategy.rehearse(batch_of(strategy.task))
+    strategy.warm_up(batch_of(strategy.task))
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
@@ -324,10 +323,10 @@ def test_weights_that_are_used_behind_their_layers_back_are_found_out_at_the_sta
     """The layer would tell a part of their gradient, and that alone would be trained."""
     torch.manual_seed(0)
     sound, tied = private(Untied(), precision), private(Tied(), precision)
-    sound.rehearse(batch_of(sound.task))
+    sound.warm_up(batch_of(sound.task))
     assert all(p.grad is None and p.grad_sample is None for p in sound._private.params)
     with pytest.raises(TaskError, match="of 'words.weight' only their sum is"):
-        tied.rehearse(batch_of(tied.task))
+        tied.warm_up(batch_of(tied.task))
 
 
 @pytest.mark.parametrize(
@@ -355,7 +354,7 @@ def test_passes_of_half_the_width_train_the_same_within_the_rounding(tmp_path: P
     run(tmp_path, volume(tmp_path, "job", secret), config)
     (span,) = book(tmp_path / "job").spans
     found = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
-    expected = one_process(secret, span)
+    expected = train_reference(secret, span)
     assert any(not torch.equal(found[name], value) for name, value in expected.items())
     for name, value in expected.items():
         torch.testing.assert_close(found[name], value, rtol=1e-2, atol=2e-3)
@@ -363,7 +362,7 @@ def test_passes_of_half_the_width_train_the_same_within_the_rounding(tmp_path: P
 
 def test_a_death_in_the_middle_changes_neither_the_model_nor_what_is_spent(tmp_path: Path) -> None:
     """The step that was broken off is run again with the same sample and the same noise: one release."""
-    door = Door(tmp_path, 7)
+    door = StepGate(tmp_path, 7)
     config = replace(TASK, args=(*PLAIN, f"--doors={tmp_path}", "--at=[7]"))
     with Ranks(tmp_path / "quiet-logs", config, 2, job_dir=volume(tmp_path, "quiet")) as quiet:
         door.arrive()
@@ -375,20 +374,20 @@ def test_a_death_in_the_middle_changes_neither_the_model_nor_what_is_spent(tmp_p
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=7, source="survivor")
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=7, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
-    assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
+    assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
 
 @pytest.mark.more
 def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less_than_before(tmp_path: Path) -> None:
-    door = Door(tmp_path, 8)
+    door = StepGate(tmp_path, 8)
     config = replace(TASK, args=(*PLAIN, f"--doors={tmp_path}", "--at=[8]"))
     run_through(tmp_path, config, door, "quiet", None)
     run_through(tmp_path, config, door, "job", signal.SIGKILL)
     assert book(tmp_path / "job").spans[0].end == 9, "what began is written down, finished or not"
-    told = run(tmp_path, tmp_path / "job", config, incarnation=2).told
+    told = run(tmp_path, tmp_path / "job", config, incarnation=2).reports
     assert told.restores[0].step == 5
     first = told.of(Progress)[0]
     assert first.step < 9
@@ -396,10 +395,10 @@ def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less
         "steps 6 to 9 were run, whoever forgot them"
     )
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
-def run_through(folder: Path, config: RunConfig, door: Door, name: str, number: int | None) -> None:
+def run_through(folder: Path, config: RunConfig, door: StepGate, name: str, number: int | None) -> None:
     """Stop before the door; go on, or die."""
     with Ranks(folder / f"{name}-logs", config, 2, job_dir=volume(folder, name)) as ranks:
         door.arrive()
@@ -412,10 +411,10 @@ def run_through(folder: Path, config: RunConfig, door: Door, name: str, number: 
 @pytest.mark.more
 def test_steps_that_are_run_again_by_another_number_of_ranks_are_spent_twice(tmp_path: Path) -> None:
     """Other ranks draw other random numbers, so it is another release: sample and noise are its own, and both count."""
-    door = Door(tmp_path, 8)
+    door = StepGate(tmp_path, 8)
     config = replace(TASK, args=(*PLAIN, f"--doors={tmp_path}", "--at=[8]"))
     run_through(tmp_path, config, door, "job", signal.SIGKILL)
-    told = run(tmp_path, tmp_path / "job", config, world=1, incarnation=2).told
+    told = run(tmp_path, tmp_path / "job", config, world=1, incarnation=2).reports
     assert spent(tmp_path / "job") == [(1, 5, STEPS), (2, 0, 9)]
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(9 + STEPS - 5), rel=1e-9)
 
@@ -435,17 +434,17 @@ def test_a_number_of_ranks_that_comes_back_to_other_weights_draws_anew(tmp_path:
     second time, with other weights. With the same noise the difference of both would be bare."""
     job = volume(tmp_path, "job")
     run(tmp_path, job)
-    first = digests(job, STEPS)
+    first = checkpoint_digests(job, STEPS)
     forget(job, 10, STEPS)
     run(tmp_path, job, world=1, incarnation=2)
     forget(job, STEPS)
-    told = run(tmp_path, job, incarnation=3).told
+    told = run(tmp_path, job, incarnation=3).reports
     assert told.restores[0].step == 10
     assert spent(job) == [(1, 5, STEPS), (2, 0, STEPS), (2, 10, STEPS)]
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS + 7 + 2), rel=1e-9)
     forget(job, 10, STEPS)
     run(tmp_path, job, incarnation=4)
-    assert digests(job, STEPS) == first, "from the checkpoint of before, all is as it was before"
+    assert checkpoint_digests(job, STEPS) == first, "from the checkpoint of before, all is as it was before"
     assert len(spent(job)) == 3
 
 
@@ -457,7 +456,7 @@ def test_delta_follows_from_the_data_and_one_that_promises_nothing_is_told(
     config = replace(TASK, strategy=StrategyConfig(privacy=replace(PRIVACY, delta=said)))
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [0], ranks.output(0)
-    assert ranks.told.progress.metrics["delta"] == pytest.approx(counts)
+    assert ranks.reports.progress.metrics["delta"] == pytest.approx(counts)
     assert ("delta is 0.5, but there are 60 samples" in ranks.output(0)) is doubted
 
 
@@ -466,20 +465,20 @@ def test_nobody_is_told_how_many_samples_a_step_had() -> None:
     span = Span(run="a", world_size=3, noise_multiplier=1.0, sample_rate=0.1)
     order = SampleOrder(seed=0, samples=200, batch_size=20)
     shares = [[drawn_share(b"s" * 32, span, order, step, rank, 3) for rank in range(3)] for step in range(20)]
-    assert {share.total for step in shares for share in step} == {20}
-    assert len({sum(share.own for share in step) for step in shares}) > 5
+    assert {share.global_batch_size for step in shares for share in step} == {20}
+    assert len({sum(share.num_samples for share in step) for step in shares}) > 5
 
 
 def test_it_ends_well_before_the_target_is_passed(tmp_path: Path) -> None:
     target = opacus_says(8) * 1.0001
     config = replace(TASK, strategy=StrategyConfig(privacy=replace(PRIVACY, target_epsilon=target)))
-    told = run(tmp_path, volume(tmp_path, "job"), config).told
+    told = run(tmp_path, volume(tmp_path, "job"), config).reports
     assert told.progress.step == told.progress.total_steps == 8
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(8), rel=1e-9)
     assert told.progress.ended is not None
     assert told.progress.ended.reason == "TargetEpsilonReached"
     assert told.checkpoints[-1].step == 8
-    again = run(tmp_path, tmp_path / "job", config, incarnation=2).told
+    again = run(tmp_path, tmp_path / "job", config, incarnation=2).reports
     assert (again.restores[0].step, again.progress.step, again.checkpoints) == (8, 8, [])
 
 
@@ -496,14 +495,14 @@ def test_what_cannot_be_private_is_refused(tmp_path: Path, args: tuple[str, ...]
     config = replace(TASK, args=args, checkpoint=CheckpointConfig())
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job" if job_dir else None) as ranks:
         assert ranks.ended() == [64]
-    assert says in ranks.told.failure(0).message
+    assert says in ranks.reports.failure(0).message
 
 
 def test_a_model_that_was_trained_without_privacy_cannot_become_private(tmp_path: Path) -> None:
     run(tmp_path, tmp_path / "job", replace(TASK, strategy=StrategyConfig(), args=(*PLAIN, "--steps=5")), world=1)
     with Ranks(tmp_path / "logs", TASK, 1, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert ranks.ended() == [64]
-    assert "cannot go on from one without" in ranks.told.failure(0).message
+    assert "cannot go on from one without" in ranks.reports.failure(0).message
 
 
 @pytest.mark.more
@@ -514,7 +513,7 @@ def test_nor_can_one_that_went_on_without_privacy_in_between(tmp_path: Path) -> 
     run(tmp_path, job, replace(TASK, strategy=StrategyConfig(), args=(*PLAIN, "--steps=10")), world=1, incarnation=2)
     with Ranks(tmp_path / "logs", TASK, 1, job_dir=job, incarnation=3) as ranks:
         assert ranks.ended() == [64]
-    assert "trained for 10 steps without strategy.privacy" in ranks.told.failure(0).message
+    assert "trained for 10 steps without strategy.privacy" in ranks.reports.failure(0).message
 
 
 @pytest.mark.more

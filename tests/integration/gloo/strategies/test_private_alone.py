@@ -30,13 +30,12 @@ from tests.integration.gloo.strategies.test_private import (
 
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.privacy.accountant import Span, noise_key, poisson
 from disttrain_runtime.strategies.privacy.noise import noisy
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from support.cases import more
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -49,11 +48,11 @@ CONFIG = replace(
 )
 
 
-def one_process(
+def train_reference(
     span: Span, world: int, privacy: Privacy = PRIVACY, make: Callable[[], Task] = plain, together: int = 1
 ) -> dict[str, torch.Tensor]:
     """The formula, replica by replica and sample by sample. All weigh the same. `together`: places that have a replica's samples."""
-    reseed(0, Stream.BUILD, 0, 0)
+    reseed(0, RngStream.BUILD, 0, 0)
     task = make()
     models = [copy.deepcopy(task.model) for _ in range(world)]
     optimizers = [task.optimizer(m.parameters()) for m in models]
@@ -95,11 +94,11 @@ def average(several: list[dict[str, torch.Tensor]]) -> None:
 def test_each_rank_clips_and_covers_its_own_samples_and_epsilon_is_that_of_all_reduce(
     tmp_path: Path, world: int
 ) -> None:
-    told = run(tmp_path, volume(tmp_path, "job"), CONFIG, world=world).told
+    told = run(tmp_path, volume(tmp_path, "job"), CONFIG, world=world).reports
     (span,) = book(tmp_path / "job").spans
     assert (span.first, span.end) == (0, STEPS)
     found = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
-    for name, value in one_process(span, world).items():
+    for name, value in train_reference(span, world).items():
         torch.testing.assert_close(found[name], value, rtol=2e-4, atol=2e-5)
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
     assert told.progress.loss is None
@@ -108,7 +107,7 @@ def test_each_rank_clips_and_covers_its_own_samples_and_epsilon_is_that_of_all_r
 @pytest.mark.more
 def test_a_death_between_two_meetings_changes_neither_the_model_nor_what_is_spent(tmp_path: Path) -> None:
     """All go back to step 5, and steps 6 to 8 are the same releases again."""
-    door = Door(tmp_path, 8)
+    door = StepGate(tmp_path, 8)
     config = replace(CONFIG, args=(*PLAIN, f"--doors={tmp_path}", "--at=[8]"))
     with Ranks(tmp_path / "quiet-logs", config, 2, job_dir=volume(tmp_path, "quiet")) as quiet:
         door.arrive()
@@ -120,8 +119,8 @@ def test_a_death_between_two_meetings_changes_neither_the_model_nor_what_is_spen
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=5, source="survivor")
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=5, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
 
 
@@ -130,6 +129,6 @@ def test_it_ends_at_the_last_meeting_that_the_target_pays_for(tmp_path: Path) ->
     """Eight steps would be within it, but replicas that are apart are no model."""
     target = (opacus_says(8) + opacus_says(9)) / 2
     strategy = replace(CONFIG.strategy, privacy=replace(PRIVACY, target_epsilon=target))
-    told = run(tmp_path, volume(tmp_path, "job"), replace(CONFIG, strategy=strategy)).told
+    told = run(tmp_path, volume(tmp_path, "job"), replace(CONFIG, strategy=strategy)).reports
     assert told.progress.step == EVERY
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(EVERY), rel=1e-9)

@@ -26,8 +26,8 @@ from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Parallelism
 from disttrain_runtime.checkpoint.restore import assemble
 from support.cases import more
-from support.harness.gloo_ranks import Door, Ranks, digests, files_of
-from support.scenarios.local_sgd import STEPS, with_door
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files
+from support.scenarios.local_sgd import STEPS, with_pause
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -47,9 +47,9 @@ def cut(name: str, config: RunConfig) -> RunConfig:
 def model(folder: Path, name: str) -> dict[str, torch.Tensor]:
     """Put together, whoever saved which part."""
     at = folder / name / "checkpoints" / f"step-{STEPS:08d}"
-    held: dict[str, torch.Tensor] = assemble((f, (at / f).read_bytes()) for f in files_of(folder / name, STEPS))[
-        "model"
-    ]
+    held: dict[str, torch.Tensor] = assemble(
+        (f, (at / f).read_bytes()) for f in checkpoint_files(folder / name, STEPS)
+    )["model"]
     return held
 
 
@@ -66,7 +66,7 @@ def test_two_workers_of_two_ranks_train_what_two_ranks_train(tmp_path: Path, nam
     """What each has changed is clipped by the norm of the whole model, and each has its half of the data to itself."""
     silent = config(method, "--optimizer=sgd", privacy=SILENT)
     run(tmp_path, "whole", silent, 2)
-    told = run(tmp_path, "job", cut(name, silent), 4).told
+    told = run(tmp_path, "job", cut(name, silent), 4).reports
     (span,) = book(tmp_path / "job").spans
     assert (span.unit, span.world_size, span.first, span.end) == ("worker", 2, 0, len(MEETINGS))
     found, expected = model(tmp_path, "job"), model(tmp_path, "whole")
@@ -78,8 +78,8 @@ def test_two_workers_of_two_ranks_train_what_two_ranks_train(tmp_path: Path, nam
 @pytest.mark.more
 def test_a_worker_of_a_cut_model_dies_and_the_exchange_is_the_same_release(tmp_path: Path) -> None:
     """All go back to the last meeting, after step 12. In `hybrid` each rank has its own part of the data."""
-    door = Door(tmp_path, 13)
-    chosen = with_door(cut("shard", config("modelAveraging")), tmp_path, 13)
+    door = StepGate(tmp_path, 13)
+    chosen = with_pause(cut("shard", config("modelAveraging")), tmp_path, 13)
     with Ranks(tmp_path / "quiet-logs", chosen, 4, job_dir=volume(tmp_path, "quiet"), env=TWO) as quiet:
         door.arrive()
         door.open()
@@ -90,7 +90,7 @@ def test_a_worker_of_a_cut_model_dies_and_the_exchange_is_the_same_release(tmp_p
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 4, ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=12, source="survivor")
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=12, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
-    assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
+    assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)

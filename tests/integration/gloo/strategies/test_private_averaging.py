@@ -20,17 +20,16 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Failure, Progress, Restore
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.errors import NonFiniteError
+from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.privacy.accountant import Span, noise_key
 from disttrain_runtime.strategies.privacy.ledger import Book, decode
 from disttrain_runtime.strategies.privacy.noise import cover_, noisy
 from disttrain_runtime.strategies.privacy.private_averaging import length, shrinking
 from disttrain_runtime.strategies.privacy.releases import own_share
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.cases import more
-from support.harness.gloo_ranks import Door, Ranks, digests
-from support.scenarios.local_sgd import STEPS, WORLD, weights, with_door
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from support.scenarios.local_sgd import STEPS, WORLD, weights, with_pause
 from support.tasks.local_sgd import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -79,9 +78,9 @@ def opacus_says(meetings: int, sigma: float = PRIVACY.noise_multiplier) -> float
     return float(accountant.get_epsilon(delta=PRIVACY.delta))
 
 
-def one_process(span: Span, rate: float, momentum: float) -> torch.Tensor:
+def train_reference(span: Span, rate: float, momentum: float) -> torch.Tensor:
     """The formula, one worker after the other; each with an optimizer that begins anew after each exchange."""
-    reseed(0, Stream.BUILD, 0, 0)
+    reseed(0, RngStream.BUILD, 0, 0)
     task = build(steps=STEPS)
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
     parameters = list(task.model.parameters())
@@ -123,10 +122,10 @@ def test_workers_train_what_the_formula_says(
     tmp_path: Path, world: int, method: str, rate: float, momentum: float, accumulate: int
 ) -> None:
     """With clipping and noise, an AdamW that begins anew, and 50 samples that do not divide by 3 or 4."""
-    told = run(volume(tmp_path, "job"), config(method, accumulate=accumulate), world).told
+    told = run(volume(tmp_path, "job"), config(method, accumulate=accumulate), world).reports
     (span,) = book(tmp_path / "job").spans
     assert (span.unit, span.world_size, span.sample_rate, span.first, span.end) == ("worker", world, 1.0, 0, 6)
-    torch.testing.assert_close(weights(tmp_path, "job"), one_process(span, rate, momentum), rtol=1e-4, atol=2e-5)
+    torch.testing.assert_close(weights(tmp_path, "job"), train_reference(span, rate, momentum), rtol=1e-4, atol=2e-5)
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
     assert told.progress.loss is None
     assert '"loss"' not in (tmp_path / "job" / "metrics.jsonl").read_text()
@@ -154,8 +153,8 @@ def test_nothing_that_noise_does_not_cover_is_in_a_checkpoint(trained: Path) -> 
 @pytest.mark.parametrize("method", ["diLoCo", *more("modelAveraging")])
 def test_a_death_between_two_exchanges_changes_neither_the_model_nor_what_is_spent(tmp_path: Path, method: str) -> None:
     """The round that was broken off is run again by all, with the same data and the same noise: one release."""
-    chosen = with_door(config(method), tmp_path, 13)
-    door = Door(tmp_path, 13)
+    chosen = with_pause(config(method), tmp_path, 13)
+    door = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "quiet-logs", chosen, WORLD, job_dir=volume(tmp_path, "quiet")) as quiet:
         door.arrive()
         door.open()
@@ -166,16 +165,16 @@ def test_a_death_between_two_exchanges_changes_neither_the_model_nor_what_is_spe
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=12, source="survivor")
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=12, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
-    assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
+    assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
 
 
 @pytest.mark.more
 def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less_than_before(tmp_path: Path) -> None:
     """Saved after 8 steps, killed behind the exchange after 12: what was told is counted, whoever forgot it, and once."""
-    door, chosen = Door(tmp_path, 15), with_door(config(save=8), tmp_path, 15)
+    door, chosen = StepGate(tmp_path, 15), with_pause(config(save=8), tmp_path, 15)
     for name in ("quiet", "job"):
         with Ranks(tmp_path / f"{name}-logs", chosen, WORLD, job_dir=volume(tmp_path, name)) as ranks:
             door.arrive()
@@ -184,13 +183,13 @@ def test_restored_from_the_volume_it_ends_with_the_same_bits_and_never_says_less
             door.open()
             ranks.ended()
     assert [s.end for s in book(tmp_path / "job").spans] == [3]
-    told = run(tmp_path / "job", chosen, incarnation=2).told
+    told = run(tmp_path / "job", chosen, incarnation=2).reports
     assert told.restores[0].step == 8
     first = told.of(Progress)[0]
     assert first.step == 12
     assert first.metrics["epsilon"] == pytest.approx(opacus_says(3), rel=1e-9)
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(len(MEETINGS)), rel=1e-9)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
 
 
@@ -198,12 +197,12 @@ def test_it_ends_well_before_the_target_is_passed(tmp_path: Path) -> None:
     """At an exchange: there is nothing to be saved between two."""
     target = opacus_says(3) * 1.0001
     chosen = config(privacy=replace(PRIVACY, target_epsilon=target))
-    told = run(volume(tmp_path, "job"), chosen).told
+    told = run(volume(tmp_path, "job"), chosen).reports
     assert told.progress.step == told.progress.total_steps == 12
     assert told.progress.metrics["epsilon"] == pytest.approx(opacus_says(3), rel=1e-9)
     assert told.progress.ended is not None
     assert told.progress.ended.reason == "TargetEpsilonReached"
-    again = run(tmp_path / "job", chosen, incarnation=2).told
+    again = run(tmp_path / "job", chosen, incarnation=2).reports
     assert (again.restores[0].step, again.progress.step, again.checkpoints) == (12, 12, [])
 
 
@@ -212,7 +211,7 @@ def test_another_number_of_workers_would_have_other_parts_of_the_data(tmp_path: 
     longer = replace(config(), args=("--steps=30",))
     with Ranks(tmp_path / "logs", longer, 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert set(ranks.ended()) == {64}
-    assert ranks.told.says("account is of each of 3 workers, and there are 2 now")
+    assert ranks.reports.all_failed_with("account is of each of 3 workers, and there are 2 now")
 
 
 @pytest.mark.parametrize(
@@ -226,7 +225,7 @@ def test_another_number_of_workers_would_have_other_parts_of_the_data(tmp_path: 
 def test_what_cannot_be_private_is_refused(tmp_path: Path, chosen: RunConfig, says: str) -> None:
     with Ranks(tmp_path / "logs", chosen, 2, job_dir=tmp_path / "job") as ranks:
         assert 64 in ranks.ended()
-    assert any(says in failure.message for failure in ranks.told.of(Failure)), ranks.output(0)
+    assert any(says in failure.message for failure in ranks.reports.of(Failure)), ranks.output(0)
 
 
 def test_the_shares_of_all_ranks_add_up_to_the_noise_that_was_promised() -> None:

@@ -20,9 +20,9 @@ from tests.integration.gloo.strategies.test_private import (
     STEPS,
     TASK,
     book,
-    one_process,
     opacus_says,
     run,
+    train_reference,
     volume,
 )
 from torch import nn
@@ -31,14 +31,14 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import PeerGoneError, TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.privacy.ghost_clipping import require_measurable
 from disttrain_runtime.strategies.privacy.private_parts import PrivateParts
 from disttrain_runtime.task import Task
 from support.cases import chosen, more
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.tasks import parallel as split_tasks
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -90,10 +90,10 @@ def test_any_cut_trains_what_the_formula_says_sample_by_sample(tmp_path: Path, n
     """Batches are drawn by chance: of any size, so that replicas may go without. Most samples are clipped."""
     world, _ = CUTS[name]
     config = replace(cut(name, SILENT), entrypoint=f"support.tasks.parallel:{entrypoint}")
-    told = trained(tmp_path, volume(tmp_path, "job"), config, world).told
+    told = trained(tmp_path, volume(tmp_path, "job"), config, world).reports
     (span,) = book(tmp_path / "job").spans
     found, make = state(tmp_path, "job"), partial(getattr(split_tasks, entrypoint), **SMALL)
-    for weight, value in one_process(b"s" * 32, span, SILENT, make).items():
+    for weight, value in train_reference(b"s" * 32, span, SILENT, make).items():
         torch.testing.assert_close(
             found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5, msg=lambda m, w=weight: f"{w}: {m}"
         )
@@ -123,7 +123,7 @@ def test_each_layer_is_heard_once_and_whole_however_it_is_computed(tmp_path: Pat
     trained(tmp_path, volume(tmp_path, "job"), config, world)
     (span,) = book(tmp_path / "job").spans
     found, make = state(tmp_path, "job"), partial(split_tasks.build_sequences, **SMALL)
-    for weight, value in one_process(b"s" * 32, span, SILENT, make, limit=0.2).items():
+    for weight, value in train_reference(b"s" * 32, span, SILENT, make, limit=0.2).items():
         torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 
@@ -152,7 +152,7 @@ def test_words_are_counted_once_however_an_embedding_is_cut(tmp_path: Path, by: 
     trained(tmp_path, volume(tmp_path, "job"), config, 2)
     (span,) = book(tmp_path / "job").spans
     found = state(tmp_path, "job")
-    for weight, value in one_process(b"s" * 32, span, SILENT, partial(split_tasks.build_words, **SMALL)).items():
+    for weight, value in train_reference(b"s" * 32, span, SILENT, partial(split_tasks.build_words, **SMALL)).items():
         torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 
@@ -186,16 +186,16 @@ def test_who_outlives_a_group_that_breaks_while_norms_are_compared_has_its_own_w
     cpu = torch.device("cpu")
     strategy = make_strategy(cut("shard", PRIVACY).strategy, split_tasks.build(**SMALL), cpu)  # type: ignore[arg-type]
     assert isinstance(strategy, PrivateParts)
-    with alone():
+    with single_rank_group():
         strategy.join(Group(0, 1, cpu))
-        strategy.equalise()
-        before = [part.clone() for part in strategy.held()]
+        strategy.broadcast_initial_state()
+        before = [part.clone() for part in strategy.rank_local_tensors()]
         with (
             patch.object(strategy, "hear", side_effect=PeerGoneError("rank 1 is gone")),
             pytest.raises(PeerGoneError),
         ):
             strategy._require_true_norms()
-        assert all(map(torch.equal, strategy.held(), before))
+        assert all(map(torch.equal, strategy.rank_local_tensors(), before))
     assert strategy.model.training
 
 
@@ -221,7 +221,7 @@ def test_layers_that_share_a_parameter_are_named() -> None:
 
 def a_death_costs_nothing(tmp_path: Path, config: RunConfig, at: int, back_to: int) -> None:
     """Of four ranks one dies before the step after `at`: the bits, the releases and epsilon are a quiet run's."""
-    door = Door(tmp_path, at)
+    door = StepGate(tmp_path, at)
     config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{at}]"))
     with Ranks(tmp_path / "quiet-logs", config, 4, job_dir=volume(tmp_path, "quiet")) as quiet:
         door.arrive()
@@ -233,10 +233,10 @@ def a_death_costs_nothing(tmp_path: Path, config: RunConfig, at: int, back_to: i
         door.open()
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 4, ranks.output(0)
-    assert ranks.told.of(Restore)[-1] == Restore(step=back_to, source="survivor")
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
     assert book(tmp_path / "job").spans == book(tmp_path / "quiet").spans
-    assert ranks.told.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
+    assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(opacus_says(STEPS), rel=1e-9)
 
 
 @pytest.mark.more
@@ -249,10 +249,10 @@ def test_epsilon_is_what_opacus_says_and_a_death_costs_neither_a_bit_nor_a_relea
 def test_restored_from_the_volume_it_ends_with_the_same_bits(tmp_path: Path) -> None:
     config = cut("shard", PRIVACY)
     run(tmp_path, volume(tmp_path, "job"), config, world=2)
-    quiet = digests(tmp_path / "job", STEPS)
+    quiet = checkpoint_digests(tmp_path / "job", STEPS)
     for step in (10, STEPS):
         for file in (last := tmp_path / "job" / "checkpoints" / f"step-{step:08d}").iterdir():
             file.unlink()
         last.rmdir()
-    assert run(tmp_path, tmp_path / "job", config, world=2, incarnation=2).told.restores[0].step == 5
-    assert digests(tmp_path / "job", STEPS) == quiet
+    assert run(tmp_path, tmp_path / "job", config, world=2, incarnation=2).reports.restores[0].step == 5
+    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet

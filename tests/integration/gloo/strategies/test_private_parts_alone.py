@@ -44,8 +44,8 @@ def test_two_replicas_of_two_ranks_train_what_the_formula_says(tmp_path: Path, n
         assert ranks.ended() == [0] * 4, ranks.output(0)
     (span,) = book(tmp_path / "job").spans
     found = state(tmp_path, "job")
-    seats = 2 if name == "shard" else 1
-    for weight, value in whole.one_process(span, 2, SILENT, partial(split_tasks.build, **SMALL), seats).items():
+    members = 2 if name == "shard" else 1
+    for weight, value in whole.train_reference(span, 2, SILENT, partial(split_tasks.build, **SMALL), members).items():
         torch.testing.assert_close(
             found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5, msg=lambda m, w=weight: f"{w}: {m}"
         )

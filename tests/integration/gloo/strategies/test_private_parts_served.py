@@ -19,7 +19,7 @@ from tests.integration.gloo.strategies.test_private_parts import (
     SILENT,
     SMALL,
     a_death_costs_nothing,
-    one_process,
+    train_reference,
     trained,
 )
 from tests.integration.gloo.strategies.test_private_parts_alone import CUTS
@@ -42,7 +42,7 @@ def served(cut: str, privacy: Privacy, staleness: int = 0) -> RunConfig:
 def test_two_replicas_of_two_ranks_train_what_the_formula_says(tmp_path: Path, cut: str) -> None:
     trained(tmp_path, volume(tmp_path, "job"), served(cut, SILENT), 4)
     (span,), found = book(tmp_path / "job").spans, state(tmp_path, "job")
-    for weight, value in one_process(b"s" * 32, span, SILENT, partial(split_tasks.build, **SMALL)).items():
+    for weight, value in train_reference(b"s" * 32, span, SILENT, partial(split_tasks.build, **SMALL)).items():
         torch.testing.assert_close(found[f"model:{weight}"], value, rtol=1e-4, atol=2e-5)
 
 

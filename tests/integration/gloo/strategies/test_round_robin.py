@@ -15,8 +15,8 @@ from tests.integration.gloo.strategies.test_local_recovery import killed_at_13
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.strategies import make_strategy
 from support.scenarios.local_sgd import STEPS, WORLD, config, run, weights
-from support.scenarios.strategies import smooth
-from support.tasks.local_sgd import Replicas
+from support.scenarios.strategies import build_deterministic_task
+from support.tasks.local_sgd import SimulatedReplicas
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -33,7 +33,7 @@ def expected(
     `died`: after so many steps rank 1 has a successor, which has learnt nothing. `told`: what arrives of what a rank tells in its turn; it keeps
     the rest.
     """
-    group = Replicas(world)
+    group = SimulatedReplicas(world)
     common = group.parameters(0)
     for step in range(steps):
         group.step(step)
@@ -82,5 +82,5 @@ def test_alone_it_is_plain_training(tmp_path: Path) -> None:
 def test_a_replica_that_is_no_number_is_saved_by_nobody() -> None:
     """Its turn may come many steps later, and every checkpoint until then would have it."""
     chosen = StrategyConfig(synchronization=Synchronization(method="roundRobin"))
-    strategy = make_strategy(chosen, smooth(), torch.device("cpu"))
-    assert {id(p) for p in strategy.held()} == {id(p) for p in strategy.model.parameters()}  # type: ignore[attr-defined]
+    strategy = make_strategy(chosen, build_deterministic_task(), torch.device("cpu"))
+    assert {id(p) for p in strategy.rank_local_tensors()} == {id(p) for p in strategy.model.parameters()}  # type: ignore[attr-defined]

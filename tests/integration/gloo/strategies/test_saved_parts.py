@@ -19,8 +19,8 @@ from tests.integration.gloo.strategies.test_pipeline import STEPS, run
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import CheckpointProblem
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import DEADLINE, Door, digests, files_of, writer_of
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import DEADLINE, StepGate, checkpoint_digests, checkpoint_files, wait_for_writer
 from support.scenarios.parallel import best_while_a_part_is_written
 from support.tasks.parallel import build
 
@@ -47,8 +47,8 @@ def until_written(checkpoints: Path, parts: int) -> None:
 def test_every_rank_writes_its_part_and_the_result_is_whole(tmp_path: Path) -> None:
     run(tmp_path, "job", beside(cut(shard="full")), 3)
     parts = {f"{kind}_{rank}" for rank in range(3) for kind in ("structure", "part")}
-    assert {name.partition(".")[0] for name in files_of(tmp_path / "job", 5)} == parts
-    assert files_of(tmp_path / "job", STEPS).keys() == files_of(tmp_path / "job", 5).keys()
+    assert {name.partition(".")[0] for name in checkpoint_files(tmp_path / "job", 5)} == parts
+    assert checkpoint_files(tmp_path / "job", STEPS).keys() == checkpoint_files(tmp_path / "job", 5).keys()
     result = load_file(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}" / "model.safetensors")
     assert {name: value.shape for name, value in result.items()} == {
         name: value.shape for name, value in build(planned=True).model.state_dict().items()
@@ -58,7 +58,7 @@ def test_every_rank_writes_its_part_and_the_result_is_whole(tmp_path: Path) -> N
 @pytest.mark.more
 def test_replicas_write_nothing_twice(tmp_path: Path) -> None:
     run(tmp_path, "job", beside(cut(tensor=2)), 4)
-    assert {name.partition(".")[0] for name in files_of(tmp_path / "job", 5)} == {
+    assert {name.partition(".")[0] for name in checkpoint_files(tmp_path / "job", 5)} == {
         "structure_0", "structure_1", "part_0", "part_1",
     }  # fmt: skip
 
@@ -70,26 +70,26 @@ def test_training_goes_on_while_a_part_is_written_and_its_rank_takes_only_that_c
     run(tmp_path, "quiet", config, 3)
     ranks, door = stopped(tmp_path, config, 3, 3, 7)
     with ranks:
-        os.kill(writer_of(ranks.processes[1].pid), signal.SIGSTOP)
+        os.kill(wait_for_writer(ranks.processes[1].pid), signal.SIGSTOP)
         door.open()
-        door = Door(tmp_path, 7)
+        door = StepGate(tmp_path, 7)
         door.arrive()
-        assert not ranks.told.checkpoints
+        assert not ranks.reports.checkpoints
         ranks.kill(1)
         door.open()
         holding(ranks, 0, 2)
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0] * 3, "\n".join(ranks.output(r) for r in range(3))
     assert went_on(ranks) == [(0, "none"), (6, "buddy")]
-    (problem,) = ranks.told.of(CheckpointProblem)
+    (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (5, "PartMissing")
-    assert [commit.step for commit in ranks.told.checkpoints] == [10, STEPS]
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert [commit.step for commit in ranks.reports.checkpoints] == [10, STEPS]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
 def test_the_best_evaluation_waits_for_a_part_that_is_still_written(tmp_path: Path) -> None:
-    found = together(2, best_while_a_part_is_written, str(tmp_path / "job"))
+    found = run_on_ranks(2, best_while_a_part_is_written, str(tmp_path / "job"))
     assert found == [(True, (2, 1))] * 2
 
 
@@ -102,5 +102,5 @@ def test_another_cut_goes_on_from_the_parts(tmp_path: Path) -> None:
         for rank in range(3):
             ranks.kill(rank)
         door.open()
-    told = run(tmp_path, "job", cut(stages=2, microbatches=4), 2, incarnation=2).told
+    told = run(tmp_path, "job", cut(stages=2, microbatches=4), 2, incarnation=2).reports
     assert [(restore.step, restore.source) for restore in told.restores] == [(5, "volume")]

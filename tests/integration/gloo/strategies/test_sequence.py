@@ -15,12 +15,16 @@ from torch import nn
 from torch.distributed.tensor.parallel import SequenceParallel
 
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Holding, Restore
+from disttrain_contract.messages import GroupAborted, Restore
 from disttrain_contract.strategy import Parallelism
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.parallel.sequence import cut_sequences, require_sequences, styles_of
+from disttrain_runtime.strategies.parallel.sequence import (
+    apply_sequence_parallel,
+    check_sequence_input,
+    get_parallel_styles,
+)
 from support.cases import more
-from support.harness.gloo_ranks import Door, Ranks, digests
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.tasks.parallel import PLAN, Attention, Block
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -38,7 +42,7 @@ def divided(config: RunConfig = WHOLE, **more: object) -> RunConfig:
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Tensor], dict[str, float]]:
     folder = tmp_path_factory.mktemp("alone")
-    told = run(folder, "one", WHOLE, 1).told
+    told = run(folder, "one", WHOLE, 1).reports
     return state(folder, "one"), dict(told.progress.metrics)
 
 
@@ -60,7 +64,7 @@ def test_it_trains_what_one_process_trains(
     tmp_path: Path, alone: tuple[dict[str, torch.Tensor], dict[str, float]], world: int, config: RunConfig
 ) -> None:
     """A transformer: alone, with two replicas, recomputed, sharded, and in stages; with clipping and uneven last batches."""
-    told = run(tmp_path, "job", config, world).told
+    told = run(tmp_path, "job", config, world).reports
     weights, metrics = alone
     found = state(tmp_path, "job")
     assert found.keys() == weights.keys()
@@ -73,7 +77,7 @@ def test_it_trains_what_one_process_trains(
 @pytest.mark.more
 def test_a_death_costs_no_bit(tmp_path: Path) -> None:
     """The dead rank's part comes from the volume: its norms are whole there, as all else is."""
-    door = Door(tmp_path, 7)
+    door = StepGate(tmp_path, 7)
     chosen = divided()
     chosen = replace(chosen, args=(*chosen.args, f"--doors={tmp_path}", "--at=[7]"))
     with Ranks(tmp_path / "quiet-logs", chosen, 2, job_dir=tmp_path / "quiet") as quiet:
@@ -84,12 +88,12 @@ def test_a_death_costs_no_bit(tmp_path: Path) -> None:
         door.arrive()
         ranks.kill(1)
         door.open()
-        ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, Holding))
+        ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, GroupAborted))
         ranks.regroup(incarnation=2)
         assert ranks.ended() == [0, 0], ranks.output(0)
-    restored = ranks.told.of(Restore)[-1]
+    restored = ranks.reports.of(Restore)[-1]
     assert 5 <= restored.step <= 7
-    assert digests(tmp_path / "job", 12) == digests(tmp_path / "quiet", 12)
+    assert checkpoint_digests(tmp_path / "job", 12) == checkpoint_digests(tmp_path / "quiet", 12)
 
 
 @pytest.mark.more
@@ -106,21 +110,21 @@ def test_sequences_that_cannot_be_divided_are_named(
     chosen = replace(divided(), entrypoint=f"support.tasks.parallel:{entrypoint}", args=(*TASK.args, *args))
     with Ranks(tmp_path / "logs", chosen, 2, job_dir=tmp_path / "job") as ranks:
         assert 64 in ranks.ended()
-    assert ranks.told.says(says.replace("\\", ""))
+    assert ranks.reports.all_failed_with(says.replace("\\", ""))
 
 
 def test_one_activation_of_three_dimensions_is_divided() -> None:
-    require_sequences("block", [torch.zeros(2, 6, 4)], 3)
+    check_sequence_input("block", [torch.zeros(2, 6, 4)], 3)
     for given in ([torch.zeros(2, 6)], [torch.zeros(2, 6, 4), torch.zeros(1)], [], [None]):
         with pytest.raises(TaskError, match=r"shape \(batch, sequence, features\)"):
-            require_sequences("block", given, 2)
+            check_sequence_input("block", given, 2)
 
 
 def test_norms_are_computed_place_by_place_and_layers_that_are_cut_gather_and_scatter() -> None:
     plan = {f"3.{layer}": way for layer, way in (("query", "column"), ("key", "column"), ("out", "row"))}
     block = Attention(8)
     block.value = nn.Identity()
-    styles = styles_of("3", block, plan, 2)
+    styles = get_parallel_styles("3", block, plan, 2)
     assert {name: type(style).__name__ for name, style in styles.items()} == {
         "norm": "SequenceParallel",
         "query": "ColwiseParallel",
@@ -155,10 +159,10 @@ class Wide(Block):
 )
 def test_what_a_block_may_not_hold_is_named(block: nn.Module, plan: dict[str, str], says: str) -> None:
     with pytest.raises(TaskError, match=says):
-        styles_of("0", block, plan, 4)
+        get_parallel_styles("0", block, plan, 4)
 
 
 def test_a_stage_without_cut_layers_stays_as_it_is() -> None:
     layer = nn.Linear(4, 4)
-    cut_sequences([("0", layer)], PLAN, None)  # type: ignore[arg-type]
+    apply_sequence_parallel([("0", layer)], PLAN, None)  # type: ignore[arg-type]
     assert not layer._forward_pre_hooks

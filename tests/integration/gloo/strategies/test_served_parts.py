@@ -24,19 +24,19 @@ from disttrain_runtime.strategies.compression.compressor import RESIDUAL
 from disttrain_runtime.strategies.strategy import OWN
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import MEETING
 from support.cases import chosen, more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import Door, Ranks, digests, files_of, until_saved
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files, wait_for_checkpoint
 from support.scenarios import local_sgd as local_methods
 from support.scenarios.meshes import (
     CPU,
-    Way,
-    late_process,
-    one_process,
+    MeshCase,
     shared_by_neighbours,
+    train_reference,
+    train_stale_reference,
     trained,
     trained_and_evaluated,
 )
-from support.scenarios.strategies import bytes_per_step, each
+from support.scenarios.strategies import measure_bytes_per_step, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
@@ -52,15 +52,15 @@ GRIDS = {
 """Ranks, those of a worker, and the cut."""
 
 
-def way(cut: Parallelism, staleness: int = 0, servers: int | None = None, **rest: Any) -> Way:
+def way(cut: Parallelism, staleness: int = 0, servers: int | None = None, **rest: Any) -> MeshCase:
     """Four ranks, and a meeting on the way. With momentum, which does not make whole steps of what rounding leaves."""
     config = served(servers, staleness, parallelism=cut, **rest)
-    return Way(4, config, *UNEVEN, per_worker=2, rounded=True, steps=MEETING + 5)
+    return MeshCase(4, config, *UNEVEN, per_worker=2, rounded=True, steps=MEETING + 5)
 
 
-def is_the_formula(found: dict[str, Any], of: Way) -> None:
+def is_the_formula(found: dict[str, Any], of: MeshCase) -> None:
     staleness = of.config.synchronization.max_staleness
-    for name, value in (late_process(of, staleness, MEETING) if staleness else one_process(of)).items():
+    for name, value in (train_stale_reference(of, staleness, MEETING) if staleness else train_reference(of)).items():
         torch.testing.assert_close(torch.tensor(found[name]), value, rtol=1e-4, atol=2e-5, msg=lambda m: f"{of}: {m}")
 
 
@@ -73,7 +73,7 @@ def test_two_replicas_train_what_one_process_trains_whose_parameters_are_as_late
         "late": way(CUTS[cut], 2),
         "late, one replica serves": way(CUTS[cut], 1, 1, max_grad_norm=0.2, accumulate=1 if cut == "pipeline" else 2),
     }
-    found, *_ = together(4, each, ways, trained)
+    found, *_ = run_on_ranks(4, run_each, ways, trained)
     for name, one in ways.items():
         is_the_formula(found[name], one)
 
@@ -83,7 +83,7 @@ def test_two_replicas_train_what_one_process_trains_whose_parameters_are_as_late
 def test_so_do_other_grids(grid: str) -> None:
     world, per_worker, cut = GRIDS[grid]
     one = replace(way(cut, 1, max_grad_norm=0.2), world=world, per_worker=per_worker)
-    is_the_formula(together(world, trained, one)[0], one)
+    is_the_formula(run_on_ranks(world, trained, one)[0], one)
 
 
 @pytest.mark.more
@@ -97,7 +97,7 @@ def test_compressed_or_scaled_gradients_train_nearly_the_same(cut: str) -> None:
         "fp16": way(CUTS[cut], 1, precision="fp16"),
     }
     ways = {name: replace(one, steps=5) for name, one in how.items()}
-    found = {name: row_of(model) for name, model in together(4, each, ways, trained)[0].items()}
+    found = {name: row_of(model) for name, model in run_on_ranks(4, run_each, ways, trained)[0].items()}
     away = {name: float((row - found["full"]).abs().max()) for name, row in found.items()}
     assert max(away["topK"], away["powerSGD"]) < 1e-4
     assert all(0 < away[name] < 4e-3 for name in ("bf16", "fp16"))
@@ -109,7 +109,7 @@ def test_what_a_sharded_stage_has_gathered_for_an_evaluation_is_not_taken_for_it
     one = replace(way(replace(STAGES, shard="hybrid"), 1), steps=5)
     if method in METHODS:
         one = replace(one, config=replace(one.config, synchronization=METHODS[method]))
-    assert together(4, trained_and_evaluated, one)[0] == together(4, trained, one)[0]
+    assert run_on_ranks(4, trained_and_evaluated, one)[0] == run_on_ranks(4, trained, one)[0]
 
 
 @pytest.mark.more
@@ -117,7 +117,7 @@ def test_what_neighbours_hold_alike_stays_alike() -> None:
     """Between two meetings, whenever updates arrive, and whatever compression leaves out of what they do not hold alike."""
     how = (Compression(), Compression(method="topK", ratio=0.1), Compression(method="sign"))
     ways = {c.method: way(CUTS["tensor"], 2, compression=c) for c in how}
-    first, *others = together(4, each, ways, shared_by_neighbours)
+    first, *others = run_on_ranks(4, run_each, ways, shared_by_neighbours)
     assert all(found == first for found in others)
 
 
@@ -127,7 +127,7 @@ def test_each_part_sends_the_bytes_of_the_formula() -> None:
     width = 16384
     configs = {"ring": StrategyConfig(parallelism=CUTS["tensor"]), "servers": served(parallelism=CUTS["tensor"])}
     task = {"width": width, "batch_size": 8, "samples": 48, "steps": 2 * MEETING}
-    sent = together(4, each, configs, bytes_per_step, task, MEETING)
+    sent = run_on_ranks(4, run_each, configs, measure_bytes_per_step, task, MEETING)
     ring, servers = (sum(by_rank[name] for by_rank in sent) for name in configs)
     assert servers == pytest.approx(ring + 4 * (12 + 1 + 2) * width / MEETING, rel=0.01)
 
@@ -145,7 +145,7 @@ def test_a_server_dies_with_updates_under_way_and_no_bit_is_lost(tmp_path: Path,
     config = job(CUTS[cut])
     run(tmp_path, "quiet", config, 4, env=TWO)
     loses_a_rank_and_goes_on(tmp_path, config, call, step=MEETING)
-    assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
+    assert checkpoint_digests(tmp_path / "job", 22) == checkpoint_digests(tmp_path / "quiet", 22)
 
 
 @pytest.mark.more
@@ -155,14 +155,14 @@ def test_a_server_dies_with_updates_under_way_and_no_bit_is_lost(tmp_path: Path,
 def test_it_goes_on_from_the_volume_with_what_was_left_to_send(tmp_path: Path, world: int, cut: Parallelism) -> None:
     config, env = job(cut, compression=Compression(method="topK", ratio=0.2)), {"LOCAL_WORLD_SIZE": str(world)}
     run(tmp_path, "quiet", config, world, env=env)
-    door, waiting = Door(tmp_path, 20), local_methods.with_door(config, tmp_path, 20)
+    door, waiting = StepGate(tmp_path, 20), local_methods.with_pause(config, tmp_path, 20)
     with Ranks(tmp_path / "logs", waiting, world, job_dir=tmp_path / "job", env=env) as ranks:
         door.arrive()
-        until_saved(tmp_path / "job", MEETING)
+        wait_for_checkpoint(tmp_path / "job", MEETING)
         ranks.kill(1)
         ranks.ended()
-    assert run(tmp_path, "job", config, world, env=env, incarnation=2).told.restores[0].step == MEETING
-    assert digests(tmp_path / "job", 22) == digests(tmp_path / "quiet", 22)
+    assert run(tmp_path, "job", config, world, env=env, incarnation=2).reports.restores[0].step == MEETING
+    assert checkpoint_digests(tmp_path / "job", 22) == checkpoint_digests(tmp_path / "quiet", 22)
 
 
 @pytest.mark.more
@@ -170,7 +170,7 @@ def test_neighbours_drop_what_was_left_to_send_when_one_of_them_has_lost_it(tmp_
     """Or they would say different things of the last layer, which both hold, from then on."""
     loses_a_rank_and_goes_on(tmp_path, job(CUTS["tensor"], compression=Compression(method="sign")), 18, step=MEETING)
     at = tmp_path / "job" / "checkpoints" / "step-00000022"
-    whole = assemble((file, (at / file).read_bytes()) for file in files_of(tmp_path / "job", 22))
+    whole = assemble((file, (at / file).read_bytes()) for file in checkpoint_files(tmp_path / "job", 22))
     lived, new = (whole[f"{OWN}{rank}"][RESIDUAL]["4.weight"] for rank in (0, 1))
     assert lived.any() and torch.equal(lived, new)
 

@@ -15,12 +15,12 @@ from tests.integration.gloo.strategies.test_buddies import SPLIT, holding, stopp
 from tests.integration.gloo.strategies.test_pipeline import STEPS, run
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
-from disttrain_runtime.strategies.parallel.dtensor import is_cut, own_part
+from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
 from support.cases import chosen, more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import digests
-from support.scenarios.meshes import Way, one_process, too_large, trained
-from support.scenarios.strategies import Meet, Run, bytes_per_step, each
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import checkpoint_digests
+from support.scenarios.meshes import MeshCase, too_large, train_reference, trained
+from support.scenarios.strategies import JoinGroup, RankTrainer, measure_bytes_per_step, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -44,11 +44,11 @@ def halved(method: str, parallelism: Parallelism, **more: object) -> StrategyCon
 @pytest.mark.parametrize("method", chosen(TOLERANCE, "fp16"))
 def test_it_trains_what_one_process_trains_within_the_rounding(method: str) -> None:
     """SGD, whose steps grow with the gradients; weights move by a tenth or more. With clipping and uneven last batches."""
-    ways = {name: Way(4, halved(method, cut, max_grad_norm=0.5), per_worker=2) for name, cut in CUTS.items()}
-    found, *_ = together(4, each, ways, trained)
+    ways = {name: MeshCase(4, halved(method, cut, max_grad_norm=0.5), per_worker=2) for name, cut in CUTS.items()}
+    found, *_ = run_on_ranks(4, run_each, ways, trained)
     near = {"rtol": TOLERANCE[method], "atol": TOLERANCE[method]}
     for name, way in ways.items():
-        for weight, value in one_process(way).items():
+        for weight, value in train_reference(way).items():
             torch.testing.assert_close(
                 torch.tensor(found[name][weight]), value, **near, msg=lambda m, n=name: f"{n}: {m}"
             )
@@ -62,17 +62,17 @@ WHOLE = {"powerSGD": {"rank": 24}, "topK": {"ratio": 1.0}, "fp16": {}, "bf16": {
 @pytest.mark.parametrize("name", ["pipeline", "hybrid", *more("tensor")])
 def test_with_error_feedback_what_keeps_nearly_all_trains_what_one_process_trains(name: str) -> None:
     ways = {
-        m: Way(
+        m: MeshCase(
             4,
             StrategyConfig(parallelism=CUTS[name], max_grad_norm=0.5, compression=Compression(method=m, **how)),  # type: ignore[arg-type]
             per_worker=2,
         )
         for m, how in WHOLE.items()
     }
-    found, *_ = together(4, each, ways, trained)
+    found, *_ = run_on_ranks(4, run_each, ways, trained)
     for method, way in ways.items():
         near = TOLERANCE.get(method, 1e-4)
-        for weight, value in one_process(way).items():
+        for weight, value in train_reference(way).items():
             torch.testing.assert_close(
                 torch.tensor(found[method][weight]), value, rtol=near, atol=near, msg=lambda m, n=method: f"{n}: {m}"
             )
@@ -102,22 +102,24 @@ def test_what_is_left_to_send_survives_a_death_and_a_restore(tmp_path: Path, nam
     for step in (10, STEPS):
         shutil.rmtree(tmp_path / "again" / "checkpoints" / f"step-{step:08d}")
     assert went_on(run(tmp_path, "again", config, 4, incarnation=2, env=env)) == [(5, "volume")]
-    assert digests(tmp_path / "again", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "again", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
 
 
 @pytest.mark.more
 def test_what_ranks_share_stays_the_same_on_all_of_them() -> None:
     """Each rank of a replica compresses by itself, and would leave out another part of a norm or a bias that both have."""
     strategy = StrategyConfig(parallelism=CUTS["tensor"], compression=Compression(method="topK", ratio=0.1))
-    for one, other in zip(*[iter(together(4, shared, Way(4, strategy)))] * 2, strict=True):
+    for one, other in zip(*[iter(run_on_ranks(4, shared, MeshCase(4, strategy)))] * 2, strict=True):
         assert one == other
 
 
-def shared(meet: Meet, way: Way) -> dict[str, list[float]]:
+def shared(join_group: JoinGroup, way: MeshCase) -> dict[str, list[float]]:
     """What this rank has whole."""
-    run = Run(meet, way.config, way.task()).train(range(5))
+    run = RankTrainer(join_group, way.config, way.task()).train(range(5))
     found = {
-        n: own_part(p).flatten().tolist() for n, p in run.strategy.model.named_parameters() if not is_cut(p, "tensor")
+        n: to_local(p).flatten().tolist()
+        for n, p in run.strategy.model.named_parameters()
+        if not is_sharded(p, "tensor")
     }  # type: ignore[attr-defined]
     run.done()
     return found
@@ -132,7 +134,9 @@ def test_half_the_bytes_of_the_gradients_are_saved() -> None:
     saved = {"pipeline": n / 2 * 2, "tensor": n / 2 * 2, "shard": 3 / 4 * filled * 2, "pipeline and shard": n / 2}
     configs = {name: halved("bf16", CUTS[name]) for name in saved}
     plain = {f"plain {name}": replace(config, compression=Compression()) for name, config in configs.items()}
-    sent = together(4, each, configs | plain, bytes_per_step, {"width": width, "batch_size": 8, "samples": 48}, 3)
+    sent = run_on_ranks(
+        4, run_each, configs | plain, measure_bytes_per_step, {"width": width, "batch_size": 8, "samples": 48}, 3
+    )
     for name, expected in saved.items():
         found = sum(by_rank[f"plain {name}"] - by_rank[name] for by_rank in sent) / 4
         assert found == pytest.approx(expected, rel=0.02), name
@@ -142,5 +146,5 @@ def test_half_the_bytes_of_the_gradients_are_saved() -> None:
 @pytest.mark.parametrize("name", ["pipeline", "tensor"])
 def test_what_no_message_can_hold_leaves_the_step_out_on_all_ranks(name: str) -> None:
     """Also on those that hold another part of the model, where all gradients are small."""
-    way = Way(4, halved("fp16", CUTS[name], precision="fp16"))
-    assert together(4, too_large, way, 3) == [(0.5, True, True)] * 4
+    way = MeshCase(4, halved("fp16", CUTS[name], precision="fp16"))
+    assert run_on_ranks(4, too_large, way, 3) == [(0.5, True, True)] * 4

@@ -13,19 +13,19 @@ import torch
 from tests.integration.gloo.strategies.test_pipeline import STEPS, TASK, run
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.strategies.precision import KEY, Precision
+from disttrain_runtime.strategies.precision import SCALER_KEY, Precision
 from support.cases import chosen, more
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import digests
-from support.scenarios.meshes import Way, overflowing, trained
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import checkpoint_digests
+from support.scenarios.meshes import MeshCase, overflowing, trained
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-def half(world: int, per_worker: int = 1, limit: float | None = None, **cut: object) -> Way:
+def half(world: int, per_worker: int = 1, limit: float | None = None, **cut: object) -> MeshCase:
     parallelism = Parallelism(**cut)  # type: ignore[arg-type]
     config = StrategyConfig(parallelism=parallelism, precision="fp16", max_grad_norm=limit)
-    return Way(world, config, per_worker=per_worker)
+    return MeshCase(world, config, per_worker=per_worker)
 
 
 WAYS = {
@@ -47,8 +47,8 @@ def test_it_trains_what_one_process_trains_with_fp16(name: str) -> None:
     """Gradients are scaled once, and are their true size when they are clipped and when the step is taken: a plain SGD step
     grows with them. fp16 has three digits, and weights move by a tenth or more."""
     way = WAYS[name]
-    found, *_ = together(way.world, trained, way)
-    alone, *_ = together(
+    found, *_ = run_on_ranks(way.world, trained, way)
+    alone, *_ = run_on_ranks(
         1, trained, replace(way, world=1, per_worker=1, config=replace(way.config, parallelism=Parallelism()))
     )
     for weight, value in alone.items():
@@ -59,7 +59,7 @@ def test_it_trains_what_one_process_trains_with_fp16(name: str) -> None:
 @pytest.mark.parametrize("name", ["pipeline", "shard", *more("tensor", "pipeline and tensor")])
 def test_an_overflow_in_one_part_leaves_the_step_out_on_all_ranks_and_the_scale_goes_with_the_state(name: str) -> None:
     way = WAYS[name]
-    for scales, stayed, moved in together(way.world, overflowing, way, way.world - 1):
+    for scales, stayed, moved in run_on_ranks(way.world, overflowing, way, way.world - 1):
         before, once, twice, recalled = scales
         assert (once, twice, recalled) == (before / 2, before / 4, before / 2)
         assert stayed and moved
@@ -76,9 +76,9 @@ def test_the_scale_grows_again_as_it_does_where_a_rank_has_the_whole_model() -> 
         torchs.scaled(weight.sum() * factor).backward()
         gradient = weight.grad.clone()  # type: ignore[union-attr]
         torchs.update(optimizer, None, [weight])
-        ours.settle(overflowed=not ours.true_gradients([gradient]))
+        ours.settle(overflowed=not ours.unscale_gradients([gradient]))
         assert ours.scale == torchs.scale, step
-    assert ours.state()[KEY] == torchs.state()[KEY]
+    assert ours.state_dict()[SCALER_KEY] == torchs.state_dict()[SCALER_KEY]
     assert ours.scale == 2.0**16
 
 
@@ -90,4 +90,4 @@ def test_a_checkpoint_holds_the_scale(tmp_path: Path) -> None:
     for incarnation, until in enumerate((10, STEPS), start=1):
         stop = replace(config, args=(*config.args, f"--until={until}"))
         run(tmp_path, "job", stop, 2, incarnation=incarnation)
-    assert digests(tmp_path / "job", STEPS) == digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)

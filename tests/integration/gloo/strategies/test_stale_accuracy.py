@@ -14,8 +14,8 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
-from support.harness.gloo_group import together
-from support.scenarios.strategies import accuracies, each
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.strategies import accuracies, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
@@ -56,13 +56,13 @@ def staleness(method: str, steps: int) -> dict[str, float]:
 @cache
 def synchronous(epochs: int) -> list[float]:
     """What one process that sees the global batches gets right in the test, by seed."""
-    (found, _), *_ = together(1, accuracies, StrategyConfig(), SEEDS, epochs)
+    (found, _), *_ = run_on_ranks(1, accuracies, StrategyConfig(), SEEDS, epochs)
     return list(found)
 
 
 def learnt(methods: Sequence[str], seeds: Sequence[int], epochs: int) -> dict[str, float]:
     """The mean accuracy of each, at the staleness that is said."""
-    told = together(WORLD, each, {name: METHODS[name] for name in methods}, accuracies, seeds, epochs, True)[0]
+    told = run_on_ranks(WORLD, run_each, {name: METHODS[name] for name in methods}, accuracies, seeds, epochs, True)[0]
     for name, (_, metrics) in told.items():
         for key, value in staleness(name, 25 * epochs).items():
             assert metrics[key] == pytest.approx(value), (name, key)

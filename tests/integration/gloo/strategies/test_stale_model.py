@@ -23,15 +23,15 @@ from torch.utils.data import TensorDataset
 from typing_extensions import override
 
 from disttrain_contract.env import RunConfig
-from disttrain_contract.exits import Exit
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
 from disttrain_runtime.task import Task
 from support.cases import chosen
-from support.harness.gloo_group import together
+from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
-from support.scenarios.strategies import Meet, Run
+from support.scenarios.strategies import JoinGroup, RankTrainer
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -256,17 +256,17 @@ def start_ranks(folder: Path, strategy: StrategyConfig, use: str, world: int = 2
 @pytest.mark.parametrize("name", chosen(COPYING, "full", "tensor", "pipeline", "server"))
 def test_ema_in_optimizer_hook_fails_before_saving(tmp_path: Path, name: str) -> None:
     with start_ranks(tmp_path, COPYING[name], "ema") as ranks:
-        assert Exit.USER_ERROR in ranks.ended()
-        assert ranks.told.says("'0.weight'")
+        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ranks.reports.all_failed_with("'0.weight'")
     assert not list(tmp_path.glob("job/checkpoints/step-*"))
 
 
-def collect_errors(meet: Meet, config: StrategyConfig, uses: list[str]) -> list[str]:
+def collect_errors(join_group: JoinGroup, config: StrategyConfig, uses: list[str]) -> list[str]:
     """Train each use on every rank, and return the error messages."""
     messages = []
     for use in uses:
         with pytest.raises(TaskError) as raised:
-            Run(meet, config, build_task(use), per_worker=2).train(range(STEPS))
+            RankTrainer(join_group, config, build_task(use), per_worker=2).train(range(STEPS))
         messages.append(str(raised.value))
     return messages
 
@@ -274,14 +274,14 @@ def collect_errors(meet: Meet, config: StrategyConfig, uses: list[str]) -> list[
 @pytest.mark.parametrize("name", chosen(["full", "hybrid", "tensor"], "full"))
 def test_every_kind_of_closure_is_refused(name: str) -> None:
     uses = ["averaged-model", "pre-hook", "penalty", "schedule", "forward-hook"]
-    for messages in together(2, collect_errors, PARTITIONED[name], uses):
+    for messages in run_on_ranks(2, collect_errors, PARTITIONED[name], uses):
         assert ["uses the model's parameter" in message for message in messages] == [True] * len(uses)
 
 
 @pytest.mark.parametrize("name", chosen(["full", "tensor"], "full"))
 def test_change_to_shared_object_is_refused(name: str) -> None:
     uses = {"shared-config": "'4.config'", "shared-list": "'4.outputs'", "config-with-function": "'4.config'"}
-    for messages in together(2, collect_errors, PARTITIONED[name], list(uses)):
+    for messages in run_on_ranks(2, collect_errors, PARTITIONED[name], list(uses)):
         for message, attribute in zip(messages, uses.values(), strict=True):
             assert f"shares the model's attribute {attribute}" in message
 
@@ -297,15 +297,15 @@ def test_change_to_shared_object_is_refused(name: str) -> None:
 )
 def test_stale_closure_fails_job(tmp_path: Path, name: str, use: str) -> None:
     with start_ranks(tmp_path, COPYING[name], use) as ranks:
-        assert Exit.USER_ERROR in ranks.ended()
-        assert ranks.told.says("uses the model's")
+        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ranks.reports.all_failed_with("uses the model's")
 
 
 def train_harmless_task(folder: Path, strategy: StrategyConfig, world: int) -> tuple[dict[str, Tensor], float]:
     with start_ranks(folder, strategy, "harmless", world) as ranks:
         assert ranks.ended() == [0] * world, ranks.output(world - 1)
     (saved,) = folder.glob(f"job/checkpoints/step-{STEPS:08d}/model.safetensors")
-    return {k: v for k, v in load_file(saved).items() if k != "4.seen"}, ranks.told.progress.metrics["evalLoss"]
+    return {k: v for k, v in load_file(saved).items() if k != "4.seen"}, ranks.reports.progress.metrics["evalLoss"]
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.parallel.dtensor import joined_to
+from disttrain_runtime.strategies.parallel.dtensor import from_local_like
 from disttrain_runtime.strategies.parallel.tensor import begins_of, plan_of
 from support.cases import more
 from support.tasks.parallel import build
@@ -37,7 +37,7 @@ def shared(tensor: int = 2, config: RunConfig = PLANNED, **more: object) -> RunC
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Tensor], dict[str, float]]:
     folder = tmp_path_factory.mktemp("alone")
-    told = run(folder, "one", TASK, 1).told
+    told = run(folder, "one", TASK, 1).reports
     return state(folder, "one"), dict(told.progress.metrics)
 
 
@@ -55,7 +55,7 @@ def test_it_trains_what_one_process_trains(
     tmp_path: Path, alone: tuple[dict[str, torch.Tensor], dict[str, float]], world: int, config: RunConfig
 ) -> None:
     """Alone, with two replicas, sharded over two, and in two stages; with clipping and uneven last batches."""
-    told = run(tmp_path, "job", config, world).told
+    told = run(tmp_path, "job", config, world).reports
     weights, metrics = alone
     found = state(tmp_path, "job")
     assert found.keys() == weights.keys()
@@ -81,8 +81,8 @@ def test_an_embedding_is_cut_by_words_or_by_features(tmp_path: Path, by: str) ->
 def test_steps_are_counted_on_the_processor_also_for_a_parameter_elsewhere() -> None:
     """As torch does it: asked of a GPU the number would hold up every step."""
     parameter = nn.Parameter(torch.empty(2, device="meta"))
-    assert joined_to(torch.tensor(3.0), parameter).device.type == "cpu"
-    assert joined_to(torch.ones(2), parameter).device.type == "meta"
+    assert from_local_like(torch.tensor(3.0), parameter).device.type == "cpu"
+    assert from_local_like(torch.ones(2), parameter).device.type == "meta"
 
 
 def test_pairs_of_layers_are_found_where_only_activations_are_between() -> None:

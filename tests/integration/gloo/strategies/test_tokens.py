@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Progress, Restore
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
-from disttrain_runtime.distributed.abort import SENT
+from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.harness.gloo_group import together
-from support.harness.gloo_ranks import digests
-from support.scenarios.strategies import each
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import checkpoint_digests
+from support.scenarios.strategies import run_each
 from support.tasks.tokens import PADDING, STEPS, build, trained
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -63,7 +63,7 @@ IN_PAIRS_OF_REPLICAS = {"pipeline": IN_PAIRS["pipeline"]}
 
 
 @cache
-def one_process() -> tuple[Tensor, float, float]:
+def train_reference() -> tuple[Tensor, float, float]:
     """The textbook's loop: weights, and what torch's own mean over the tokens says of the evaluation data, and accuracy."""
     task = build()
     order, optimizer = SampleOrder(seed=0, samples=32, batch_size=7), task.optimizer(task.model.parameters())
@@ -90,8 +90,8 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
 )
 def test_sequences_of_unequal_length_train_what_one_process_trains(world: int, ways: dict[str, StrategyConfig]) -> None:
     """Many a part has nothing but padding in it, whose mean is no number; some ranks have no sentence at all."""
-    weights, loss, accuracy = one_process()
-    found = together(world, each, ways, trained, {})
+    weights, loss, accuracy = train_reference()
+    found = run_on_ranks(world, run_each, ways, trained, {})
     for name in ways:
         torch.testing.assert_close(
             torch.tensor(found[0][name][0]), weights, rtol=1e-4, atol=1e-5, msg=lambda m, n=name: f"{n}: {m}"
@@ -105,7 +105,7 @@ def test_where_nothing_counts_nothing_is_learnt() -> None:
     """Also by models that are averaged by what they have counted, which is nothing."""
     ways = ANYWHERE | IN_PAIRS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
     untrained = torch.cat([value.flatten() for value in build().model.state_dict().values()])
-    found = together(2, each, ways, trained, {"longest": 0, "steps": 3})
+    found = run_on_ranks(2, run_each, ways, trained, {"longest": 0, "steps": 3})
     for name in ways:
         weights, metrics = found[0][name]
         torch.testing.assert_close(torch.tensor(weights), untrained, msg=lambda m, n=name: f"{n}: {m}")
@@ -114,15 +114,15 @@ def test_where_nothing_counts_nothing_is_learnt() -> None:
 
 def test_a_progress_that_is_told_in_turns_counts_by_its_tokens() -> None:
     """After the last step all tell theirs at once: with one step that is the step of one process."""
-    found = together(3, each, {"one": StrategyConfig(), "turns": method("roundRobin")}, trained, {"steps": 1})
+    found = run_on_ranks(3, run_each, {"one": StrategyConfig(), "turns": method("roundRobin")}, trained, {"steps": 1})
     torch.testing.assert_close(torch.tensor(found[0]["turns"][0]), torch.tensor(found[0]["one"][0]))
 
 
 def test_reports_do_not_depend_on_the_number_of_ranks(tmp_path: Path) -> None:
-    one, three = (run(tmp_path, f"{world}", TASK, world).told for world in (1, 3))
+    one, three = (run(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
     assert three.of(Progress)[0].loss == pytest.approx(one.of(Progress)[0].loss, rel=1e-5)
     assert losses(tmp_path / "3") == pytest.approx(losses(tmp_path / "1"), rel=1e-4)
-    found = {name: value for name, value in three.progress.metrics.items() if name != SENT}
+    found = {name: value for name, value in three.progress.metrics.items() if name != SENT_BYTES_METRIC}
     assert found == pytest.approx({name: one.progress.metrics[name] for name in found}, rel=1e-4)
 
 
@@ -137,8 +137,8 @@ def test_a_rank_that_dies_before_it_has_said_what_it_has_costs_no_bit(tmp_path: 
     """The others wait for nothing but its number."""
     ranks, _ = stopped_at(tmp_path, at=13, config=TASK)
     lose_rank_1(ranks)
-    assert ranks.told.restores[-1] == Restore(step=13, source="survivor")
-    assert digests(tmp_path / "job", 24) == quiet(tmp_path, TASK)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", 24) == quiet(tmp_path, TASK)
 
 
 def test_privacy_is_refused() -> None:

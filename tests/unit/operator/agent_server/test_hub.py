@@ -64,7 +64,7 @@ async def close_of(stream: ClientConnection) -> tuple[int, str]:
 
 
 async def test_a_report_is_what_the_planner_sees(rig: Rig) -> None:
-    assert rig.view("a") == hub_module.Heard()
+    assert rig.view("a") == hub_module.AgentStatus()
     async with agent(rig) as stream:
         await rig.until(lambda: rig.view("a").connected)
         await stream.send(encode(FAILED))
@@ -147,7 +147,7 @@ async def test_a_leader_that_is_deposed_lets_go_and_forgets(rig: Rig) -> None:
         await rig.until(lambda: rig.view("a").report)
         rig.leader = False
         await close_of(stream)
-        assert rig.view("a") == hub_module.Heard(), "another replica may know better by the time it leads again"
+        assert rig.view("a") == hub_module.AgentStatus(), "another replica may know better by the time it leads again"
 
 
 async def test_of_two_streams_of_one_pod_the_newer_wins(rig: Rig) -> None:
@@ -281,7 +281,7 @@ async def test_a_forgotten_pod_is_gone(rig: Rig) -> None:
         await rig.until(lambda: rig.view("a").report)
         rig.hub.forget(pod("a").uid)
         await close_of(stream)
-        assert rig.view("a") == hub_module.Heard()
+        assert rig.view("a") == hub_module.AgentStatus()
 
 
 async def test_a_planner_that_raises_ends_no_stream(rig: Rig) -> None:
@@ -315,7 +315,7 @@ async def test_pods_that_nobody_asks_about_are_forgotten_in_the_end(rig: Rig, mo
         await rig.until(lambda: rig.view("a").connected)
     await rig.until(lambda: not rig.view("a").connected)
     monkeypatch.setattr(hub_module, "FORGET_SECONDS", 0.0)
-    await rig.until(lambda: rig.view("a") == hub_module.Heard())
+    await rig.until(lambda: rig.view("a") == hub_module.AgentStatus())
 
 
 async def test_how_long_it_leads_tells_whether_silence_means_anything(rig: Rig) -> None:
@@ -341,7 +341,7 @@ async def test_after_a_restart_on_the_same_port_everybody_is_heard_again(rig: Ri
         await rig.until(lambda: rig.view("a").connected)
         await rig.restart()
         await close_of(stream)
-    assert rig.view("a") == hub_module.Heard()
+    assert rig.view("a") == hub_module.AgentStatus()
     async with agent(rig):
         await rig.until(lambda: rig.view("a").connected)
 

@@ -9,9 +9,9 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Progress
-from disttrain_operator.core.conditions import Type
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Job, Recovery
-from support.worlds import NOW, a_checkpoint, a_job, ask, at_work, condition, crashed, failed, later, running
+from support.snapshots import NOW, a_checkpoint, at_work, condition, crashed, failed, later, make_job, run_plan, running
 
 BEFORE = Recovery(incarnation=1, cause="ValueError: bad", failure_class=FailureClass.CODE, failed_at=NOW, step=5)
 
@@ -26,14 +26,14 @@ def again(
     """The group fails in incarnation 3, after an earlier failure."""
     status = {"charges": (NOW,) * 2, "last_recovery": BEFORE, "recoveries": 2, **status}
     broken = crashed(1, 3, failure=replace(failed(message, kind, rank=1), step=step, traceback=traceback))
-    return ask(a_job(workers=2, status=running(3, **status)), at_work(0, 3), broken, now=later(100))
+    return run_plan(make_job(workers=2, status=running(3, **status)), at_work(0, 3), broken, now=later(100))
 
 
 def test_failures_outside_the_window_no_longer_count() -> None:
-    job = a_job(
+    job = make_job(
         workers=2, status=running(3, charges=(NOW, later(95))), budget_window=timedelta(seconds=50), max_failures=2
     )
-    answer = ask(job, at_work(0, 3), crashed(1, 3), now=later(100))
+    answer = run_plan(job, at_work(0, 3), crashed(1, 3), now=later(100))
     assert answer.status.charges == (later(95), later(100)) and answer.status.state == "Restarting"
 
 
@@ -42,8 +42,8 @@ def test_a_newer_committed_checkpoint_forgives_what_was_before_it() -> None:
 
 
 def test_it_shows_as_soon_as_the_checkpoint_is_there() -> None:
-    job = a_job(workers=2, status=running(3, charges=(NOW,), charged_step=20, checkpoint=a_checkpoint(40, 3)))
-    assert ask(job, at_work(0, 3), at_work(1, 3)).status.charges == ()
+    job = make_job(workers=2, status=running(3, charges=(NOW,), charged_step=20, checkpoint=a_checkpoint(40, 3)))
+    assert run_plan(job, at_work(0, 3), at_work(1, 3)).status.charges == ()
 
 
 def test_without_a_newer_checkpoint_nothing_is_forgiven() -> None:
@@ -52,20 +52,20 @@ def test_without_a_newer_checkpoint_nothing_is_forgiven() -> None:
 
 def test_a_user_may_want_no_forgiveness() -> None:
     status = running(3, charges=(NOW,), charged_step=20, checkpoint=a_checkpoint(40, 3))
-    job = a_job(workers=2, status=status, refill_on_progress=False)
-    assert ask(job, at_work(0, 3), at_work(1, 3)).status.charges == (NOW,)
+    job = make_job(workers=2, status=status, refill_on_progress=False)
+    assert run_plan(job, at_work(0, 3), at_work(1, 3)).status.charges == (NOW,)
 
 
 def test_an_hour_without_a_failure_forgives_too_whether_or_not_anybody_saves() -> None:
-    job = a_job(workers=2, status=running(3, charges=(NOW,) * 2))
+    job = make_job(workers=2, status=running(3, charges=(NOW,) * 2))
     pods = at_work(0, 3), at_work(1, 3)
-    assert ask(job, *pods, now=later(3599)).status.charges == (NOW, NOW)
-    assert ask(job, *pods, now=later(3600)).status.charges == ()
-    assert ask(job, pods[0], crashed(1, 3), now=later(3600)).status.charges == (later(3600),)
+    assert run_plan(job, *pods, now=later(3599)).status.charges == (NOW, NOW)
+    assert run_plan(job, *pods, now=later(3600)).status.charges == ()
+    assert run_plan(job, pods[0], crashed(1, 3), now=later(3600)).status.charges == (later(3600),)
 
 
 def test_the_same_error_at_the_same_step_a_third_time_fails_the_job() -> None:
-    failed_for_good = condition(again(without_progress=2), Type.FAILED)
+    failed_for_good = condition(again(without_progress=2), ConditionType.FAILED)
     assert failed_for_good.reason == "NoProgress"
     assert "3 times in a row without progress, again at step 5 with the same error" in failed_for_good.message
 
@@ -87,7 +87,7 @@ REWORDED = {
 def test_the_same_error_in_the_words_of_another_rank_is_the_same(before: str, now: str, kind: FailureClass) -> None:
     last = replace(BEFORE, cause=before, failure_class=kind, exit_code=1, traceback=trace(9))
     answer = again(without_progress=2, last_recovery=last, message=now, kind=kind, traceback=trace(9))
-    assert condition(answer, Type.FAILED).reason == "NoProgress"
+    assert condition(answer, ConditionType.FAILED).reason == "NoProgress"
 
 
 DIFFERENT = {
@@ -126,12 +126,12 @@ def life(job: Job, message: str, kind: FailureClass, lasts: float = 0.1, **more:
     uid, made = "uid-0", 1
     for _ in range(100):
         n = job.status.incarnation
-        job = replace(job, status=ask(job, replace(at_work(0, n), uid=uid, incarnation=made), now=now).status)
+        job = replace(job, status=run_plan(job, replace(at_work(0, n), uid=uid, incarnation=made), now=now).status)
         now += timedelta(seconds=lasts)
         broken = crashed(0, n, failure=replace(failed(message, kind), **more))
-        answer = ask(job, replace(broken, uid=uid, incarnation=made), now=now)
+        answer = run_plan(job, replace(broken, uid=uid, incarnation=made), now=now)
         if answer.status.completion_time is not None:
-            return condition(answer, Type.FAILED).reason, (now - NOW).total_seconds()
+            return condition(answer, ConditionType.FAILED).reason, (now - NOW).total_seconds()
         now = answer.status.restart_after or now
         if uid in answer.status.replacing:
             uid, made = f"uid-0-{n}", answer.status.incarnation
@@ -141,7 +141,7 @@ def life(job: Job, message: str, kind: FailureClass, lasts: float = 0.1, **more:
 
 def test_a_bug_ends_the_job_within_seconds_and_an_outage_is_outlasted_for_minutes() -> None:
     saved = running(checkpoint=a_checkpoint(5))
-    task, command = (a_job(workers=1, status=saved, tells_steps=tells) for tells in (True, False))
+    task, command = (make_job(workers=1, status=saved, reports_steps=tells) for tells in (True, False))
     for job, step in ((task, 7), (command, None)):
         why, seconds = life(job, "KeyError: 'lr'", FailureClass.CODE, step=step)
         assert why == "NoProgress" and seconds < 2
@@ -154,16 +154,20 @@ def test_an_error_that_has_come_from_one_pod_only_is_no_proof_against_the_progra
     same = again(without_progress=2, last_recovery=here)
     assert same.status.state == "Restarting" and same.status.replacing == ("uid-1",)
     for elsewhere in (replace(here, pod="mnist-0"), replace(here, incarnation=0)):
-        assert condition(again(without_progress=2, last_recovery=elsewhere), Type.FAILED).reason == "NoProgress"
+        assert (
+            condition(again(without_progress=2, last_recovery=elsewhere), ConditionType.FAILED).reason == "NoProgress"
+        )
 
 
 def test_the_only_pod_stays_while_no_checkpoint_holds_what_it_knows() -> None:
     here = replace(BEFORE, incarnation=2, pod="mnist-0")
     status = running(3, last_recovery=here, progress=Progress(step=5))
-    assert ask(a_job(workers=1, status=status), crashed(0, 3)).status.replacing == ()
-    assert ask(a_job(workers=1, status=replace(status, progress=None)), crashed(0, 3)).status.replacing == ("uid-0",)
+    assert run_plan(make_job(workers=1, status=status), crashed(0, 3)).status.replacing == ()
+    assert run_plan(make_job(workers=1, status=replace(status, progress=None)), crashed(0, 3)).status.replacing == (
+        "uid-0",
+    )
     saved = replace(status, checkpoint=a_checkpoint(5))
-    assert ask(a_job(workers=1, status=saved), crashed(0, 3)).status.replacing == ("uid-0",)
+    assert run_plan(make_job(workers=1, status=saved), crashed(0, 3)).status.replacing == ("uid-0",)
 
 
 def test_an_outage_takes_no_pod() -> None:
@@ -172,11 +176,11 @@ def test_an_outage_takes_no_pod() -> None:
 
 
 def test_a_command_that_only_says_an_exit_code_has_proven_nothing() -> None:
-    command = a_job(workers=1, status=running(), tells_steps=False)
+    command = make_job(workers=1, status=running(), reports_steps=False)
     why, seconds = life(command, "exit code 3", FailureClass.CODE, traceback="")
     assert why == "BudgetExhausted" and seconds > 300
 
 
 def test_a_command_that_crashes_once_in_a_while_starts_again_at_once_and_for_ever() -> None:
-    command = a_job(workers=1, status=running(), tells_steps=False)
+    command = make_job(workers=1, status=running(), reports_steps=False)
     assert life(command, "RuntimeError: again", FailureClass.CODE, lasts=7200.0) == ("", 100 * 7200.0)

@@ -4,30 +4,32 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Job, Pod
 from disttrain_operator.manifests.pacing import write_due
-from support.worlds import NOW, a_job, a_pod, a_report, ask, condition, done, later, running
+from support.snapshots import NOW, a_report, condition, done, later, make_job, make_pod, run_plan, running
 
 ERROR = "the fork server was not ready within 60 s"
 
 
 def build_pods(*broken: int) -> list[Pod]:
-    return [a_pod(index, a_report(fork_server_error=ERROR if index in broken else None)) for index in range(3)]
+    return [make_pod(index, a_report(fork_server_error=ERROR if index in broken else None)) for index in range(3)]
 
 
 def build_degraded_job() -> Job:
-    job = a_job(status=running())
-    return replace(job, status=ask(job, *build_pods(1)).status)
+    job = make_job(status=running())
+    return replace(job, status=run_plan(job, *build_pods(1)).status)
 
 
 def test_healthy_job_has_no_condition() -> None:
-    assert find(ask(a_job(status=running()), *build_pods()).status.conditions, Type.FAST_RESTART) is None
+    assert (
+        find(run_plan(make_job(status=running()), *build_pods()).status.conditions, ConditionType.FAST_RESTART) is None
+    )
 
 
 def test_condition_names_pod_and_cause() -> None:
-    decided = ask(a_job(status=running()), *build_pods(1, 2))
-    found = condition(decided, Type.FAST_RESTART)
+    decided = run_plan(make_job(status=running()), *build_pods(1, 2))
+    found = condition(decided, ConditionType.FAST_RESTART)
     assert (found.status, found.reason) == ("False", "ForkServerUnavailable")
     assert "pod mnist-1 and 1 more" in found.message and found.message.endswith(ERROR)
     assert [event.warning for event in decided.events if event.reason == found.reason] == [True]
@@ -36,23 +38,23 @@ def test_condition_names_pod_and_cause() -> None:
 
 def test_unchanged_error_causes_no_write() -> None:
     job = build_degraded_job()
-    decided = ask(job, *build_pods(1), now=later(600))
+    decided = run_plan(job, *build_pods(1), now=later(600))
     assert write_due(job.status, decided.status, NOW, later(600)) is None and decided.events == ()
 
 
 def test_condition_clears() -> None:
-    found = condition(ask(build_degraded_job(), *build_pods()), Type.FAST_RESTART)
+    found = condition(run_plan(build_degraded_job(), *build_pods()), ConditionType.FAST_RESTART)
     assert (found.status, found.reason) == ("True", "ForkServerRecovered")
 
 
 def test_condition_stays_until_agent_reconnects() -> None:
     pods = build_pods()
-    pods[1] = a_pod(1)
-    assert condition(ask(build_degraded_job(), *pods), Type.FAST_RESTART).status == "False"
+    pods[1] = make_pod(1)
+    assert condition(run_plan(build_degraded_job(), *pods), ConditionType.FAST_RESTART).status == "False"
 
 
 def test_condition_is_removed_without_pods() -> None:
     job = build_degraded_job()
-    finished = ask(job, *map(done, range(3)))
-    suspended = ask(replace(job, spec=replace(job.spec, suspend=True)))
-    assert [find(p.status.conditions, Type.FAST_RESTART) for p in (finished, suspended)] == [None, None]
+    finished = run_plan(job, *map(done, range(3)))
+    suspended = run_plan(replace(job, spec=replace(job.spec, suspend=True)))
+    assert [find(p.status.conditions, ConditionType.FAST_RESTART) for p in (finished, suspended)] == [None, None]

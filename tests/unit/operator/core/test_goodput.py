@@ -7,39 +7,39 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import AgentState, Checkpoint, Restore
-from disttrain_operator.core.goodput import Bucket, Ledger, stalled, turn
+from disttrain_operator.core.goodput import Bucket, GoodputLedger, stalled, switch_bucket
 from disttrain_operator.manifests.status import from_wire, to_wire
-from support.worlds import (
+from support.snapshots import (
     NOW,
     a_checkpoint,
-    a_job,
-    a_pod,
     a_report,
-    ask,
     at_work,
     crashed,
     done,
     failed,
     idle,
     later,
+    make_job,
+    make_pod,
+    run_plan,
     running,
 )  # fmt: skip
 
 
 def life() -> dict[Bucket, float]:
     """Two workers: start at 0, first step at 5, failure at 20 heard at 21, restored at 24, new step at 30, suspended at 40."""
-    job = a_job(workers=2)
+    job = make_job(workers=2)
     both = {
         0: [], 0.1: [idle(0), idle(1)], 5: [at_work(0, step=1), at_work(1)], 15: [at_work(0, step=9), at_work(1)],
         21: [at_work(0, step=9), crashed(1, failure=replace(failed(rank=1, ago=1.0), step=9))],
-        24: [a_pod(0, a_report(2, step=7, restore=Restore(step=6, source="volume"))), at_work(1, 2)],
+        24: [make_pod(0, a_report(2, step=7, restore=Restore(step=6, source="volume"))), at_work(1, 2)],
         30: [at_work(0, 2, step=10), at_work(1, 2)],
     }  # fmt: skip
     for second, pods in both.items():
-        answer = ask(job, *pods, now=later(second))
+        answer = run_plan(job, *pods, now=later(second))
         job = replace(job, status=answer.status)
     job = replace(job, spec=replace(job.spec, suspend=True))
-    return dict(ask(job, now=later(40)).status.goodput.seconds)
+    return dict(run_plan(job, now=later(40)).status.goodput.seconds)
 
 
 def test_every_second_is_somewhere() -> None:
@@ -52,30 +52,30 @@ def test_every_second_is_somewhere() -> None:
 
 def test_a_worker_that_finds_no_room_is_queued_at_the_start_and_after_a_failure() -> None:
     """No room until 60, first step at 65; its pod is gone at 75, no room until 175, and a new step at 180."""
-    job, full = a_job(workers=1), ("Unschedulable", "0/3 nodes are available: insufficient nvidia.com/gpu")
-    nowhere = a_pod(0, ip=None, node=None, waiting=full)
+    job, full = make_job(workers=1), ("Unschedulable", "0/3 nodes are available: insufficient nvidia.com/gpu")
+    nowhere = make_pod(0, ip=None, node=None, waiting=full)
     for second, found in {
         0: [nowhere], 0.1: [nowhere], 60: [idle(0)], 65: [at_work(0, step=1)], 75: [], 75.1: [replace(nowhere, uid="new")],
         175: [idle(0, 2)], 180: [at_work(0, 2, step=2)], 190: [done(0, 2)],
     }.items():  # fmt: skip
-        job = replace(job, status=ask(job, *found, now=later(second)).status)
+        job = replace(job, status=run_plan(job, *found, now=later(second)).status)
     assert dict(job.status.goodput.seconds) == pytest.approx(
         {Bucket.STARTING: 5.1, Bucket.QUEUED: 59.9 + 99.9, Bucket.PRODUCTIVE: 10 + 10, Bucket.RECOVERING: 5.1}
     )
 
 
 def test_a_job_that_goes_on_writes_nothing_for_its_ledger() -> None:
-    job = a_job(workers=2)
+    job = make_job(workers=2)
     for second in (0, 1, 2, 3):
-        answer = ask(job, at_work(0, step=3), at_work(1), now=later(second))
+        answer = run_plan(job, at_work(0, step=3), at_work(1), now=later(second))
         job = replace(job, status=answer.status)
-    assert ask(job, at_work(0, step=3), at_work(1), now=later(500)).status == job.status
+    assert run_plan(job, at_work(0, step=3), at_work(1), now=later(500)).status == job.status
 
 
 def test_the_ratio_leaves_out_what_the_user_asked_for() -> None:
-    job = a_job(workers=1, suspend=True)
-    job = replace(job, status=ask(job).status)
-    answer = ask(replace(job, spec=replace(job.spec, suspend=False)), now=later(100))
+    job = make_job(workers=1, suspend=True)
+    job = replace(job, status=run_plan(job).status)
+    answer = run_plan(replace(job, spec=replace(job.spec, suspend=False)), now=later(100))
     assert answer.status.goodput.seconds[Bucket.SUSPENDED] == 100 and answer.status.goodput.ratio is None
 
 
@@ -83,16 +83,16 @@ def test_steps_that_a_resized_group_runs_again_are_not_productive() -> None:
     """Two of three train; the third is back and grows the group at 20, behind the commit of step 12. All run again at 25, are at step 13 then,
     and pass the 14 steps that were told at 31."""
     back = Restore(step=12, source="volume")
-    job = a_job(status=running(seats=(0, 2)), workers=3, min_workers=2, resize_rewinds=True)
+    job = make_job(status=running(seats=(0, 2)), workers=3, min_workers=2, resize_rewinds=True)
     for second, pods in {
         0: [at_work(0, step=1), idle(1, 1), at_work(2)],
-        20: [a_pod(0, a_report(step=14, checkpoint=a_checkpoint(12))), idle(1, 1), at_work(2)],
+        20: [make_pod(0, a_report(step=14, checkpoint=a_checkpoint(12))), idle(1, 1), at_work(2)],
         20.1: [idle(0, 2), idle(1, 2), idle(2, 2)],
-        25: [a_pod(0, a_report(2, step=13, restore=back)), at_work(1, 2), at_work(2, 2)],
-        31: [a_pod(0, a_report(2, step=15, restore=back)), at_work(1, 2), at_work(2, 2)],
+        25: [make_pod(0, a_report(2, step=13, restore=back)), at_work(1, 2), at_work(2, 2)],
+        31: [make_pod(0, a_report(2, step=15, restore=back)), at_work(1, 2), at_work(2, 2)],
         41: [done(0, 2), done(1, 2), done(2, 2)],
     }.items():
-        job = replace(job, status=ask(job, *pods, now=later(second)).status)
+        job = replace(job, status=run_plan(job, *pods, now=later(second)).status)
     assert {bucket: seconds for bucket, seconds in job.status.goodput.seconds.items() if seconds} == pytest.approx(
         {Bucket.PRODUCTIVE: 20 + 10, Bucket.STARTING: 5, Bucket.RECOMPUTING: 6}
     )
@@ -104,18 +104,18 @@ def saved(step: int, waited: float, incarnation: int = 1) -> Checkpoint:
 
 def test_the_wait_for_checkpoints_is_taken_out_of_productive_time() -> None:
     """Ten productive seconds from 0 to 10, of which 0.5 and then 0.25 were waits; the last commit comes with the end."""
-    job = a_job(workers=1)
+    job = make_job(workers=1)
     for second, checkpoint in {0: None, 5: None, 8: saved(3, 0.5), 9: saved(3, 0.5), 15: saved(9, 0.75)}.items():
-        pod = a_pod(0, a_report(step=second + 1, checkpoint=checkpoint))
-        job = replace(job, status=ask(job, pod, now=later(second)).status)
-    over = ask(job, a_pod(0, a_report(state=AgentState.FINISHED, checkpoint=saved(20, 1.0))), now=later(20))
+        pod = make_pod(0, a_report(step=second + 1, checkpoint=checkpoint))
+        job = replace(job, status=run_plan(job, pod, now=later(second)).status)
+    over = run_plan(job, make_pod(0, a_report(state=AgentState.FINISHED, checkpoint=saved(20, 1.0))), now=later(20))
     seconds = over.status.goodput.seconds
     assert seconds[Bucket.CHECKPOINT_STALL] == pytest.approx(1.0)
     assert sum(seconds.values()) == pytest.approx(20)
 
 
 def test_the_total_begins_anew_with_each_incarnation() -> None:
-    ledger = Ledger(Bucket.PRODUCTIVE, NOW)
+    ledger = GoodputLedger(Bucket.PRODUCTIVE, NOW)
     ledger = stalled(ledger, None, saved(1, 2.0), later(100))
     ledger = stalled(ledger, saved(1, 2.0), saved(2, 3.0), later(100))
     ledger = stalled(ledger, saved(2, 3.0), saved(3, 0.5, incarnation=2), later(100))
@@ -126,32 +126,32 @@ def test_the_total_begins_anew_with_each_incarnation() -> None:
 @pytest.mark.parametrize("state", [AgentState.RUNNING, AgentState.FINISHED])
 def test_what_a_status_rounds_is_no_news(state: AgentState) -> None:
     """Or each write would call for the next one, for ever."""
-    job, pod = a_job(workers=1, status=running()), a_pod(0, a_report(state=state, checkpoint=saved(9, 1234.564)))
-    first = to_wire(ask(job, pod, now=later(5000)).status)
-    assert to_wire(ask(replace(job, status=from_wire(first)), pod, now=later(5000)).status) == first
+    job, pod = make_job(workers=1, status=running()), make_pod(0, a_report(state=state, checkpoint=saved(9, 1234.564)))
+    first = to_wire(run_plan(job, pod, now=later(5000)).status)
+    assert to_wire(run_plan(replace(job, status=from_wire(first)), pod, now=later(5000)).status) == first
 
 
 def test_a_rank_cannot_report_more_waiting_than_there_was_time() -> None:
-    assert stalled(Ledger(Bucket.PRODUCTIVE, NOW), None, saved(1, 1e9), later(10)).seconds == {
+    assert stalled(GoodputLedger(Bucket.PRODUCTIVE, NOW), None, saved(1, 1e9), later(10)).seconds == {
         Bucket.CHECKPOINT_STALL: 10
     }
-    assert not stalled(Ledger(Bucket.STARTING, NOW), None, saved(1, 5.0), later(10)).seconds.get(
+    assert not stalled(GoodputLedger(Bucket.STARTING, NOW), None, saved(1, 5.0), later(10)).seconds.get(
         Bucket.CHECKPOINT_STALL
     )
 
 
 def test_a_command_is_productive_while_it_runs_and_has_recovered_when_it_runs_again() -> None:
     """It tells no steps: started at 0, runs from 5, fails at 20, runs from 24, ends at 100."""
-    job, pods = a_job(workers=2, tells_steps=False), {
+    job, pods = make_job(workers=2, reports_steps=False), {
         0: [], 0.1: [idle(0), idle(1)], 5: [at_work(0), at_work(1)], 20: [at_work(0), crashed(1)],
         22: [at_work(0, 2), idle(1, 2)], 24: [at_work(0, 2), at_work(1, 2)], 100: [done(0, 2), done(1, 2)],
     }  # fmt: skip
     for second, found in pods.items():
-        job = replace(job, status=ask(job, *found, now=later(second)).status)
+        job = replace(job, status=run_plan(job, *found, now=later(second)).status)
     assert job.status.goodput.seconds == {Bucket.STARTING: 5, Bucket.PRODUCTIVE: 15 + 76, Bucket.RECOVERING: 4}
     assert job.status.last_recovery is not None and job.status.last_recovery.recover_seconds == 4
 
 
 def test_the_last_save_of_who_was_told_to_end_was_never_productive() -> None:
-    ledger = turn(turn(Ledger(), Bucket.PRODUCTIVE, NOW), Bucket.SUSPENDED, later(100))
+    ledger = switch_bucket(switch_bucket(GoodputLedger(), Bucket.PRODUCTIVE, NOW), Bucket.SUSPENDED, later(100))
     assert stalled(ledger, None, saved(1, 10.0), later(110)).seconds == {Bucket.PRODUCTIVE: 100.0}

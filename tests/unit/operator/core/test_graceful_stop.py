@@ -11,22 +11,35 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.model import Job, Pod
-from support.worlds import a_job, a_pod, a_report, ask, at_work, crashed, dead, failed, idle, later, running, told
+from support.snapshots import (
+    a_report,
+    at_work,
+    crashed,
+    dead,
+    failed,
+    idle,
+    later,
+    make_job,
+    make_pod,
+    run_plan,
+    running,
+    told,
+)
 
 PEER_CLOSED = failed("Connection closed by peer", FailureClass.NETWORK, ago=9.0)
 EVICTED = dead(1, 143, report=a_report(1, AgentState.STOPPED, terminating=True), deleting=True)
 
 
-def make_job(workers: int = 2, **spec: Any) -> Job:
-    return a_job(workers=workers, status=running(seats=tuple(range(workers))), tells_steps=False, **spec)
+def make_script_job(workers: int = 2, **spec: Any) -> Job:
+    return make_job(workers=workers, status=running(seats=tuple(range(workers))), reports_steps=False, **spec)
 
 
 def make_terminating_pod(index: int, **fields: Any) -> Pod:
-    return a_pod(index, a_report(1, terminating=True), **fields)
+    return make_pod(index, a_report(1, terminating=True), **fields)
 
 
 def restart(job: Job, *pods: Pod, **world: Any) -> Job:
-    status = ask(job, *pods, **world).status
+    status = run_plan(job, *pods, **world).status
     assert status.incarnation == job.status.incarnation + 1
     return replace(job, status=status)
 
@@ -38,60 +51,60 @@ def list_started(answer: Plan) -> list[str]:
 @pytest.mark.parametrize("deleting", [True, False], ids=["api-eviction", "kubelet-eviction"])
 @pytest.mark.parametrize("peer", [at_work(0), crashed(0, failure=PEER_CLOSED)], ids=["running", "one-rank-failed"])
 def test_terminating_pod_stops_other_pods(peer: Pod, deleting: bool) -> None:
-    answer = ask(make_job(), peer, make_terminating_pod(1, deleting=deleting))
+    answer = run_plan(make_script_job(), peer, make_terminating_pod(1, deleting=deleting))
     assert {uid: (a.incarnation, a.stop_ranks) for uid, a in told(answer).items()} == {"uid-0": (1, True)}
     assert (answer.status.incarnation, answer.status.attempts) == (1, 0)
 
 
 def test_task_ranks_are_not_stopped_or_awaited() -> None:
-    job = a_job(workers=2, standby=1, status=running())
-    assert not told(ask(job, at_work(0), make_terminating_pod(1, deleting=True), idle(2, 1)))
+    job = make_script_job(workers=2, standby=1, status=running())
+    assert not told(run_plan(job, at_work(0), make_terminating_pod(1, deleting=True), idle(2, 1)))
     job = restart(job, at_work(0), EVICTED, idle(2, 1))
-    assert list_started(ask(job, at_work(0), idle(2, 1))) == ["uid-0", "uid-2"]
+    assert list_started(run_plan(job, at_work(0), idle(2, 1))) == ["uid-0", "uid-2"]
 
 
 def test_evicted_standby_stops_nobody() -> None:
-    standby = a_pod(2, a_report(1, terminating=True), deleting=True)
-    assert not told(ask(make_job(standby=1), at_work(0), at_work(1), standby))
+    standby = make_pod(2, a_report(1, terminating=True), deleting=True)
+    assert not told(run_plan(make_script_job(standby=1), at_work(0), at_work(1), standby))
 
 
 @pytest.mark.parametrize("saver", [at_work(0), crashed(0, failure=PEER_CLOSED)], ids=["running", "one-rank-failed"])
 @pytest.mark.parametrize("standby", [0, 1])
 def test_next_incarnation_waits_for_save(saver: Pod, standby: int) -> None:
-    job = restart(make_job(standby=standby), saver, EVICTED, *[idle(2, 1)][:standby])
+    job = restart(make_script_job(standby=standby), saver, EVICTED, *[idle(2, 1)][:standby])
     successor = idle(1 + standby, uid="new")
-    waiting = ask(job, saver, successor)
+    waiting = run_plan(job, saver, successor)
     assert told(waiting)["uid-0"].planned and list_started(waiting) == []
     assert waiting.reason == "waiting for the ranks in mnist-0 to save and exit"
-    assert list_started(ask(job, idle(0, 2), successor)) == ["new", "uid-0"]
+    assert list_started(run_plan(job, idle(0, 2), successor)) == ["new", "uid-0"]
     assert job.status.attempts == 0
 
 
 def test_second_eviction_keeps_waiting_for_save() -> None:
-    job = restart(make_job(3), at_work(0), EVICTED, at_work(2))
+    job = restart(make_script_job(3), at_work(0), EVICTED, at_work(2))
     second = dead(2, 143, report=a_report(2, AgentState.STOPPED), deleting=True)
     job = restart(job, at_work(0), second)
-    waiting = ask(job, at_work(0), idle(1, uid="new-1"), idle(2, uid="new-2"), now=later(10))
+    waiting = run_plan(job, at_work(0), idle(1, uid="new-1"), idle(2, uid="new-2"), now=later(10))
     assert told(waiting)["uid-0"].planned and list_started(waiting) == []
 
 
 def test_scale_down_waits_for_removed_pod() -> None:
-    job = make_job(min_workers=1)
+    job = make_script_job(min_workers=1)
     job = restart(replace(job, spec=replace(job.spec, workers=1)), at_work(0), at_work(1))
-    assert list_started(ask(job, idle(0, 2), make_terminating_pod(1, deleting=True))) == []
-    assert list_started(ask(job, idle(0, 2), EVICTED)) == ["uid-0"]
+    assert list_started(run_plan(job, idle(0, 2), make_terminating_pod(1, deleting=True))) == []
+    assert list_started(run_plan(job, idle(0, 2), EVICTED)) == ["uid-0"]
 
 
 @pytest.mark.parametrize("task", [False, True])
 def test_resume_waits_for_old_pod(task: bool) -> None:
     """The member in pod 1 is a former standby, so the resumed group does not need its name."""
-    job = a_job(workers=1, standby=1, status=running(seats=(1,)), tells_steps=task, suspend=True)
+    job = make_script_job(workers=1, standby=1, status=running(seats=(1,)), reports_steps=task, suspend=True)
     old = make_terminating_pod(1, deleting=True)
-    job = replace(job, status=ask(job, old).status, spec=replace(job.spec, suspend=False))
+    job = replace(job, status=run_plan(job, old).status, spec=replace(job.spec, suspend=False))
     job = restart(job, old)
-    not_reconnected = a_pod(1, deleting=True, running_seconds=1.0)
-    assert list_started(ask(job, idle(0), old)) == list_started(ask(job, idle(0), not_reconnected)) == []
-    assert list_started(ask(job, idle(0), EVICTED)) == ["uid-0"]
+    not_reconnected = make_pod(1, deleting=True, running_seconds=1.0)
+    assert list_started(run_plan(job, idle(0), old)) == list_started(run_plan(job, idle(0), not_reconnected)) == []
+    assert list_started(run_plan(job, idle(0), EVICTED)) == ["uid-0"]
 
 
 @pytest.mark.parametrize(
@@ -100,6 +113,6 @@ def test_resume_waits_for_old_pod(task: bool) -> None:
     ids=["rank-crash", "pod-crash", "node-loss", "forced-deletion"],
 )
 def test_failure_does_not_wait(lost: list[Pod]) -> None:
-    job = restart(make_job(), at_work(0), *lost)
-    answer = ask(job, at_work(0), idle(1, uid="new"))
+    job = restart(make_script_job(), at_work(0), *lost)
+    answer = run_plan(job, at_work(0), idle(1, uid="new"))
     assert list_started(answer) == ["new", "uid-0"] and not told(answer)["uid-0"].planned

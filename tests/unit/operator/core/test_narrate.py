@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_operator.core.conditions import Type
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Pod
-from support.worlds import a_job, a_pod, ask, at_work, condition, later, running, starting
+from support.snapshots import at_work, condition, later, make_job, make_pod, run_plan, running, starting
 
 PENDING = Claim(name="data", phase="Pending")
-JOB = a_job(workers=2, status=starting(), claim=ClaimSpec(name="data", size="1Gi"))
+JOB = make_job(workers=2, status=starting(), claim=ClaimSpec(name="data", size="1Gi"))
 
 
 def unbound(index: int, **more: object) -> Pod:
     """The scheduler has a node for it, and waits for its volume without a word."""
-    return a_pod(index, ip=None, node=None, **more)
+    return make_pod(index, ip=None, node=None, **more)
 
 
 def reason_after(seconds: float, *pods: Pod, claim: Claim = PENDING) -> str:
     """Of WorkersReady, so long after it was first False."""
-    first = ask(JOB, *pods, claim=claim)
+    first = run_plan(JOB, *pods, claim=claim)
     return condition(
-        ask(replace(JOB, status=first.status), *pods, claim=claim, now=later(seconds)), Type.WORKERS_READY
+        run_plan(replace(JOB, status=first.status), *pods, claim=claim, now=later(seconds)), ConditionType.WORKERS_READY
     ).reason
 
 
 def test_a_claim_that_is_being_made_is_shown_but_no_event() -> None:
     words = "0/1 nodes are available: pod has unbound immediate PersistentVolumeClaims."
-    answer = ask(JOB, a_pod(0, waiting=("Unschedulable", words)), claim=PENDING)
+    answer = run_plan(JOB, make_pod(0, waiting=("Unschedulable", words)), claim=PENDING)
     assert answer.status.state == "WaitingForVolume" and "WaitingForVolume" not in [e.reason for e in answer.events]
 
 
@@ -53,31 +53,31 @@ def test_a_late_claim_waits_for_a_pod_that_finds_no_room_and_not_the_other_way_r
 
 
 def test_a_claim_that_a_quota_forbids_is_said_in_the_quotas_words() -> None:
-    answer = ask(JOB, unbound(0), claim_refused="exceeded quota: storage")
-    ready = condition(answer, Type.WORKERS_READY)
+    answer = run_plan(JOB, unbound(0), claim_refused="exceeded quota: storage")
+    ready = condition(answer, ConditionType.WORKERS_READY)
     assert (ready.reason, ready.message) == ("ClaimRefused", "exceeded quota: storage")
 
 
 def test_an_agent_that_never_calls_is_named_after_a_while() -> None:
     """What is in its way keeps it from saying so itself."""
-    job = a_job(workers=1, status=starting())
-    young, old = (a_pod(0, running_seconds=seconds) for seconds in (5.0, 60.0))
-    first = ask(job, young)
-    assert condition(first, Type.WORKERS_READY).reason == "WaitingForWorkers" and first.wake_at == later(25)
-    answer = ask(job, old)
+    job = make_job(workers=1, status=starting())
+    young, old = (make_pod(0, running_seconds=seconds) for seconds in (5.0, 60.0))
+    first = run_plan(job, young)
+    assert condition(first, ConditionType.WORKERS_READY).reason == "WaitingForWorkers" and first.wake_at == later(25)
+    answer = run_plan(job, old)
     assert answer.status.state == "AgentUnheard" and "AgentUnheard" in [e.reason for e in answer.events]
 
 
 def test_a_condition_that_still_holds_holds_for_the_edited_spec() -> None:
     """`kubectl wait` believes no other."""
-    job = a_job(workers=1, status=running())
-    answer = ask(replace(job, generation=7), at_work(0))
+    job = make_job(workers=1, status=running())
+    answer = run_plan(replace(job, generation=7), at_work(0))
     assert {c.observed_generation for c in answer.status.conditions} == {7}
 
 
 def test_a_pod_that_has_a_node_and_never_starts_is_named_after_minutes() -> None:
     """A Secret that is not there: the kubelet says ContainerCreating, and why only to the pod's events."""
-    job, pod = a_job(workers=1, status=starting()), a_pod(0, placed=later(500))  # it has waited for room before
-    assert condition(ask(job, pod, now=later(600)), Type.WORKERS_READY).reason == "WaitingForWorkers"
-    answer = ask(job, pod, now=later(900))
+    job, pod = make_job(workers=1, status=starting()), make_pod(0, placed=later(500))  # it has waited for room before
+    assert condition(run_plan(job, pod, now=later(600)), ConditionType.WORKERS_READY).reason == "WaitingForWorkers"
+    answer = run_plan(job, pod, now=later(900))
     assert answer.status.state == "PodNotStarted" and "PodNotStarted" in [e.reason for e in answer.events]

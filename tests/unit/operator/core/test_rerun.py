@@ -11,23 +11,23 @@ import pytest
 from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Progress, Restore
-from disttrain_operator.core.conditions import Type
-from disttrain_operator.core.model import Claim, ClaimSpec, Rule, Status, Verdict
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import Claim, ClaimSpec, Rule, RuleAction, Status
 from disttrain_operator.core.plan import Plan
 from disttrain_operator.kube import observe_pod
 from disttrain_operator.manifests import run, status
 from support.raw_objects import a_raw_pod, a_seen_job, waiting
-from support.worlds import (
+from support.snapshots import (
     a_checkpoint,
-    a_job,
-    a_pod,
     a_report,
-    ask,
     condition,
     crashed,
     dead,
     failed,
     idle,
+    make_job,
+    make_pod,
+    run_plan,
     running,
     starting,
     told,
@@ -35,12 +35,12 @@ from support.worlds import (
 
 DIGEST = "sha256:" + "ab" * 32
 PATH = "/checkpoints/mnist/checkpoints/step-00000060"
-FOUND = Restore(step=60, source="volume", digest=DIGEST, found_path=PATH)
+FOUND = Restore(step=60, source="volume", digest=DIGEST, inherited_path=PATH)
 
 
 def plan_job(state: Status, *pods: Any, **spec: Any) -> Plan:
-    job = a_job(workers=len(pods), status=state, claim=ClaimSpec(name="data"), **spec)
-    return ask(job, *pods, claim=Claim(name="data"))
+    job = make_job(workers=len(pods), status=state, claim=ClaimSpec(name="data"), **spec)
+    return run_plan(job, *pods, claim=Claim(name="data"))
 
 
 def finish_job(state: Status, step: int, restore: Restore, **more: Any) -> Plan:
@@ -48,41 +48,46 @@ def finish_job(state: Status, step: int, restore: Restore, **more: Any) -> Plan:
     return plan_job(state, dead(0, 0, "Completed", report))
 
 
-@pytest.mark.parametrize("rules", [(), (Rule(action=Verdict.IGNORE, exit_codes=frozenset({64})),)])
+@pytest.mark.parametrize("rules", [(), (Rule(action=RuleAction.IGNORE, exit_codes=frozenset({64})),)])
 def test_changed_run_fails_without_retry(rules: tuple[Rule, ...]) -> None:
     refusal = failed("args had [--lr 1] and now have [--lr 2]", FailureClass.RUN_CHANGED, code=64)
     peer = failed("connection closed", FailureClass.NETWORK, rank=1, ago=1.0)
     answer = plan_job(running(), crashed(0, failure=refusal), crashed(1, failure=peer), rules=rules)
-    result = condition(answer, Type.FAILED)
+    result = condition(answer, ConditionType.FAILED)
     assert result.reason == "RunChanged" and refusal.message in result.message
     assert (answer.status.incarnation, answer.status.attempts) == (1, 0)
 
 
 def test_zero_steps_are_reported_with_the_model_path() -> None:
     answer = finish_job(running(), 60, FOUND)
-    result = condition(answer, Type.SUCCEEDED)
+    result = condition(answer, ConditionType.SUCCEEDED)
     assert (result.status, result.reason) == ("True", "NothingToTrain")
     assert result.message.startswith("trained 0 steps") and PATH in result.message
     wire = status.to_wire(answer.status)
-    assert wire["checkpoint"] == {"foundStep": 60, "foundPath": PATH}
-    assert status.from_wire(wire).found_path == PATH
+    assert wire["checkpoint"] == {"inheritedStep": 60, "inheritedPath": PATH}
+    assert status.from_wire(wire).inherited_path == PATH
 
 
 def test_zero_steps_are_reported_after_a_recovery_from_memory() -> None:
-    answer = finish_job(running(2, found_step=60, found_path=PATH), 60, Restore(step=60, source="survivor"))
-    assert condition(answer, Type.SUCCEEDED).reason == "NothingToTrain"
+    answer = finish_job(running(2, inherited_step=60, inherited_path=PATH), 60, Restore(step=60, source="survivor"))
+    assert condition(answer, ConditionType.SUCCEEDED).reason == "NothingToTrain"
 
 
 def test_job_that_trained_does_not_report_zero_steps() -> None:
     continued = finish_job(running(), 90, FOUND, checkpoint=a_checkpoint(90))
-    own_unreported_commit = finish_job(running(2, found_step=20, found_path=PATH), 60, replace(FOUND, found_path=""))
+    own_unreported_commit = finish_job(
+        running(2, inherited_step=20, inherited_path=PATH), 60, replace(FOUND, inherited_path="")
+    )
     for answer in (continued, own_unreported_commit):
-        assert condition(answer, Type.SUCCEEDED).reason == "WorkersFinished" and answer.status.found_path is None
+        assert (
+            condition(answer, ConditionType.SUCCEEDED).reason == "WorkersFinished"
+            and answer.status.inherited_path is None
+        )
 
 
 def test_fresh_start_names_the_archive() -> None:
     restore = Restore(step=0, source="none", archive_path="/checkpoints/mnist/previous/before-job-uid")
-    result = condition(plan_job(running(), a_pod(0, a_report(restore=restore))), Type.RESTORE_VERIFIED)
+    result = condition(plan_job(running(), make_pod(0, a_report(restore=restore))), ConditionType.RESTORE_VERIFIED)
     assert result.reason == "StartedFresh" and restore.archive_path in result.message
 
 
@@ -95,7 +100,7 @@ def test_first_start_waits_for_the_image_digest() -> None:
 def test_recovery_and_command_do_not_wait_for_the_image_digest() -> None:
     pod = idle(0, image_digest=None)
     assert told(plan_job(starting(2, progress=Progress(step=5)), pod))["uid-0"].membership is not None
-    assert told(plan_job(starting(), pod, tells_steps=False))["uid-0"].membership is not None
+    assert told(plan_job(starting(), pod, reports_steps=False))["uid-0"].membership is not None
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import Restore
-from disttrain_operator.core.conditions import Type, find
+from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.restored import verdict
-from support.worlds import a_checkpoint, a_job, a_pod, a_report, ask, at_work, condition, later, running
+from support.snapshots import a_checkpoint, a_report, at_work, condition, later, make_job, make_pod, run_plan, running
 
 RECORDED = replace(a_checkpoint(10), digest="sha256:" + "a" * 64)
 SAME = Restore(step=10, source="volume", digest=RECORDED.digest)
@@ -54,36 +54,36 @@ def test_a_fresh_start_and_a_first_restore_without_a_record() -> None:
 
 
 def test_the_verdict_stays_when_newer_checkpoints_follow() -> None:
-    job = a_job(workers=2, status=running(2, checkpoint=RECORDED))
+    job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
     restored = a_report(2, step=11, restore=SAME)
-    first = ask(job, a_pod(0, restored), at_work(1, 2))
+    first = run_plan(job, make_pod(0, restored), at_work(1, 2))
     job = replace(job, status=first.status)
     newer = replace(a_checkpoint(20, 2), digest=OTHER)
     for second in (1, 2, 3):
-        answer = ask(job, a_pod(0, replace(restored, checkpoint=newer)), at_work(1, 2), now=later(second))
+        answer = run_plan(job, make_pod(0, replace(restored, checkpoint=newer)), at_work(1, 2), now=later(second))
         job = replace(job, status=answer.status)
-    assert condition(answer, Type.RESTORE_VERIFIED) == condition(first, Type.RESTORE_VERIFIED)
-    assert "equal to the one recorded at its commit" in condition(answer, Type.RESTORE_VERIFIED).message
+    assert condition(answer, ConditionType.RESTORE_VERIFIED) == condition(first, ConditionType.RESTORE_VERIFIED)
+    assert "equal to the one recorded at its commit" in condition(answer, ConditionType.RESTORE_VERIFIED).message
 
 
 def test_an_operator_that_was_away_still_compares_with_what_it_had_recorded() -> None:
-    job = a_job(workers=2, status=running(2, checkpoint=RECORDED))
+    job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
     report = a_report(2, step=21, restore=replace(SAME, digest=OTHER), checkpoint=a_checkpoint(20, 2))
-    answer = ask(job, a_pod(0, report), at_work(1, 2))
-    assert condition(answer, Type.RESTORE_VERIFIED).reason == "DigestDiffers"
+    answer = run_plan(job, make_pod(0, report), at_work(1, 2))
+    assert condition(answer, ConditionType.RESTORE_VERIFIED).reason == "DigestDiffers"
 
 
 def test_a_checkpoint_that_came_from_the_second_tier_says_so() -> None:
-    job = a_job(workers=1, status=running(2, checkpoint=RECORDED))
-    answer = ask(job, a_pod(0, a_report(2, step=11, restore=replace(SAME, source="remote"))))
-    found = condition(answer, Type.RESTORE_VERIFIED)
+    job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
+    answer = run_plan(job, make_pod(0, a_report(2, step=11, restore=replace(SAME, source="remote"))))
+    found = condition(answer, ConditionType.RESTORE_VERIFIED)
     assert (found.status, found.reason) == ("True", "Verified")
     assert "fetched from checkpoint.remote" in found.message
     assert "equal to the one recorded at its commit" in found.message
 
 
 def test_a_difference_is_an_event_that_warns() -> None:
-    job = a_job(workers=1, status=running(2, checkpoint=RECORDED))
-    answer = ask(job, a_pod(0, a_report(2, step=11, restore=replace(SAME, digest=OTHER))))
+    job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
+    answer = run_plan(job, make_pod(0, a_report(2, step=11, restore=replace(SAME, digest=OTHER))))
     assert [(e.reason, e.warning) for e in answer.events if e.reason == "DigestDiffers"] == [("DigestDiffers", True)]
-    assert find(answer.status.conditions, Type.FAILED) is None, "training goes on"
+    assert find(answer.status.conditions, ConditionType.FAILED) is None, "training goes on"

@@ -17,11 +17,11 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Checkpoint, Failure, Progress, Report, Restore
 from disttrain_operator.core import finish
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, Plan
-from disttrain_operator.core.conditions import Type, is_true
-from disttrain_operator.core.model import AgentView, Exit, Job, NodeFailure, Pod, Status, World
+from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, NodeFailure, Pod, Status
 from disttrain_operator.core.plan import plan
 from support.cases import chosen
-from support.worlds import NOW, a_job
+from support.snapshots import NOW, make_job
 
 STEPS = 30
 SAVE_EVERY = 5
@@ -39,7 +39,7 @@ class SimPod:
     connected: bool = False
     silent: float = 0.0
     deleting: bool = False
-    exit: Exit | None = None
+    exit: ContainerExit | None = None
     accepted: int = 0
     joined: int = 0
     rank: int | None = None
@@ -116,7 +116,7 @@ class Sim:
             return
         if assignment.stop:
             pod.state = AgentState.STOPPED
-            pod.exit = Exit(exit_code=143, reason="Error", report=pod.report(self))
+            pod.exit = ContainerExit(exit_code=143, reason="Error", report=pod.report(self))
             return
         if assignment.incarnation > pod.accepted:
             pod.accepted, pod.state, pod.failure, pod.rank = assignment.incarnation, AgentState.IDLE, None, None
@@ -168,9 +168,9 @@ class Sim:
                 )
             case "container":
                 words = pod.report(self) if self.random.random() < 0.5 else None
-                pod.exit, pod.connected = Exit(exit_code=137, reason="Error", report=words), False
+                pod.exit, pod.connected = ContainerExit(exit_code=137, reason="Error", report=words), False
             case "oom":
-                pod.exit, pod.connected = Exit(exit_code=137, reason="OOMKilled"), False
+                pod.exit, pod.connected = ContainerExit(exit_code=137, reason="OOMKilled"), False
             case "vanish":
                 del self.pods[pod.name]
             case "deleted":
@@ -207,17 +207,20 @@ class Sim:
         if self.step >= self.steps:
             for rank in ranks:
                 rank.state = AgentState.FINISHED
-                rank.exit, rank.connected = Exit(exit_code=0, reason="Completed", report=rank.report(self)), False
+                rank.exit, rank.connected = (
+                    ContainerExit(exit_code=0, reason="Completed", report=rank.report(self)),
+                    False,
+                )
 
 
-def observe(sim: Sim, job: Job, lag: dict[str, Pod]) -> World:
+def observe(sim: Sim, job: Job, lag: dict[str, Pod]) -> JobSnapshot:
     """With a lagging watch: sometimes the operator sees the pods of a while ago."""
     fresh = {p.name: p.seen(sim) for p in sim.pods.values()}
     if sim.random.random() < sim.trouble and lag:
         fresh = dict(lag)
     lag.clear()
     lag.update(fresh)
-    return World(job=job, pods=tuple(fresh.values()), service_exists=sim.service)
+    return JobSnapshot(job=job, pods=tuple(fresh.values()), service_exists=sim.service)
 
 
 WORLDS = {
@@ -228,7 +231,7 @@ WORLDS = {
 }
 
 
-def turn(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
+def switch_bucket(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
     """One pass, which may be cut off at any point, and a moment of the world."""
     world = observe(sim, job, lag)
     answer = plan(world, sim.now)
@@ -246,11 +249,11 @@ def turn(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
 @pytest.mark.parametrize("trouble", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("spec", WORLDS.values(), ids=WORLDS.keys())
 def test_every_world_ends(seed: int, trouble: float, spec: dict[str, object]) -> None:
-    sim, lag, job = Sim(seed, trouble), {}, a_job(max_failures=1000, **spec)
+    sim, lag, job = Sim(seed, trouble), {}, make_job(max_failures=1000, **spec)
     for _ in range(4000):
-        job = turn(sim, job, lag)
+        job = switch_bucket(sim, job, lag)
         if finish.is_finished(job.status):
-            assert is_true(job.status.conditions, Type.SUCCEEDED)
+            assert is_true(job.status.conditions, ConditionType.SUCCEEDED)
             assert sim.step == STEPS
             return
     pytest.fail(f"seed {seed}: still {job.status.state} in incarnation {job.status.incarnation}; pods {sim.pods}")
@@ -261,12 +264,12 @@ def test_every_world_ends(seed: int, trouble: float, spec: dict[str, object]) ->
 def test_once_the_faults_are_over_everybody_is_back_and_nothing_is_done_any_more(
     seed: int, spec: dict[str, object]
 ) -> None:
-    sim, lag, job = Sim(seed, 0.2, steps=10**9, max_faults=20), {}, a_job(max_failures=1000, **spec)
+    sim, lag, job = Sim(seed, 0.2, steps=10**9, max_faults=20), {}, make_job(max_failures=1000, **spec)
     for _ in range(200):
-        job = turn(sim, changed(sim, job), lag)
+        job = switch_bucket(sim, changed(sim, job), lag)
     sim.trouble, job = 0.0, replace(job, spec=replace(job.spec, workers=3))
     for _ in range(120):
-        job = turn(sim, job, lag)
+        job = switch_bucket(sim, job, lag)
         sim.now += timedelta(seconds=5)  # back-off and settling are soon over
     counts = job.status.workers
     assert len(job.status.seats) == counts.active == 3
@@ -278,7 +281,7 @@ def test_once_the_faults_are_over_everybody_is_back_and_nothing_is_done_any_more
 
 @pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
 def test_marks_change_where_new_pods_go_and_nothing_else(seed: int) -> None:
-    sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, a_job(max_failures=1000, standby=1), 0
+    sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, make_job(max_failures=1000, standby=1), 0
     for _ in range(100):
         world = observe(sim, job, lag)
         lost = tuple(NodeFailure("bad", FailureClass.NODE, sim.now) for _ in range(2))
@@ -289,7 +292,7 @@ def test_marks_change_where_new_pods_go_and_nothing_else(seed: int) -> None:
         unsteered = [replace(a, avoid=()) if isinstance(a, CreatePod) else a for a in marked.actions]
         assert unsteered == [replace(a, avoid=()) if isinstance(a, CreatePod) else a for a in plain.actions]
         assert (marked.status, marked.wake_at) == (plain.status, plain.wake_at)
-        job = turn(sim, job, lag)
+        job = switch_bucket(sim, job, lag)
     assert steered >= 4
 
 
@@ -300,7 +303,7 @@ def changed(sim: Sim, job: Job) -> Job:
     return replace(job, spec=replace(job.spec, workers=sim.random.randint(job.spec.min_workers, 4)))
 
 
-def check(world: World, answer: Plan) -> None:
+def check(world: JobSnapshot, answer: Plan) -> None:
     old, new = world.job.status, answer.status
     assert new.incarnation in (old.incarnation, old.incarnation + 1)
     assert new.attempts in (old.attempts, old.attempts + 1)
@@ -321,7 +324,7 @@ def check(world: World, answer: Plan) -> None:
             assert group.workers == len(new.seats) and action.pod_uid == pod_at(world, new.seats[place]).uid
 
 
-def check_seats(world: World, new: Status) -> None:
+def check_seats(world: JobSnapshot, new: Status) -> None:
     """Whoever takes a seat is alive and connected at that moment."""
     old, spec = world.job.status, world.job.spec
     assert len(set(new.seats)) == len(new.seats)
@@ -332,19 +335,23 @@ def check_seats(world: World, new: Status) -> None:
         assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
 
 
-def pod_at(world: World, index: int) -> Pod:
+def pod_at(world: JobSnapshot, index: int) -> Pod:
     return next(p for p in world.pods if p.index == index)
 
 
 @pytest.mark.parametrize("seed", range(60))
 def test_the_same_world_planned_twice_gives_the_same_answer_and_then_rest(seed: int) -> None:
-    sim, job, lag = Sim(seed, 0.1), a_job(max_failures=1000, standby=seed % 3, min_workers=(None, 1, 2)[seed % 3]), {}
+    sim, job, lag = (
+        Sim(seed, 0.1),
+        make_job(max_failures=1000, standby=seed % 3, min_workers=(None, 1, 2)[seed % 3]),
+        {},
+    )
     for _ in range(seed * 2):
         answer = plan(observe(sim, job, lag), sim.now)
         job = replace(job, status=answer.status)
         sim.obey(answer.actions)
         sim.live()
-    world = World(job=job, pods=tuple(p.seen(sim) for p in sim.pods.values()), service_exists=sim.service)
+    world = JobSnapshot(job=job, pods=tuple(p.seen(sim) for p in sim.pods.values()), service_exists=sim.service)
     assert plan(world, sim.now) == plan(world, sim.now)
     for _ in range(5):  # with the pods standing still, a few passes bring the status to rest
         answer = plan(world, sim.now)
@@ -353,7 +360,7 @@ def test_the_same_world_planned_twice_gives_the_same_answer_and_then_rest(seed: 
 
 
 def test_a_job_that_always_fails_stops_at_its_budget() -> None:
-    sim, job, lag = Sim(1, 0.0), a_job(workers=2, max_failures=3), {}
+    sim, job, lag = Sim(1, 0.0), make_job(workers=2, max_failures=3), {}
     for _ in range(400):
         answer = plan(observe(sim, job, lag), sim.now)
         job = replace(job, status=answer.status)
@@ -367,5 +374,5 @@ def test_a_job_that_always_fails_stops_at_its_budget() -> None:
                 pod.failure = Failure(
                     rank=1, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message=f"boom at {sim.now}"
                 )
-    assert is_true(job.status.conditions, Type.FAILED)
+    assert is_true(job.status.conditions, ConditionType.FAILED)
     assert job.status.attempts == 4 and job.status.incarnation == 4

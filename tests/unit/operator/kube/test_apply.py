@@ -10,7 +10,7 @@ from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import Refused
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES
 from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.manifests.pod import Stream
+from disttrain_operator.manifests.pod import AgentEndpoint
 from support.fakes.kube import FakeKube, Write
 from support.raw_objects import NOW, a_raw_job, a_raw_pod, a_seen_job
 
@@ -24,7 +24,12 @@ class Rig:
         self.job: Job = a_seen_job(**spec)
         self.seconds = 0.0
         self.applier = Applier(
-            self.kube, self.cache, self.lookups, self.assign, lambda: Stream(url="ws://operator"), lambda: self.seconds
+            self.kube,
+            self.cache,
+            self.lookups,
+            self.assign,
+            lambda: AgentEndpoint(url="ws://operator"),
+            lambda: self.seconds,
         )
 
     def assign(self, uid: str, assignment: Assignment) -> None:

@@ -10,14 +10,14 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import failure
-from disttrain_operator.core.conditions import Type, find
-from disttrain_operator.core.model import World as PlannerWorld
+from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.model import JobSnapshot as PlannerWorld
 from disttrain_operator.kube import observe_pod
 from disttrain_operator.kube.kinds import PODS, Raw
 from support.cases import more
-from support.harness.operator_world import World
+from support.harness.operator_world import JobSnapshot
 from support.raw_objects import a_raw_pod, ended
-from support.worlds import a_job, running
+from support.snapshots import make_job, running
 
 NO_RUNTIME = (
     "/usr/local/bin/python: Error while finding module specification for 'disttrain_runtime.agent' "
@@ -27,7 +27,7 @@ NO_PYTHON = 'unable to start container process: exec: "python": executable file 
 TRACEBACK = 'Traceback (most recent call last):\n  File "sitecustomize.py", line 1\nValueError: broken\n'
 
 
-class BrokenImageWorld(World):
+class BrokenImageWorld(JobSnapshot):
     """Every container exits at start. One pod exits per round, as the pods of a real job do not exit all at once."""
 
     def __init__(self, **spec: Any) -> None:
@@ -50,7 +50,7 @@ class BrokenImageWorld(World):
 
 def diagnose(container: Raw) -> failure.Found:
     pod = observe_pod.pod(a_raw_pod(phase="Failed", container=container))
-    (found,) = failure.failures(PlannerWorld(job=a_job(workers=1, status=running()), pods=(pod,)))
+    (found,) = failure.failures(PlannerWorld(job=make_job(workers=1, status=running()), pods=(pod,)))
     return found
 
 
@@ -74,7 +74,7 @@ async def test_no_pod_is_created_during_backoff(workers: int, standby: int, rest
     assert [(until - since).total_seconds() for until, since in backoffs.items()] == [1, 10, 100, 300]
     assert all(until <= next_since for (until, _), (_, next_since) in pairwise(backoffs.items()))
     assert not [at for at, _ in world.created.values() for until, since in backoffs.items() if since <= at < until]
-    failed = find(world.status.conditions, Type.FAILED)
+    failed = find(world.status.conditions, ConditionType.FAILED)
     assert failed is not None and failed.reason == "BudgetExhausted" and "lacks the disttrain runtime" in failed.message
 
 
@@ -109,11 +109,11 @@ def test_training_output_is_not_a_cause() -> None:
 
 @pytest.mark.parametrize(("operator_was_down", "reason"), [(True, "GracefulRestart"), (False, "Restarting")])
 async def test_pod_removed_while_operator_is_down_counts_as_evicted(operator_was_down: bool, reason: str) -> None:
-    world = World(workers=2, steps=1000)
+    world = JobSnapshot(workers=2, steps=1000)
     await world.until(lambda w: w.training.step >= 3)
     world.vanish(1)
     if operator_was_down:
         world.start_operator()
     await world.until(lambda w: w.status.incarnation == 2)
-    condition = find(world.status.conditions, Type.RUNNING)
+    condition = find(world.status.conditions, ConditionType.RUNNING)
     assert condition is not None and condition.reason == reason

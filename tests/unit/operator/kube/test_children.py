@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Kind
-from support.harness.operator_world import World
+from support.harness.operator_world import JobSnapshot
 
 FIVE_MINUTES = 300 + 10
 """In rounds of a second, with some to spare."""
@@ -15,7 +15,7 @@ FIVE_MINUTES = 300 + 10
     ("kind", "name"), [(SERVICES, "mnist"), (CLAIMS, "mnist-checkpoints")], ids=["service", "claim"]
 )
 async def test_what_is_deleted_under_a_running_job_is_made_again_and_training_goes_on(kind: Kind, name: str) -> None:
-    world = World(steps=1000)
+    world = JobSnapshot(steps=1000)
     await world.until(lambda w: w.training.step >= 3)
     world.kube.remove(kind, "team", name)
     await world.until(lambda w: name in w.kube.named(kind), rounds=FIVE_MINUTES)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_operator.kube.clock import RATE, SteadyClock
-from support.worlds import NOW, a_job, ask, at_work, running
+from support.snapshots import NOW, ask, at_work, make_job, running
 
 
 class Machine:
@@ -44,7 +44,7 @@ def test_a_clock_that_is_set_moves_a_deadline_by_a_tenth_of_what_is_left_at_most
 
 
 def test_a_job_with_hours_left_outlives_a_clock_that_jumps_over_its_deadline() -> None:
-    machine, job = Machine(), a_job(status=running(), active_deadline=timedelta(hours=2))
+    machine, job = Machine(), make_job(status=running(), active_deadline=timedelta(hours=2))
     machine.set_by = 3 * HOUR
     machine.after(1)
     pods = [at_work(n) for n in range(3)]

@@ -14,47 +14,47 @@ from functools import cache
 
 import pytest
 
-from disttrain_operator.core.conditions import Type, is_true
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Status
 from disttrain_operator.kube.errors import ClusterError, Conflict
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, Raw
 from support.fakes.kube import Fault, Write, crash_after, crash_before, done_but_failed, not_arrived, reply_lost
-from support.harness.operator_world import STEPS, World, pod_vanishes, process_fails
+from support.harness.operator_world import STEPS, JobSnapshot, pod_vanishes, process_fails
 
 Do = Callable[[], Raw | None]
 
 
-def suspends(world: World) -> None:
+def suspends(world: JobSnapshot) -> None:
     world.kube.change(
         JOBS, "team", "mnist", lambda j: (j["spec"].update(suspend=True), j["metadata"].update(generation=2))
     )
 
 
-def resume(world: World) -> None:
+def resume(world: JobSnapshot) -> None:
     world.kube.change(
         JOBS, "team", "mnist", lambda j: (j["spec"].update(suspend=False), j["metadata"].update(generation=3))
     )
 
 
-def a_life() -> World:
+def a_life() -> JobSnapshot:
     faults = {3: process_fails(1), 6: pod_vanishes(0), 9: suspends}
-    return World(workers=2, faults=faults, ttlSecondsAfterFinished=3)
+    return JobSnapshot(workers=2, faults=faults, ttlSecondsAfterFinished=3)
 
 
-async def live(world: World) -> Status:
+async def live(world: JobSnapshot) -> Status:
     """To the end; the last status that was seen."""
     last = world.status
     for _ in range(200):
         if "mnist" not in world.kube.named(JOBS):
             return last
-        if is_true(last.conditions, Type.SUSPENDED) and world.kube.named(JOBS)["mnist"]["spec"]["suspend"]:
+        if is_true(last.conditions, ConditionType.SUSPENDED) and world.kube.named(JOBS)["mnist"]["spec"]["suspend"]:
             resume(world)
         await world.round()
         last = world.status if "mnist" in world.kube.named(JOBS) else last
     raise AssertionError(f"no end: {last.state} in incarnation {last.incarnation}; {world.agents}")
 
 
-def disturbed(at: frozenset[int], how: Callable[[World], Fault]) -> tuple[World, Status]:
+def disturbed(at: frozenset[int], how: Callable[[JobSnapshot], Fault]) -> tuple[JobSnapshot, Status]:
     world = a_life()
     fault = how(world)
 
@@ -66,11 +66,11 @@ def disturbed(at: frozenset[int], how: Callable[[World], Fault]) -> tuple[World,
 
 
 @cache
-def undisturbed() -> tuple[World, Status]:
+def undisturbed() -> tuple[JobSnapshot, Status]:
     return disturbed(frozenset(), lambda world: reply_lost)
 
 
-def conflicts(world: World) -> Fault:
+def conflicts(world: JobSnapshot) -> Fault:
     """Somebody else writes the object first."""
 
     def fault(number: int, write: Write, do: Do) -> Raw | None:
@@ -84,7 +84,7 @@ def conflicts(world: World) -> Fault:
     return fault
 
 
-def goes_deaf(world: World) -> Fault:
+def goes_deaf(world: JobSnapshot) -> Fault:
     """The write is done, and the watch tells nothing for a while."""
 
     def fault(number: int, write: Write, do: Do) -> Raw | None:
@@ -94,7 +94,7 @@ def goes_deaf(world: World) -> Fault:
     return fault
 
 
-def relists_the_past(world: World) -> Fault:
+def relists_the_past(world: JobSnapshot) -> Fault:
     """The reply is lost, the operator dies, and its successor sees the watch late."""
 
     def fault(number: int, write: Write, do: Do) -> Raw | None:
@@ -104,7 +104,7 @@ def relists_the_past(world: World) -> Fault:
     return fault
 
 
-WAYS: dict[str, Callable[[World], Fault]] = {
+WAYS: dict[str, Callable[[JobSnapshot], Fault]] = {
     "crash before": lambda world: crash_before,
     "crash after": lambda world: crash_after,
     "reply lost": lambda world: reply_lost,
@@ -116,9 +116,9 @@ WAYS: dict[str, Callable[[World], Fault]] = {
 }
 
 
-def check(world: World, last: Status) -> None:
+def check(world: JobSnapshot, last: Status) -> None:
     expected = undisturbed()[1]
-    assert is_true(last.conditions, Type.SUCCEEDED), last
+    assert is_true(last.conditions, ConditionType.SUCCEEDED), last
     assert (last.incarnation, last.attempts, last.recoveries) == (
         expected.incarnation,
         expected.attempts,

@@ -8,7 +8,7 @@ from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.manifests import service
 from support.fakes.kube import FakeKube
 from support.raw_objects import a_seen_job
-from support.worlds import NOW, later
+from support.snapshots import NOW, later
 
 KEY = ("team", "mnist")
 JOB = a_seen_job(checkpoint={"volume": {"size": "1Gi"}})

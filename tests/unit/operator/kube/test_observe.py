@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core.model import CleanPodPolicy, Job, Verdict
+from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
 from disttrain_operator.kube import observe
 from support.raw_objects import a_raw_job, a_seen_job
 
@@ -29,8 +29,8 @@ def test_standbys_and_the_smallest_group_are_understood() -> None:
 
 
 def test_a_task_tells_its_steps_and_a_command_does_not() -> None:
-    assert a_seen_job(entrypoint="digits.task:build").spec.tells_steps
-    assert not a_seen_job(command=["python", "train.py"]).spec.tells_steps
+    assert a_seen_job(entrypoint="digits.task:build").spec.reports_steps
+    assert not a_seen_job(command=["python", "train.py"]).spec.reports_steps
 
 
 def test_another_number_of_workers_rewinds_a_model_that_is_cut_over_all_ranks() -> None:
@@ -47,7 +47,7 @@ def test_recovery_rules_and_budget_are_understood() -> None:
     rules = [{"onExitCodes": [3, 4], "action": "Fail"}, {"onReason": "OutOfMemory", "action": "Ignore"}]
     spec = a_seen_job(recovery={"rules": rules, "budget": {"failures": 0}}).spec
     assert spec.max_failures == 0
-    assert (spec.rules[0].action, spec.rules[0].exit_codes) == (Verdict.FAIL, frozenset({3, 4}))
+    assert (spec.rules[0].action, spec.rules[0].exit_codes) == (RuleAction.FAIL, frozenset({3, 4}))
     assert spec.rules[1].reason is FailureClass.OOM
 
 
@@ -83,7 +83,7 @@ def test_who_reconciles_it_is_read_even_when_nothing_else_is_understood() -> Non
 def test_a_job_on_its_way_out_is_seen_as_such() -> None:
     found = a_raw_job()
     found["metadata"]["deletionTimestamp"] = "2030-01-01T00:00:00Z"
-    assert observe.job(found).deleting
+    assert observe.parse_job(found).deleting
 
 
 JUNK = st.recursive(
@@ -104,18 +104,18 @@ def test_whatever_the_server_sends_becomes_a_job(spec: dict[str, Any], status: A
     found = a_raw_job()
     found["spec"] |= spec
     found["status"] = status
-    assert isinstance(observe.job(found), Job)
+    assert isinstance(observe.parse_job(found), Job)
 
 
 @given(JUNK)
 def test_junk_in_the_place_of_a_spec_is_an_invalid_job(junk: Any) -> None:
     found = a_raw_job() | {"spec": junk}
-    assert observe.job(found).invalid is not None
+    assert observe.parse_job(found).invalid is not None
 
 
 @pytest.mark.parametrize("found", [{}, {"metadata": None}, {"metadata": {"labels": 7}, "spec": []}])
 def test_an_object_without_anything_is_an_invalid_job(found: dict[str, Any]) -> None:
-    assert observe.job(found).invalid is not None
+    assert observe.parse_job(found).invalid is not None
 
 
 def test_a_claim_tells_what_was_granted() -> None:

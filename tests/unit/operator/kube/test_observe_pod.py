@@ -13,7 +13,7 @@ from disttrain_operator.core.failure import why_dead
 from disttrain_operator.core.model import Pod
 from disttrain_operator.kube.observe_pod import pod
 from support.raw_objects import a_raw_pod, ended, waiting
-from support.worlds import a_job, a_report, ask, at_work, failed, running
+from support.snapshots import a_report, ask, at_work, failed, make_job, running
 
 
 def test_a_running_pod() -> None:
@@ -71,7 +71,7 @@ def test_a_pod_that_the_cluster_took_down_is_lost(status: dict[str, Any]) -> Non
 def test_a_node_that_turns_pods_away_is_avoided(reason: str) -> None:
     """Its GPU plugin is broken, and the scheduler does not know it: without a mark every new pod may go there again."""
     refused = pod(a_raw_pod(phase="Failed", reason=reason, message="Pod was rejected: Allocate failed"))
-    answer = ask(a_job(workers=2, status=running()), at_work(1), refused)
+    answer = ask(make_job(workers=2, status=running()), at_work(1), refused)
     assert [f.node for f in answer.status.node_failures] == ["node-1"] and answer.status.attempts == 0
     assert "NodeAvoided" in [e.reason for e in answer.events]
 
@@ -119,7 +119,7 @@ def test_an_init_container_that_fails_is_named_with_its_exit_code_and_charged() 
     """The job's own fault or its cluster's, but not the node's: uncharged, it would be tried without end."""
     seen = pod(a_raw_pod(phase="Failed", **init(ended(1, message="iptables: no permission"))))
     assert seen.lost is None and seen.waiting is None and seen.exit is not None and seen.exit.exit_code == 1
-    job = a_job(workers=2, status=running(incarnation=1))
+    job = make_job(workers=2, status=running(incarnation=1))
     status = ask(job, at_work(1), seen).status
     assert status.last_recovery is not None and len(status.charges) == 1
     assert status.last_recovery.failure_class is FailureClass.CODE

@@ -8,41 +8,41 @@ from datetime import timedelta
 import pytest
 
 from disttrain_contract import labels
-from disttrain_contract.drill import Announcement, Fault
+from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_operator import reconciler
-from disttrain_operator.core.conditions import Type, find, is_true
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.kube.errors import ClusterError, Conflict, Refused, Unanswered
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Raw
 from disttrain_operator.manifests import drills
 from support.fakes.kube import Crash, Write, reply_lost
 from support.fakes.kube import Fault as WriteFault
-from support.harness.operator_world import KEY, STEPS, World, pod_vanishes, process_fails
+from support.harness.operator_world import KEY, STEPS, JobSnapshot, pod_vanishes, process_fails
 from support.raw_objects import NOW, a_raw_job
 
 
-async def finished(world: World) -> World:
+async def finished(world: JobSnapshot) -> JobSnapshot:
     await world.until(lambda w: w.finished)
     return world
 
 
 async def test_a_job_runs_to_its_end() -> None:
-    world = await finished(World())
-    assert is_true(world.status.conditions, Type.SUCCEEDED)
+    world = await finished(JobSnapshot())
+    assert is_true(world.status.conditions, ConditionType.SUCCEEDED)
     assert world.status.incarnation == 1 and world.status.progress is not None
     assert world.status.progress.step == STEPS
     assert [s for _, s in world.training.history] == list(range(1, STEPS + 1)), "every step once"
 
 
 async def test_it_makes_each_child_once() -> None:
-    world = await finished(World())
+    world = await finished(JobSnapshot())
     made = sorted(w.name for w in world.kube.writes if w.verb == "create" and w.kind != "events")
     assert made == ["mnist", "mnist-0", "mnist-1", "mnist-2", "mnist-checkpoints"]
 
 
 async def test_a_standby_takes_the_place_of_a_lost_pod_and_another_one_is_made_behind_it() -> None:
-    world = World(standby=1, faults={5: pod_vanishes(1)})
+    world = JobSnapshot(standby=1, faults={5: pod_vanishes(1)})
     await world.until(lambda w: w.training.step >= STEPS - 1)
     assert world.status.seats == (0, 3, 2) and world.status.incarnation == 2 and world.status.attempts == 0
     assert world.by_index(3).rank == 1 and world.by_index(1).rank is None
@@ -51,7 +51,7 @@ async def test_a_standby_takes_the_place_of_a_lost_pod_and_another_one_is_made_b
 
 
 async def test_an_elastic_job_goes_on_smaller_and_grows_again() -> None:
-    world = World(elastic={"minWorkers": 2, "maxWorkers": 3}, faults={5: pod_vanishes(1)}, steps=60)
+    world = JobSnapshot(elastic={"minWorkers": 2, "maxWorkers": 3}, faults={5: pod_vanishes(1)}, steps=60)
     await world.until(lambda w: w.status.seats == (0, 2) and w.training.by == 2)
     assert world.status.workers.desired == 3
     await world.until(lambda w: w.training.by == 3)
@@ -61,7 +61,7 @@ async def test_an_elastic_job_goes_on_smaller_and_grows_again() -> None:
 
 
 async def test_a_job_at_rest_with_standbys_costs_no_write() -> None:
-    world = World(standby=2)
+    world = JobSnapshot(standby=2)
     await world.until(lambda w: w.training.step >= 3 and w.status.workers.standby == 2)
     world.live = lambda: None  # type: ignore[method-assign]
     for _ in range(8):
@@ -73,7 +73,7 @@ async def test_a_job_at_rest_with_standbys_costs_no_write() -> None:
 
 
 async def test_a_job_at_rest_costs_no_write() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     world.live = lambda: None  # type: ignore[method-assign]  # the world stands still
     for _ in range(8):  # the last progress is written when its five seconds are over
@@ -85,7 +85,7 @@ async def test_a_job_at_rest_costs_no_write() -> None:
 
 
 async def test_a_restarted_operator_writes_nothing_about_a_job_that_goes_on() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     for _ in range(2):
         await world.round()
@@ -100,7 +100,7 @@ async def test_a_restarted_operator_writes_nothing_about_a_job_that_goes_on() ->
 
 
 async def test_progress_is_written_every_five_seconds_at_most() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 1)
     await world.round()
     before = len(world.kube.writes)
@@ -111,7 +111,7 @@ async def test_progress_is_written_every_five_seconds_at_most() -> None:
 
 
 async def test_progress_that_was_held_back_makes_its_job_due() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     world.start_operator()
     world.live()
@@ -123,22 +123,22 @@ async def test_progress_that_was_held_back_makes_its_job_due() -> None:
 
 
 async def test_a_failed_process_is_restarted_in_its_pod() -> None:
-    world = await finished(World(faults={6: process_fails(1)}))
-    assert is_true(world.status.conditions, Type.SUCCEEDED)
+    world = await finished(JobSnapshot(faults={6: process_fails(1)}))
+    assert is_true(world.status.conditions, ConditionType.SUCCEEDED)
     assert (world.status.incarnation, world.status.attempts) == (2, 1)
     assert sum(w.verb == "create" and w.kind == "pods" for w in world.kube.writes) == 3, "no pod was made anew"
     assert world.training.history[6] == (2, 5), "it went on after the checkpoint of step 4"
 
 
 async def test_a_vanished_pod_is_made_again_and_not_charged() -> None:
-    world = await finished(World(faults={6: pod_vanishes(2)}))
+    world = await finished(JobSnapshot(faults={6: pod_vanishes(2)}))
     assert (world.status.incarnation, world.status.attempts) == (2, 0)
     assert sum(w.name == "mnist-2" and w.verb == "create" for w in world.kube.writes) == 2
     assert world.status.last_recovery is not None and world.status.last_recovery.lost_steps == 2
 
 
 async def test_an_event_is_written_after_the_status_and_once() -> None:
-    world = await finished(World(faults={6: process_fails(1)}))
+    world = await finished(JobSnapshot(faults={6: process_fails(1)}))
     failures = [e for e in world.kube.events if e["reason"] == "CodeError"]
     assert len(failures) == 1 and failures[0]["type"] == "Warning"
     first = next(i for i, w in enumerate(world.kube.writes) if w.kind == "events")
@@ -146,7 +146,7 @@ async def test_an_event_is_written_after_the_status_and_once() -> None:
 
 
 async def test_after_a_failure_agents_hear_first_and_people_second() -> None:
-    world = World(faults={6: process_fails(1)})
+    world = JobSnapshot(faults={6: process_fails(1)})
     heard: list[set[int]] = []
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -161,7 +161,7 @@ async def test_after_a_failure_agents_hear_first_and_people_second() -> None:
 
 async def test_no_agent_waits_for_an_event_that_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "TOLD_SECONDS", 0.001)
-    world = World(faults={6: pod_vanishes(2)})
+    world = JobSnapshot(faults={6: pod_vanishes(2)})
 
     async def hang(*_: object) -> None:
         await asyncio.Event().wait()
@@ -173,7 +173,7 @@ async def test_no_agent_waits_for_an_event_that_cannot_be_written(monkeypatch: p
 
 async def test_a_pod_that_has_gone_unseen_is_not_waited_for() -> None:
     """No event will tell of it: the pass that finds out must be followed by another."""
-    world = World(steps=1000)
+    world = JobSnapshot(steps=1000)
     await world.until(lambda w: w.training.step == 6)
     world.kube.change(JOBS, "team", "mnist", lambda job: job["spec"].update(suspend=True))
     await world.until(lambda w: any(pod.deleting for pod in w.cache.pods(KEY, "job-uid")))
@@ -186,7 +186,7 @@ async def test_a_pod_that_has_gone_unseen_is_not_waited_for() -> None:
 
 
 async def test_no_agent_waits_for_a_write_about_something_else() -> None:
-    world = World(faults={6: process_fails(1)})
+    world = JobSnapshot(faults={6: process_fails(1)})
     await world.until(lambda w: w.training.step == 6)
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -200,7 +200,7 @@ async def test_no_agent_waits_for_a_write_about_something_else() -> None:
 
 
 async def test_nobody_is_told_what_is_not_written_down() -> None:
-    world = World(faults={6: process_fails(1)})
+    world = JobSnapshot(faults={6: process_fails(1)})
     await world.until(lambda w: w.training.step == 6)
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -215,14 +215,14 @@ async def test_nobody_is_told_what_is_not_written_down() -> None:
 
 
 async def test_a_job_of_another_controller_is_left_alone() -> None:
-    world = World(managedBy="kueue.x-k8s.io/multikueue")
+    world = JobSnapshot(managedBy="kueue.x-k8s.io/multikueue")
     for _ in range(5):
         await world.round()
     assert world.kube.writes == []
 
 
 async def test_a_job_that_is_being_deleted_is_left_to_the_garbage_collector() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 2)
     world.kube.change(JOBS, "team", "mnist", lambda j: j["metadata"].update(deletionTimestamp="2030-01-01T00:00:00Z"))
     before = len(world.kube.writes)
@@ -233,7 +233,7 @@ async def test_a_job_that_is_being_deleted_is_left_to_the_garbage_collector() ->
 
 
 async def test_nothing_is_remembered_of_a_job_that_is_gone() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 2)
     world.kube.remove(JOBS, "team", "mnist")
     await world.round()
@@ -241,7 +241,7 @@ async def test_nothing_is_remembered_of_a_job_that_is_gone() -> None:
 
 
 async def test_two_jobs_of_one_name_in_two_namespaces_have_nothing_to_do_with_each_other() -> None:
-    world = World()
+    world = JobSnapshot()
     other = a_raw_job(uid="other-uid", workers=1)
     other["metadata"]["namespace"] = "elsewhere"
     world.kube.put(JOBS, other)
@@ -253,7 +253,7 @@ async def test_two_jobs_of_one_name_in_two_namespaces_have_nothing_to_do_with_ea
 
 
 async def test_somebody_elses_write_in_between_drops_the_pass() -> None:
-    world = World()
+    world = JobSnapshot()
     hostile = 0
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -271,7 +271,7 @@ async def test_somebody_elses_write_in_between_drops_the_pass() -> None:
 
 
 async def test_an_operator_that_is_behind_cannot_write_over_a_newer_status() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     world.deaf_rounds = 3
     world.kube.change(JOBS, "team", "mnist", lambda j: j["status"].update(incarnation=7))
@@ -282,7 +282,7 @@ async def test_an_operator_that_is_behind_cannot_write_over_a_newer_status() -> 
 
 
 async def test_a_conflict_is_mended_without_the_watch() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     world.deaf_rounds = 100
     world.kube.change(JOBS, "team", "mnist", lambda j: j["metadata"].update(annotations={"a": "b"}))
@@ -292,12 +292,12 @@ async def test_a_conflict_is_mended_without_the_watch() -> None:
 
 
 async def test_a_strangers_pod_of_a_workers_name_is_said_and_not_touched() -> None:
-    world = World()
+    world = JobSnapshot()
     stranger = {"kind": "Pod", "metadata": {"name": "mnist-1", "namespace": "team"}, "status": {"phase": "Stranger"}}
     world.kube.put(PODS, stranger)
     for _ in range(6):
         await world.round()
-    ready = find(world.status.conditions, Type.WORKERS_READY)
+    ready = find(world.status.conditions, ConditionType.WORKERS_READY)
     assert ready is not None and ready.reason == "NameConflict" and "mnist-1" in ready.message
     assert world.kube.named(PODS)["mnist-1"]["status"] == {"phase": "Stranger"}
     world.kube.remove(PODS, "team", "mnist-1")
@@ -305,7 +305,7 @@ async def test_a_strangers_pod_of_a_workers_name_is_said_and_not_touched() -> No
 
 
 async def test_a_strangers_service_of_our_name_is_said_and_training_goes_on() -> None:
-    world = World()
+    world = JobSnapshot()
     world.kube.put(SERVICES, {"kind": "Service", "metadata": {"name": "mnist", "namespace": "team"}})
     await finished(world)
     notes = [e["note"] for e in world.kube.events if e["reason"] == "NameConflict"]
@@ -313,7 +313,7 @@ async def test_a_strangers_service_of_our_name_is_said_and_training_goes_on() ->
 
 
 async def test_a_claim_of_the_jobs_earlier_life_is_used_again() -> None:
-    world = World()
+    world = JobSnapshot()
     meta = {"name": "mnist-checkpoints", "namespace": "team", "labels": {labels.JOB: "mnist"}}
     spec = {"resources": {"requests": {"storage": "1Gi"}}}
     mine = {"kind": "PersistentVolumeClaim", "metadata": meta, "spec": spec}
@@ -324,7 +324,7 @@ async def test_a_claim_of_the_jobs_earlier_life_is_used_again() -> None:
 
 async def test_pods_go_together_where_the_volume_that_is_there_is_on_one_node() -> None:
     """The spec asks for ReadWriteMany by now."""
-    world = World()
+    world = JobSnapshot()
     meta = {"name": "mnist-checkpoints", "namespace": "team", "labels": {labels.JOB: "mnist"}}
     spec = {"resources": {"requests": {"storage": "1Gi"}}, "accessModes": ["ReadWriteOnce"]}
     world.kube.put(CLAIMS, {"kind": "PersistentVolumeClaim", "metadata": meta, "spec": spec})
@@ -344,7 +344,7 @@ def refuses(what: str, error: ClusterError) -> WriteFault:
 
 
 async def test_a_refused_pod_does_not_stop_the_others_and_a_condition_says_why() -> None:
-    world = World()
+    world = JobSnapshot()
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
         if write.name == "mnist-1" and world.now < NOW + timedelta(seconds=30):
@@ -355,7 +355,7 @@ async def test_a_refused_pod_does_not_stop_the_others_and_a_condition_says_why()
     for _ in range(12):
         await world.round()
     assert set(world.kube.named(PODS)) == {"mnist-0", "mnist-2"}
-    ready = find(world.status.conditions, Type.WORKERS_READY)
+    ready = find(world.status.conditions, ConditionType.WORKERS_READY)
     assert ready is not None and ready.reason == "PodRefused" and world.status.state == "PodRefused"
     assert ready.message == "cannot create worker 1 of incarnation 1: exceeded quota"
     assert [e["note"] for e in world.kube.events if e["type"] == "Warning"] == [ready.message]
@@ -364,7 +364,7 @@ async def test_a_refused_pod_does_not_stop_the_others_and_a_condition_says_why()
 
 
 async def test_between_pods_whose_making_takes_long_the_job_is_looked_at_again() -> None:
-    world, seconds = World(), 0.0
+    world, seconds = JobSnapshot(), 0.0
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
         nonlocal seconds
@@ -382,7 +382,7 @@ async def test_between_pods_whose_making_takes_long_the_job_is_looked_at_again()
 
 async def test_a_standby_that_the_quota_forbids_makes_no_pass_late() -> None:
     """It is asked for ever less often, and nothing else waits for that."""
-    world = World(standby=1, steps=1000)
+    world = JobSnapshot(standby=1, steps=1000)
 
     world.kube.fault = refuses("mnist-3", ClusterError("failed calling webhook: no endpoints", code=500))
     for _ in range(60):
@@ -392,12 +392,12 @@ async def test_a_standby_that_the_quota_forbids_makes_no_pass_late() -> None:
         )
     asked = [w for w in world.kube.writes if w.name == "mnist-3"]
     assert 3 < len(asked) < 20
-    condition = find(world.status.conditions, Type.STANDBY_READY)
+    condition = find(world.status.conditions, ConditionType.STANDBY_READY)
     assert condition is not None and condition.reason == "PodRefused" and "no endpoints" in condition.message
 
 
 async def test_a_refused_standby_makes_no_replacement_late_and_is_forgotten_at_the_end() -> None:
-    world = World(standby=1, steps=200)
+    world = JobSnapshot(standby=1, steps=200)
 
     world.kube.fault = refuses("mnist-3", Refused("exceeded quota", code=403))
     for _ in range(120):
@@ -413,7 +413,7 @@ async def test_a_refused_standby_makes_no_replacement_late_and_is_forgotten_at_t
 
 
 async def test_a_reply_that_was_lost_makes_no_hot_loop() -> None:
-    world = World(steps=1000)
+    world = JobSnapshot(steps=1000)
     lost: list[str] = []
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -432,12 +432,12 @@ async def test_a_reply_that_was_lost_makes_no_hot_loop() -> None:
 async def test_a_group_of_which_all_were_told_to_end_by_nobody_knows_whom_begins_again() -> None:
     """`kill 1` in each container, say: nobody is left whose word could be waited for."""
 
-    def kill_all(world: World) -> None:
+    def kill_all(world: JobSnapshot) -> None:
         for agent in world.agents.values():
             agent.state = AgentState.STOPPED
             world.end(agent, 143)
 
-    world = World(faults={5: kill_all})
+    world = JobSnapshot(faults={5: kill_all})
     await finished(world)
     assert world.status.incarnation == 2
 
@@ -446,14 +446,14 @@ async def test_a_group_of_which_all_were_told_to_end_by_nobody_knows_whom_begins
 async def test_a_dead_node_with_all_workers_is_given_up_when_kubernetes_has_deleted_its_pods(suspended: bool) -> None:
     """Nobody is heard, and nobody will ever say that they have ended."""
 
-    def dies(world: World) -> None:
+    def dies(world: JobSnapshot) -> None:
         for agent in world.agents.values():
             agent.cut_off = True
 
     def deleted(pod: Raw) -> None:
         pod["metadata"] |= {"deletionTimestamp": "2030-01-01T00:05:00Z", "deletionGracePeriodSeconds": 30}
 
-    world = World(workers=1, faults={5: dies})
+    world = JobSnapshot(workers=1, faults={5: dies})
     await world.until(lambda w: w.training.step == 5)
     for _ in range(20):
         await world.round()
@@ -469,7 +469,7 @@ async def test_a_dead_node_with_all_workers_is_given_up_when_kubernetes_has_dele
 
 async def test_a_refused_service_is_said_once_and_makes_nothing_late() -> None:
     """Groups meet by address."""
-    world = World(steps=1000)
+    world = JobSnapshot(steps=1000)
     world.kube.fault = refuses("services", Refused("exceeded quota", code=403))
     for _ in range(12):
         await world.round()
@@ -481,7 +481,7 @@ async def test_a_refused_service_is_said_once_and_makes_nothing_late() -> None:
 
 
 async def test_a_refused_claim_is_said_once() -> None:
-    world = World()
+    world = JobSnapshot()
 
     world.kube.fault = refuses("persistentvolumeclaims", Refused("exceeded quota", code=403))
     for _ in range(12):
@@ -491,7 +491,7 @@ async def test_a_refused_claim_is_said_once() -> None:
 
 
 async def test_who_does_not_lead_writes_nothing() -> None:
-    world = World()
+    world = JobSnapshot()
     world.leading = False
     for _ in range(5):
         await world.round()
@@ -499,7 +499,7 @@ async def test_who_does_not_lead_writes_nothing() -> None:
 
 
 async def test_a_lease_lost_behind_the_status_write_stops_the_actions() -> None:
-    world = World()
+    world = JobSnapshot()
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
         updates = sum(w.verb == "update" for w in world.kube.writes)
@@ -512,7 +512,7 @@ async def test_a_lease_lost_behind_the_status_write_stops_the_actions() -> None:
 
 
 async def test_a_node_that_dies_with_the_operator_on_it_is_not_waited_for_for_ever() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 5)
     lost = world.by_index(0)
     lost.cut_off = True
@@ -523,14 +523,14 @@ async def test_a_node_that_dies_with_the_operator_on_it_is_not_waited_for_for_ev
 
 
 async def test_a_status_write_whose_reply_was_lost_is_found_by_the_next_pass() -> None:
-    world = World()
+    world = JobSnapshot()
     world.kube.fault = lambda number, write, do: reply_lost(number, write, do) if number == 0 else do()
     await finished(world)
     assert world.status.incarnation == 1
 
 
 async def test_metrics_count_recoveries_and_ends() -> None:
-    world = await finished(World(faults={6: process_fails(1)}))
+    world = await finished(JobSnapshot(faults={6: process_fails(1)}))
     text = world.metrics.text().decode()
     assert 'disttrain_job_recoveries_total{reason="CodeError"} 1.0' in text
     assert 'disttrain_jobs_finished_total{result="Succeeded"} 1.0' in text
@@ -540,7 +540,7 @@ async def test_metrics_count_recoveries_and_ends() -> None:
 
 async def test_a_crash_is_a_crash() -> None:
     """The rig itself: a fault must really be felt."""
-    world = World()
+    world = JobSnapshot()
     world.kube.fault = lambda number, write, do: do() if number else (_ for _ in ()).throw(Crash())
     await finished(world)
     assert world.crashes == 1
@@ -548,13 +548,13 @@ async def test_a_crash_is_a_crash() -> None:
 
 @pytest.mark.parametrize("ttl", [0, 30])
 async def test_a_finished_job_is_deleted_after_its_time_and_its_claim_stays(ttl: int) -> None:
-    world = World(ttlSecondsAfterFinished=ttl)
+    world = JobSnapshot(ttlSecondsAfterFinished=ttl)
     await world.until(lambda w: not w.kube.named(JOBS), rounds=200)
     assert not world.kube.named(PODS) and "mnist-checkpoints" in world.kube.named(CLAIMS)
 
 
 async def test_a_node_that_another_job_has_lost_is_avoided_by_the_pods_that_are_made() -> None:
-    world = World(faults={5: pod_vanishes(1)})
+    world = JobSnapshot(faults={5: pod_vanishes(1)})
     await world.until(lambda w: w.training.step >= 3)
     lost = {"recovery": {"nodeFailures": [{"node": "bad", "class": "Node", "at": "2030-01-01T00:00:00Z"}]}}
     world.kube.put(JOBS, a_raw_job("other", uid="other-uid", status=lost, managedBy="somebody.else/too"))
@@ -568,9 +568,9 @@ async def test_a_node_that_another_job_has_lost_is_avoided_by_the_pods_that_are_
 
 
 async def test_a_drill_that_was_announced_a_moment_ago_is_not_taken_for_a_misfortune() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
-    said = Announcement(Fault.KILL_RANK, 1, "mnist-1").encode()
+    said = DrillMarker(Fault.KILL_RANK, 1, "mnist-1").encode()
     world.deaf_rounds = 1000  # the watch does not bring the annotation: only the conflict tells
     world.kube.change(JOBS, "team", "mnist", lambda job: job["metadata"].update(annotations={labels.DRILL: said}))
     world.fail(world.by_index(1), "killed by SIGKILL", FailureClass.SIGNAL)
@@ -581,7 +581,7 @@ async def test_a_drill_that_was_announced_a_moment_ago_is_not_taken_for_a_misfor
 
 
 async def test_what_a_drill_has_measured_comes_into_status_and_stays_there() -> None:
-    world = World()
+    world = JobSnapshot()
     await world.until(lambda w: w.training.step >= 3)
     measured = {"fault": "kill-operator", "where": "operator-a", "step": 3, "recovered": True, "detectSeconds": 2.5}
     for said in (json.dumps(measured), '{"fault":"kill-operator","where":"nobody"}', None):

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from disttrain_operator.core.conditions import Type, is_true
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.kube.kinds import JOBS, Raw
 from support.fakes.kube import Write, crash_after
-from support.harness.operator_world import STEPS, World, process_fails
+from support.harness.operator_world import STEPS, JobSnapshot, process_fails
 
 
 def newer(job: Raw) -> None:
@@ -40,7 +40,7 @@ def older(job: Raw) -> None:
 
 @pytest.mark.parametrize("edit", [newer, older])
 async def test_a_recovery_that_another_release_began_is_carried_through(edit: Callable[[Raw], None]) -> None:
-    world = World(faults={6: process_fails(1)})
+    world = JobSnapshot(faults={6: process_fails(1)})
     await world.until(lambda w: w.training.step == 6)
 
     def dies(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
@@ -55,5 +55,5 @@ async def test_a_recovery_that_another_release_began_is_carried_through(edit: Ca
     world.kube.change(JOBS, "team", "mnist", edit)
     world.start_operator()
     await world.until(lambda w: w.finished)
-    assert is_true(world.status.conditions, Type.SUCCEEDED) and world.training.step == STEPS
+    assert is_true(world.status.conditions, ConditionType.SUCCEEDED) and world.training.step == STEPS
     assert (world.status.incarnation, world.status.attempts) == (2, 1), "not charged again"

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from disttrain_operator.kube import leader, logs
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.kinds import LEASES
-from disttrain_operator.kube.metrics import TABLE, Metrics
+from disttrain_operator.kube.metrics import METRIC_DEFINITIONS, Metrics
 from disttrain_operator.kube.tls import Certificates
 from support.fakes.kube import FakeKube
 
@@ -92,13 +92,13 @@ def probe(port: int, seconds: float) -> str:
 
 def test_every_metric_of_the_table_can_be_scraped() -> None:
     text = Metrics().text().decode()
-    for name, *_ in TABLE:
+    for name, *_ in METRIC_DEFINITIONS:
         assert f"# HELP disttrain_{name}" in text
 
 
 def test_no_metric_is_labelled_by_what_has_no_bound() -> None:
     allowed = {"result", "verb", "resource", "code", "state", "reason", "node"}
-    assert {label for *_, labels in TABLE for label in labels} <= allowed
+    assert {label for *_, labels in METRIC_DEFINITIONS for label in labels} <= allowed
 
 
 def test_gauges_are_read_when_they_are_asked_for_and_old_states_vanish() -> None:

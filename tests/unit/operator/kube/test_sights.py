@@ -8,7 +8,7 @@ import pytest
 
 from disttrain_operator.core.model import Pod
 from disttrain_operator.kube.pod_timers import Sights
-from support.worlds import NOW, at_work, dead, done, later
+from support.snapshots import NOW, at_work, dead, done, later
 
 
 @pytest.mark.parametrize("pod", [at_work(0), dead(0, 143), done(0)], ids=["silent", "ended", "ended well"])

@@ -7,17 +7,17 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Progress
-from disttrain_operator.core.conditions import Type, put
+from disttrain_operator.core.conditions import ConditionType, set_condition
 from disttrain_operator.core.model import Recovery, Status, WorkerCounts
 from disttrain_operator.manifests.pacing import Pace, eta_seconds, follow, same_intent, write_due
-from support.worlds import NOW, later
+from support.snapshots import NOW, later
 
 AT_STEP_10 = Status(incarnation=1, progress=Progress(step=10, total_steps=100))
 AT_STEP_11 = replace(AT_STEP_10, progress=Progress(step=11, total_steps=100))
 
 
 def saying(message: str, reason: str = "WaitingForWorkers", now: datetime = NOW) -> Status:
-    found = put((), Type.WORKERS_READY, False, reason, message, generation=1, now=now)
+    found = set_condition((), ConditionType.WORKERS_READY, False, reason, message, generation=1, now=now)
     return replace(AT_STEP_10, conditions=found)
 
 

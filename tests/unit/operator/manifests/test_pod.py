@@ -7,14 +7,14 @@ import pytest
 from disttrain_contract import labels
 from disttrain_contract.env import EvaluationConfig, WorkerEnv
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.pod import Stream, pod
+from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from support.raw_objects import a_seen_job
 
-STREAM = Stream(url="wss://operator.disttrain.svc:8443", ca="PEM")
+STREAM = AgentEndpoint(url="wss://operator.disttrain.svc:8443", ca="PEM")
 
 
 def render(index: int = 0, incarnation: int = 1, **spec: Any) -> dict[str, Any]:
-    return pod(a_seen_job(**spec), index, incarnation, STREAM)
+    return build_pod(a_seen_job(**spec), index, incarnation, STREAM)
 
 
 def container(**spec: Any) -> dict[str, Any]:
@@ -138,7 +138,7 @@ def test_a_user_may_not_set_what_the_runtime_sets(name: str) -> None:
     job = a_seen_job(env=[{"name": name, "value": "1"}])
     assert job.invalid is not None and name in job.invalid
     with pytest.raises(SpecError, match=name):
-        pod(job, 0, 1, STREAM)
+        build_pod(job, 0, 1, STREAM)
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def away(*nodes: str, **template: Any) -> Any:
-    return pod(a_seen_job(podTemplate=template), 0, 1, STREAM, nodes)["spec"].get("affinity")
+    return build_pod(a_seen_job(podTemplate=template), 0, 1, STREAM, nodes)["spec"].get("affinity")
 
 
 def test_nodes_that_fail_jobs_are_avoided_where_there_is_a_choice() -> None:
@@ -292,7 +292,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 def beside(avoid: tuple[str, ...] = (), affinity: Any = None, **volume: Any) -> Any:
     job = a_seen_job(checkpoint={"volume": volume}, podTemplate={"affinity": affinity or {}})
-    return pod(job, 0, 1, STREAM, avoid)["spec"].get("affinity")
+    return build_pod(job, 0, 1, STREAM, avoid)["spec"].get("affinity")
 
 
 def test_the_pods_of_a_job_stay_together_where_its_volume_can_be_on_one_node_only() -> None:

@@ -15,9 +15,9 @@ from disttrain.api import DistTrainJobStatus
 from disttrain.api.crd import structural
 from disttrain_contract.drill import Fault
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Best, Checkpoint, Ending, Progress
-from disttrain_operator.core.conditions import Condition, Type
-from disttrain_operator.core.goodput import Bucket, Ledger
+from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
+from disttrain_operator.core.conditions import Condition, ConditionType
+from disttrain_operator.core.goodput import Bucket, GoodputLedger
 from disttrain_operator.core.model import Drilled, NodeFailure, Recovery, StandbyTrouble, Status, WorkerCounts
 from disttrain_operator.manifests.status import from_wire, measured, to_wire
 
@@ -33,11 +33,11 @@ def maybe(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 CONDITIONS = st.lists(
     st.builds(
-        Condition, type=st.sampled_from(Type), status=st.sampled_from(["True", "False"]), reason=TEXT,
+        Condition, type=st.sampled_from(ConditionType), status=st.sampled_from(["True", "False"]), reason=TEXT,
         message=st.text(max_size=40), since=TIMES, observed_generation=WHOLE,
     ),
     unique_by=lambda c: c.type,
-).map(lambda found: tuple(sorted(found, key=lambda c: list(Type).index(c.type))))  # fmt: skip
+).map(lambda found: tuple(sorted(found, key=lambda c: list(ConditionType).index(c.type))))  # fmt: skip
 STATUSES = st.builds(
     Status,
     conditions=CONDITIONS,
@@ -48,7 +48,7 @@ STATUSES = st.builds(
     charges=st.lists(TIMES, max_size=3).map(tuple),
     charged_step=WHOLE,
     without_progress=WHOLE,
-    goodput=st.builds(Ledger, current=st.sampled_from(Bucket), since=TIMES, seconds=st.dictionaries(st.sampled_from(Bucket), st.floats(0, 1e9))),
+    goodput=st.builds(GoodputLedger, current=st.sampled_from(Bucket), since=TIMES, seconds=st.dictionaries(st.sampled_from(Bucket), st.floats(0, 1e9))),
     start_time=maybe(TIMES),
     completion_time=maybe(TIMES),
     restart_after=maybe(TIMES),
@@ -60,13 +60,13 @@ STATUSES = st.builds(
         st.builds(
             Progress, step=WHOLE, total_steps=maybe(WHOLE), epoch=maybe(WHOLE), loss=maybe(NUMBERS),
             samples_per_second=maybe(NUMBERS), metrics=st.dictionaries(TEXT, NUMBERS, max_size=40),
-            best=maybe(st.builds(Best, metric=TEXT, value=NUMBERS, step=WHOLE)), ended=maybe(st.builds(Ending, reason=TEXT, message=TEXT)),
+            best=maybe(st.builds(BestMetric, metric=TEXT, value=NUMBERS, step=WHOLE)), ended=maybe(st.builds(EarlyTermination, reason=TEXT, message=TEXT)),
         )
     ),
     checkpoint=maybe(
         st.builds(Checkpoint, step=WHOLE, digest=TEXT, path=TEXT, incarnation=WHOLE, time=TEXT, bytes=WHOLE, seconds=NUMBERS)
     ),
-    found_step=maybe(WHOLE),
+    inherited_step=maybe(WHOLE),
     lost_steps=maybe(WHOLE),
     resized_at_step=maybe(WHOLE),
     node_failures=st.lists(st.builds(NodeFailure, TEXT, st.sampled_from(FailureClass), TIMES), max_size=3).map(tuple),
@@ -149,8 +149,8 @@ def test_a_stop_that_lost_nothing_says_so_though_there_is_no_checkpoint() -> Non
 
 @pytest.mark.parametrize("seats", [[0, "1"], [0, 0], [0, -1], [True, 0], "01", None])
 def test_seats_are_read_whole_or_not_at_all(seats: Any) -> None:
-    assert from_wire({"seats": seats}).seats == ()
-    assert from_wire({"seats": [0, 3, 2]}).seats == (0, 3, 2)
+    assert from_wire({"members": seats}).seats == ()
+    assert from_wire({"members": [0, 3, 2]}).seats == (0, 3, 2)
 
 
 def test_an_agent_that_reports_nonsense_cannot_break_the_write() -> None:

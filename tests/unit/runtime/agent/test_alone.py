@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, alive, children, python, until
+from tests.support.harness.agent_process import AgentProcess, children, is_alive, python, until
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
@@ -27,9 +27,9 @@ Alone = Callable[[RunConfig], AgentProcess]
 async def test_a_job_of_one_worker_needs_no_operator(alone: Alone) -> None:
     program = "import os; print('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZE'])"
     agent = alone(python(program)).start()
-    assert await agent.ended() == 0
+    assert await agent.wait_for_exit() == 0
     assert "[rank 0] rank 0 of 2\n" in agent.output and "[rank 1] rank 1 of 2\n" in agent.output
-    assert agent.last_words.state is AgentState.FINISHED and agent.last_words.failure is None
+    assert agent.termination_report.state is AgentState.FINISHED and agent.termination_report.failure is None
     logs = agent.folder / "volume/mnist/logs/incarnation-0001"
     assert (logs / "rank-1.log").read_text() == "rank 1 of 2\n"
 
@@ -37,8 +37,8 @@ async def test_a_job_of_one_worker_needs_no_operator(alone: Alone) -> None:
 async def test_a_failure_is_the_exit_code_the_log_and_the_last_words(alone: Alone) -> None:
     program = "import os, time\nif os.environ['RANK'] == '1': raise ValueError('no such thing')\ntime.sleep(100)"
     agent = alone(python(program)).start()
-    assert await agent.ended() == 1
-    failure = agent.last_words.failure
+    assert await agent.wait_for_exit() == 1
+    failure = agent.termination_report.failure
     assert failure and (failure.rank, failure.message) == (1, "ValueError: no such thing")
     assert failure.traceback.startswith("Traceback") and failure.failure_class is FailureClass.CODE
     assert "[rank 1] ValueError: no such thing" in agent.output
@@ -57,16 +57,16 @@ async def test_a_rank_that_dies_without_a_word_had_finished_more_steps_than_it_t
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     agent = alone(python(program)).start()
-    assert await agent.ended() == 137
-    words = agent.last_words
+    assert await agent.wait_for_exit() == 137
+    words = agent.termination_report
     assert words.progress and words.progress.step == 4
     assert words.failure and (words.failure.rank, words.failure.step) == (0, 7)
 
 
 async def test_a_program_that_does_not_exist(alone: Alone) -> None:
     agent = alone(RunConfig(command=("trian",), processes_per_worker=2)).start()
-    assert await agent.ended() == 64
-    failure = agent.last_words.failure
+    assert await agent.wait_for_exit() == 64
+    failure = agent.termination_report.failure
     assert failure and failure.failure_class is FailureClass.ENTRYPOINT and "cannot start 'trian'" in failure.message
 
 
@@ -79,17 +79,17 @@ async def test_a_program_that_does_not_exist(alone: Alone) -> None:
     ],
 )
 async def test_a_pod_that_makes_no_sense_says_so(alone: Alone, changes: dict[str, object], words: str) -> None:
-    agent = alone(python("pass")).change(**changes).start()
-    assert await agent.ended() == 64
-    failure = agent.last_words.failure
+    agent = alone(python("pass")).configure(**changes).start()
+    assert await agent.wait_for_exit() == 64
+    failure = agent.termination_report.failure
     assert failure and words in failure.message and words in agent.output
 
 
 async def test_an_image_without_what_the_agent_imports_says_so(alone: Alone) -> None:
-    agent = alone(python("pass")).change(operator_url="wss://operator:8443")
+    agent = alone(python("pass")).configure(operator_url="wss://operator:8443")
     agent.start(before="import sys; sys.modules['websockets'] = None\n")
-    assert await agent.ended() == 64
-    failure = agent.last_words.failure
+    assert await agent.wait_for_exit() == 64
+    failure = agent.termination_report.failure
     assert failure and failure.failure_class is FailureClass.ENTRYPOINT
     assert "websockets" in failure.message and "docs/install.md" in failure.message
 
@@ -121,9 +121,9 @@ async def test_sigterm_gives_ranks_the_time_to_checkpoint(alone: Alone, way: Cal
     agent = alone(way(python(program))).start()
     await until(lambda: (agent.folder / "up-0").exists() and (agent.folder / "up-1").exists())
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
+    assert await agent.wait_for_exit() == 143
     assert (agent.folder / "saved-0").exists() and (agent.folder / "saved-1").exists()
-    assert agent.last_words.state is AgentState.STOPPED and agent.last_words.failure is None
+    assert agent.termination_report.state is AgentState.STOPPED and agent.termination_report.failure is None
 
 
 async def test_what_a_program_behind_two_shells_leaves_behind_holds_nobody_up(alone: Alone) -> None:
@@ -132,7 +132,7 @@ async def test_what_a_program_behind_two_shells_leaves_behind_holds_nobody_up(al
     await until(lambda: agent.output.count("child") == 2)
     began = time.monotonic()
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
+    assert await agent.wait_for_exit() == 143
     assert time.monotonic() - began < 15
 
 
@@ -143,14 +143,14 @@ async def test_ranks_that_will_not_stop_are_killed_in_time(alone: Alone, way: Ca
     await until(lambda: agent.output.count("deaf") == 2)
     ranks = [int(line.split()[-1]) for line in agent.output.splitlines() if "deaf" in line]
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
-    assert not any(map(alive, ranks))
+    assert await agent.wait_for_exit() == 143
+    assert not any(map(is_alive, ranks))
 
 
 async def test_a_sigterm_during_the_start_is_not_lost(alone: Alone) -> None:
     agent = alone(python("import time; time.sleep(100)")).start(early="[15]")
-    assert await agent.ended() == 143
-    assert agent.last_words.state is AgentState.STOPPED
+    assert await agent.wait_for_exit() == 143
+    assert agent.termination_report.state is AgentState.STOPPED
 
 
 async def test_no_rank_outlives_its_agent(alone: Alone) -> None:
@@ -158,8 +158,8 @@ async def test_no_rank_outlives_its_agent(alone: Alone) -> None:
     await until(lambda: len(agent.ranks) == 2)
     ranks = agent.ranks
     agent.signal(signal.SIGKILL)
-    await agent.ended()
-    await until(lambda: not any(map(alive, ranks)), "the kernel to end the ranks")
+    await agent.wait_for_exit()
+    await until(lambda: not any(map(is_alive, ranks)), "the kernel to end the ranks")
 
 
 async def test_orphans_are_reaped_and_strays_ended(alone: Alone) -> None:
@@ -178,8 +178,8 @@ async def test_orphans_are_reaped_and_strays_ended(alone: Alone) -> None:
     stray = int(agent.output.split("stray ")[1].split()[0])
     assert stray in children(agent.pid)
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
-    await until(lambda: not alive(stray), "the stray to be ended")
+    assert await agent.wait_for_exit() == 143
+    await until(lambda: not is_alive(stray), "the stray to be ended")
 
 
 async def test_an_agent_whose_output_nobody_reads_still_ends(alone: Alone) -> None:
@@ -188,7 +188,7 @@ async def test_an_agent_whose_output_nobody_reads_still_ends(alone: Alone) -> No
         agent = alone(python("print('x' * 1000 * 1000)\nimport time\ntime.sleep(100)")).start(stdout=writing)
         await until(lambda: len(agent.ranks) == 2)
         agent.signal(signal.SIGTERM)
-        assert await agent.ended() == 143
+        assert await agent.wait_for_exit() == 143
     finally:
         os.close(reading)
         os.close(writing)
@@ -211,7 +211,7 @@ async def test_output_that_is_read_late_arrives_whole_and_waits_in_the_rank_not_
         status = Path(f"/proc/{agent.pid}/status").read_text()
         agent.signal(signal.SIGTERM)
         await asyncio.to_thread(late.read)
-    assert await agent.ended() == 143
+    assert await agent.wait_for_exit() == 143
     assert sum(line.startswith(b"[rank 0] ") for line in lines) == 60000
     assert int(status.split("VmHWM:")[1].split()[0]) < 60 * 1024, "it never held more than its backlog"
 
@@ -231,8 +231,8 @@ def small_disk(where: Path) -> Iterator[Path]:
 
 async def test_a_full_volume_costs_log_lines_and_nothing_else(alone: Alone, tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk") as disk:
-        agent = alone(python("for i in range(5000): print(i, 'x' * 40)")).change(checkpoint_mount=str(disk)).start()
-        assert await agent.ended() == 0
+        agent = alone(python("for i in range(5000): print(i, 'x' * 40)")).configure(checkpoint_mount=str(disk)).start()
+        assert await agent.wait_for_exit() == 0
         assert agent.output.count("[rank 0] ") == 5000
         assert "the log copy on the volume loses lines: No space left on device" in agent.output
 
@@ -253,8 +253,8 @@ async def test_as_pid_1_it_does_what_an_init_does(alone: Alone, tmp_path: Path) 
     (pid_1,) = children(agent.pid)
     await until(lambda: len(children(pid_1)) == 1, "the orphan to be reaped")
     os.kill(pid_1, signal.SIGTERM)
-    assert await agent.ended() == 143
-    assert agent.last_words.state is AgentState.STOPPED
+    assert await agent.wait_for_exit() == 143
+    assert agent.termination_report.state is AgentState.STOPPED
 
 
 @contextmanager
@@ -278,9 +278,9 @@ async def test_a_rank_that_the_kernel_kills_for_memory_is_reported_as_such(alone
     with memory_cgroup(200 * 2**20) as group:
         wrap = ("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
         agent = alone(python(hungry)).start(wrap=wrap)
-        assert await agent.ended() == 137
+        assert await agent.wait_for_exit() == 137
         await until(lambda: not (group / "cgroup.procs").read_text())
-    failure = agent.last_words.failure
+    failure = agent.termination_report.failure
     assert failure and failure.failure_class is FailureClass.OOM and failure.rank == 1
     assert "limit of 200 MiB" in failure.message
 

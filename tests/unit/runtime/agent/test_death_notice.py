@@ -14,7 +14,7 @@ from threading import Event
 import pytest
 from tests.support.harness.agent_process import PATIENCE, ROOT
 
-from disttrain_contract.env import PULSE
+from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_runtime.agent.watchdog import main_thread
 from disttrain_runtime.agent.watchdog.heartbeat_page import Board
 
@@ -37,7 +37,7 @@ def board() -> Iterator[Board]:
 
 @pytest.fixture
 def rank(board: Board) -> Iterator[subprocess.Popen[bytes]]:
-    environment = os.environ | {PULSE: board.path, "PYTHONPATH": str(ROOT / "trainer_image")}
+    environment = os.environ | {HEARTBEAT_FILE: board.path, "PYTHONPATH": str(ROOT / "trainer_image")}
     with subprocess.Popen(
         [sys.executable, "-c", RANK], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:

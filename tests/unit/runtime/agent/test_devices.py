@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.agent.devices import processes_per_worker, visible_gpus
+from disttrain_runtime.system.devices import count_visible_gpus, processes_per_worker
 
 NODES = ["nvidia0", "nvidia1", "nvidia2", "nvidia10", "nvidiactl", "nvidia-uvm", "nvidia-caps", "null"]
 
@@ -30,13 +30,13 @@ NODES = ["nvidia0", "nvidia1", "nvidia2", "nvidia10", "nvidiactl", "nvidia-uvm",
 def test_device_nodes_narrowed_by_what_cuda_obeys(tmp_path: Path, environment: dict[str, str], count: int) -> None:
     for name in NODES:
         (tmp_path / name).touch()
-    assert visible_gpus(environment, tmp_path) == count
+    assert count_visible_gpus(environment, tmp_path) == count
 
 
 def test_an_image_that_asks_for_all_gpus_on_a_node_without_one(tmp_path: Path) -> None:
-    assert visible_gpus({"NVIDIA_VISIBLE_DEVICES": "all"}, tmp_path) == 0
-    assert visible_gpus({"CUDA_VISIBLE_DEVICES": "0"}, tmp_path) == 0
-    assert visible_gpus({}, tmp_path / "nowhere") == 0
+    assert count_visible_gpus({"NVIDIA_VISIBLE_DEVICES": "all"}, tmp_path) == 0
+    assert count_visible_gpus({"CUDA_VISIBLE_DEVICES": "0"}, tmp_path) == 0
+    assert count_visible_gpus({}, tmp_path / "nowhere") == 0
 
 
 def test_one_process_per_gpu_unless_told_otherwise() -> None:

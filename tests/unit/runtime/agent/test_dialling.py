@@ -14,14 +14,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, alive, go, python, until
+from tests.support.harness.agent_process import AgentProcess, go, is_alive, python, until
 from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 from websockets.asyncio.server import ServerConnection, serve
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Report, encode
 from disttrain_runtime.agent import stream
-from support.harness.limits import no_descriptor_left, own_group
+from support.harness.limits import limit_file_descriptors, temporary_cgroup
 
 Dialling = Callable[..., AgentProcess]
 SLEEPER = python("import time; print('up', flush=True); time.sleep(100)")
@@ -70,8 +70,8 @@ async def test_from_hello_to_the_end(rig: Rig, dialling: Dialling) -> None:
     await reported(rig, AgentState.IDLE, 1)
     rig.hub.assign(UID, go(1))
     await reported(rig, AgentState.FINISHED, 1)
-    assert await agent.ended() == 0
-    assert agent.last_words.state is AgentState.FINISHED and agent.output.count("trained") == 2
+    assert await agent.wait_for_exit() == 0
+    assert agent.termination_report.state is AgentState.FINISHED and agent.output.count("trained") == 2
 
 
 @pytest.mark.more
@@ -92,7 +92,7 @@ async def test_scripts_that_wait_for_each_other_are_told_of_when_their_owner_has
     (agent.folder / "enough").touch()
     await rig.until(lambda: report(rig).stall)
     stall = report(rig).stall
-    assert stall is not None and stall.waits and report(rig).state is AgentState.RUNNING
+    assert stall is not None and stall.is_waiting and report(rig).state is AgentState.RUNNING
 
 
 async def test_after_a_failure_the_next_incarnation_starts_in_the_same_pod(rig: Rig, dialling: Dialling) -> None:
@@ -108,7 +108,7 @@ async def test_after_a_failure_the_next_incarnation_starts_in_the_same_pod(rig: 
     assert "ValueError: no" in failure.traceback and failure.seconds_ago < 20
     rig.hub.assign(UID, go(2))
     await reported(rig, AgentState.FINISHED, 2)
-    assert await agent.ended() == 0
+    assert await agent.wait_for_exit() == 0
 
 
 async def test_a_killed_rank_is_reported_and_its_neighbour_does_not_live_on(rig: Rig, dialling: Dialling) -> None:
@@ -117,7 +117,7 @@ async def test_a_killed_rank_is_reported_and_its_neighbour_does_not_live_on(rig:
     os.kill(ranks[0], signal.SIGKILL)
     failure = (await reported(rig, AgentState.FAILED, 1)).failure
     assert failure and failure.failure_class is FailureClass.SIGNAL and failure.exit_code == 137
-    await until(lambda: not any(map(alive, ranks)))
+    await until(lambda: not any(map(is_alive, ranks)))
 
 
 async def test_told_to_stop_it_says_so_and_goes(rig: Rig, dialling: Dialling) -> None:
@@ -125,7 +125,7 @@ async def test_told_to_stop_it_says_so_and_goes(rig: Rig, dialling: Dialling) ->
     await running(rig, agent)
     rig.hub.assign(UID, replace(go(1), stop="suspended"))
     await reported(rig, AgentState.STOPPED, 1)
-    assert await agent.ended() == 143
+    assert await agent.wait_for_exit() == 143
 
 
 async def test_progress_flows_at_most_once_a_second(rig: Rig, dialling: Dialling) -> None:
@@ -153,7 +153,7 @@ async def test_doubled_late_and_foreign_assignments_start_nothing(rig: Rig, dial
     await reported(rig, AgentState.RUNNING, 4)
     await until(lambda: "incarnation 4: started" in agent.output)
     assert agent.output.count("started") == 2
-    assert not any(map(alive, ranks))
+    assert not any(map(is_alive, ranks))
 
 
 async def test_training_goes_on_without_an_operator_and_is_reported_to_the_next(rig: Rig, dialling: Dialling) -> None:
@@ -183,11 +183,11 @@ async def test_a_failure_while_nobody_listened_is_told_afterwards(rig: Rig, dial
 
 async def test_the_token_is_read_again_at_every_dial(rig: Rig, dialling: Dialling) -> None:
     agent = dialling(SLEEPER)
-    agent.token("expired")
+    agent.write_token("expired")
     agent.start()
     await until(lambda: "HTTP 401" in agent.output)
     assert rig.hub.connected == 0
-    agent.token("token-of-a")
+    agent.write_token("token-of-a")
     await reported(rig, AgentState.IDLE, 0)
 
 
@@ -195,7 +195,7 @@ async def test_an_operator_with_a_foreign_certificate_gets_no_token(
     rig: Rig, dialling: Dialling, tmp_path_factory: Any
 ) -> None:
     foreign = make_certificates(tmp_path_factory.mktemp("foreign"))
-    agent = dialling(SLEEPER).change(operator_ca=foreign.ca).start()
+    agent = dialling(SLEEPER).configure(operator_ca=foreign.ca).start()
     await until(lambda: "certificate verify failed" in agent.output)
     assert rig.reviews == 0
 
@@ -242,7 +242,7 @@ async def test_a_zombie_that_comes_back_obeys_the_newer_incarnation(rig: Rig, di
     agent.signal(signal.SIGCONT)
     await rig.until(lambda: rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=2)))
     await reported(rig, AgentState.IDLE, 2)
-    await until(lambda: not any(map(alive, ranks)))
+    await until(lambda: not any(map(is_alive, ranks)))
 
 
 @pytest.mark.matrix
@@ -255,7 +255,7 @@ async def test_a_silent_network_is_noticed_and_dialled_around(
     agent = dialling(SLEEPER, port=await proxy.start()).start()
     ranks = await running(rig, agent)
     proxy.freeze(*ways)
-    await until(lambda: proxy.dialled >= 2, "the agent to dial again")
+    await until(lambda: proxy.connection_count >= 2, "the agent to dial again")
     assert rig.view("a").lost or not rig.view("a").connected
     proxy.thaw()
     await rig.until(lambda: rig.view("a").connected)
@@ -273,7 +273,7 @@ async def test_on_a_slow_link_the_stream_holds_and_everything_arrives(rig: Rig, 
     os.kill(ranks[0], signal.SIGKILL)
     failure = (await reported(rig, AgentState.FAILED, 1)).failure
     assert failure and failure.exit_code == 137
-    assert proxy.dialled == 1 and not rig.view("a").lost
+    assert proxy.connection_count == 1 and not rig.view("a").lost
     await proxy.stop()
 
 
@@ -283,7 +283,7 @@ async def test_a_second_agent_of_the_same_pod_replaces_the_first(
     first = dialling(SLEEPER).start()
     await running(rig, first)
     second = AgentProcess(tmp_path_factory.mktemp("second"), SLEEPER, f"wss://localhost:{rig.port}")
-    second.change(operator_ca=rig.certificates.ca).start()
+    second.configure(operator_ca=rig.certificates.ca).start()
     try:
         await reported(rig, AgentState.IDLE, 0)
         assert rig.hub.connected == 1
@@ -317,11 +317,11 @@ async def test_the_last_report_reaches_the_operator_before_the_agent_goes(rig: R
     await rig.until(lambda: rig.hub.assign(UID, go(1)))
     await reported(rig, AgentState.FAILED, 1)
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 9
+    assert await agent.wait_for_exit() == 9
     await rig.until(lambda: not rig.view("a").connected)
     failure = report(rig).failure
-    assert failure and failure.exit_code == 9 and agent.last_words.failure
-    assert agent.last_words.failure.exit_code == 9
+    assert failure and failure.exit_code == 9 and agent.termination_report.failure
+    assert agent.termination_report.failure.exit_code == 9
 
 
 async def test_the_last_report_waits_a_moment_for_an_operator_that_restarts(rig: Rig, dialling: Dialling) -> None:
@@ -334,7 +334,7 @@ async def test_the_last_report_waits_a_moment_for_an_operator_that_restarts(rig:
     await until(lambda: "leaving: finished" in agent.output)
     await rig.start(rig.port)
     await reported(rig, AgentState.FINISHED, 1)
-    assert await agent.ended() == 0
+    assert await agent.wait_for_exit() == 0
 
 
 async def test_with_the_operator_away_the_end_does_not_wait_for_it(rig: Rig, dialling: Dialling) -> None:
@@ -342,8 +342,8 @@ async def test_with_the_operator_away_the_end_does_not_wait_for_it(rig: Rig, dia
     await running(rig, agent)
     await rig.stop()
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
-    assert agent.last_words.state is AgentState.STOPPED
+    assert await agent.wait_for_exit() == 143
+    assert agent.termination_report.state is AgentState.STOPPED
 
 
 @pytest.mark.parametrize("of", ["descriptors", "processes"])
@@ -353,9 +353,9 @@ async def test_an_agent_that_gets_no_more_is_tried_again_and_starts_when_there_a
     """The limit is the kernel's. It is no mistake of the job, which would end it for good."""
     agent = dialling(SLEEPER).start()
     await reported(rig, AgentState.IDLE, 0)
-    with own_group() as group:
+    with temporary_cgroup() as group:
         group.enter(agent.pid)
-        with no_descriptor_left(agent.pid) if of == "descriptors" else nullcontext():
+        with limit_file_descriptors(agent.pid) if of == "descriptors" else nullcontext():
             if of == "processes":
                 group.no_more_processes()
             rig.hub.assign(UID, go(1))
@@ -384,7 +384,7 @@ async def test_who_was_given_both_authorities_never_notices_the_change(
     rig: Rig, dialling: Dialling, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     renewed = make_certificates(tmp_path_factory.mktemp("renewed"), "another")  # told apart by name, in one bundle
-    agent = dialling(SLEEPER).change(operator_ca=rig.certificates.ca + renewed.ca).start()
+    agent = dialling(SLEEPER).configure(operator_ca=rig.certificates.ca + renewed.ca).start()
     ranks = await running(rig, agent)
     rig.certificates = renewed
     await rig.restart()

@@ -11,7 +11,7 @@ from tests.support.harness.agent_process import AgentProcess, children, go, unti
 from tests.support.harness.agent_server import Rig
 from tests.unit.runtime.agent.test_task_jobs import OBEDIENT, SLEEP, TASK, UID, parent_of, said, task
 
-from disttrain_contract.drill import Exit, Fault, Strike
+from disttrain_contract.drill import DrillExitCode, DrillRequest, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
@@ -35,9 +35,9 @@ async def test_the_rank_that_a_drill_kills_is_the_one_that_the_agent_names(alone
     )
     agent = task(alone, SLEEP) if kind == "task" else alone(command).start()
     await until(lambda: agent.output.count("] up") == 2)
-    assert main([Fault.KILL_RANK, "--rank", "1"], {}, agent.pid) == Exit.DONE
-    assert await agent.ended() == 128 + signal.SIGKILL
-    failure = agent.last_words.failure
+    assert main([Fault.KILL_RANK, "--rank", "1"], {}, agent.pid) == DrillExitCode.DONE
+    assert await agent.wait_for_exit() == 128 + signal.SIGKILL
+    failure = agent.termination_report.failure
     assert failure and (failure.rank, failure.failure_class) == (1, FailureClass.SIGNAL)
 
 
@@ -47,7 +47,7 @@ async def test_an_agent_breaks_the_rank_that_its_job_has_planned_to_lose(
     agent = task(dialling, OBEDIENT)
     await rig.until(lambda: rig.hub.assign(UID, go(1)))
     await until(lambda: all(said(agent, f"[rank {rank}] up") for rank in (0, 1)))
-    await rig.until(lambda: rig.hub.assign(UID, replace(go(1), drill=Strike(Fault.KILL_RANK, 1))))
+    await rig.until(lambda: rig.hub.assign(UID, replace(go(1), drill=DrillRequest(Fault.KILL_RANK, 1))))
     await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
     failure = rig.hub.report_of(UID).report.failure
     assert (failure.rank, failure.failure_class) == (1, FailureClass.SIGNAL)

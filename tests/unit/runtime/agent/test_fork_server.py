@@ -9,7 +9,7 @@ import tempfile
 from unittest import mock
 
 import pytest
-from tests.support.harness.agent_process import alive
+from tests.support.harness.agent_process import is_alive
 from tests.support.harness.subreaper import Stage, children, descriptors, in_a_process_of_its_own
 
 from disttrain_runtime.agent.forkserver import client as warm
@@ -95,7 +95,7 @@ async def test_hung_import_is_retried() -> None:
         stage = await Stage(WHEN_IMPORTED=BLOCK.format(path=gate.name) + "block()").ready()
         hung = stage.parent
         warm.START_TIMEOUT_SECONDS = 600.0
-        await stage.until(lambda: not alive(hung) and stage.warm and stage.warm.pid != hung)
+        await stage.until(lambda: not is_alive(hung) and stage.warm and stage.warm.pid != hung)
         assert stage.warm and stage.warm.error and stage.warm.decided.done() and stage.kills == 0
     await assert_forks_again(stage)
 

@@ -12,7 +12,7 @@ from tests.support.harness.agent_server import Rig
 from tests.unit.runtime.agent.test_fork_server import BLOCK
 from tests.unit.runtime.agent.test_task_jobs import FAKE, OBEDIENT, SOON, TASK, parent_of
 
-from disttrain_operator.core.conditions import Type, find, is_true
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 from support.harness.planner_loop import PlannerLoop
 
 
@@ -28,17 +28,19 @@ async def test_condition_and_spare_follow_fork_server(
         (agent,) = loop.agents
         loop.start(before=FAKE + SOON + "from disttrain_runtime.agent import warm; warm.READY_SECONDS = 0.05\n")
         status = await loop.run_until(
-            lambda s: find(s.conditions, Type.FAST_RESTART) and agent.output.count("] up") == 2
+            lambda s: find(s.conditions, ConditionType.FAST_RESTART) and agent.output.count("] up") == 2
         )
-        condition = find(status.conditions, Type.FAST_RESTART)
+        condition = find(status.conditions, ConditionType.FAST_RESTART)
         assert condition and condition.status == "False" and "not ready within" in condition.message
 
         gate.unlink()
-        await loop.run_until(lambda s: is_true(s.conditions, Type.FAST_RESTART) and "[spare] up" in agent.output)
+        await loop.run_until(
+            lambda s: is_true(s.conditions, ConditionType.FAST_RESTART) and "[spare] up" in agent.output
+        )
 
         gate.touch()
         os.kill(parent_of(agent)[0], signal.SIGKILL)
-        status = await loop.run_until(lambda s: not is_true(s.conditions, Type.FAST_RESTART))
+        status = await loop.run_until(lambda s: not is_true(s.conditions, ConditionType.FAST_RESTART))
         assert status.recoveries == 0
 
 
@@ -54,6 +56,6 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
         await loop.run_until(lambda _: agent.output.count("] up ") == 3)
         gate.touch()
         os.kill(parent_of(agent)[0], signal.SIGKILL)
-        await loop.run_until(lambda s: find(s.conditions, Type.FAST_RESTART))
+        await loop.run_until(lambda s: find(s.conditions, ConditionType.FAST_RESTART))
         os.kill(int(agent.output.split("[rank 1] up ")[1].split()[0]), signal.SIGKILL)
         await loop.run_until(lambda _: "incarnation 2: started 1" in agent.output, seconds=20)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, alive, python, until
+from tests.support.harness.agent_process import AgentProcess, is_alive, python, until
 from tests.unit.runtime.agent.test_decide import RULES, failure, go, members, resized, running, stop
 
 from disttrain_contract.env import RunConfig
@@ -98,9 +98,9 @@ async def test_child_saves_after_shell_exits(alone: MakeAgent, script: str) -> N
     agent = alone(RunConfig(command=command, processes_per_worker=1)).start()
     await until(lambda: "ready" in agent.output)
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
+    assert await agent.wait_for_exit() == 143
     assert "[rank 0] saved\n" in agent.output
-    assert agent.last_words.terminating and agent.last_words.failure is None
+    assert agent.termination_report.terminating and agent.termination_report.failure is None
 
 
 async def test_child_of_exited_shell_is_killed_at_deadline(alone: MakeAgent) -> None:
@@ -109,8 +109,8 @@ async def test_child_of_exited_shell_is_killed_at_deadline(alone: MakeAgent) -> 
     await until(lambda: "ready" in agent.output)
     child = int(agent.output.split("ready ")[1].split()[0])
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
-    assert "killing the ranks" in agent.output and not alive(child)
+    assert await agent.wait_for_exit() == 143
+    assert "killing the ranks" in agent.output and not is_alive(child)
 
 
 def test_torchrun_timeout_defaults_to_grace_period(alone: MakeAgent) -> None:

@@ -27,15 +27,15 @@ from disttrain_runtime.agent.watchdog.detection import (
     step_limit,
     watch,
 )
-from disttrain_runtime.recovery.heartbeat import Beat
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
 DEFAULT = Rules()
 FAST = tuple(0.01 for _ in range(100))
 """Steps of 10 ms."""
 
 
-def beat(phase: Phase = Phase.FORWARD, step: int = 41, durations: tuple[float, ...] = FAST) -> Beat:
-    return Beat(step=step, phase=phase, since=1.0, timed=len(durations), durations=durations)
+def beat(phase: Phase = Phase.FORWARD, step: int = 41, durations: tuple[float, ...] = FAST) -> HeartbeatRecord:
+    return HeartbeatRecord(step=step, phase=phase, since=1.0, timed=len(durations), durations=durations)
 
 
 def after(
@@ -83,12 +83,12 @@ def test_the_first_step_and_the_next_few_are_given_time() -> None:
     assert after(30.0, seen=Seen(beat=beat(durations=FAST[:5]))) is not None
 
 
-@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.LOADING, Phase.REGROUPING])
+@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.LOADING, Phase.RECONFIGURING])
 def test_what_waits_for_a_disk_or_an_operator_is_given_much_more(phase: Phase) -> None:
     assert after(55.0, seen=Seen(beat=beat(phase))) is None
 
 
-@pytest.mark.parametrize("phase", [Phase.MEETING, Phase.TAKING_UP])
+@pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER])
 @pytest.mark.parametrize("durations", [(), FAST], ids=["new", "lived on"])
 def test_a_group_that_does_not_come_together_is_told_of_and_nobody_is_to_blame(
     phase: Phase, durations: tuple[float, ...]
@@ -97,16 +97,16 @@ def test_a_group_that_does_not_come_together_is_told_of_and_nobody_is_to_blame(
     seen = Seen(beat=beat(phase, durations=durations))
     assert after(29.0, seen=seen) is None
     stall = after(30.0, seen=seen)
-    assert stall is not None and stall.waits and not hung(stall)
+    assert stall is not None and stall.is_waiting and not hung(stall)
 
 
 def test_who_waits_for_others_that_build_for_an_hour_does_not_hang() -> None:
-    stall = after(3500.0, seen=Seen(beat=beat(Phase.MEETING)))
+    stall = after(3500.0, seen=Seen(beat=beat(Phase.RENDEZVOUS)))
     assert stall is not None and not hung(stall)
 
 
 def test_putting_a_large_state_in_its_place_is_no_hang() -> None:
-    seen = Seen(beat=beat(Phase.TAKING_UP))
+    seen = Seen(beat=beat(Phase.STATE_TRANSFER))
     busy = after(60.0, seen=seen, cpu=59.0)
     assert busy is not None and busy.busy and not hung(busy)
     for_ever = after(FIRST_SECONDS + 1, seen=seen, cpu=FIRST_SECONDS)
@@ -114,14 +114,14 @@ def test_putting_a_large_state_in_its_place_is_no_hang() -> None:
 
 
 def test_a_rank_out_of_its_group_never_hangs_unless_it_is_stopped() -> None:
-    assert after(5000.0, seen=Seen(beat=beat(Phase.REGROUPING))) is None
-    assert after(2.0, seen=Seen(beat=beat(Phase.REGROUPING), state="T")) is not None
+    assert after(5000.0, seen=Seen(beat=beat(Phase.RECONFIGURING))) is None
+    assert after(2.0, seen=Seen(beat=beat(Phase.RECONFIGURING), state="T")) is not None
 
 
-@pytest.mark.parametrize("phase", [Phase.BACKWARD, Phase.AGREEING, Phase.SYNCHRONISING])
+@pytest.mark.parametrize("phase", [Phase.BACKWARD, Phase.COORDINATING, Phase.SYNCHRONIZING])
 def test_a_rank_that_waits_in_a_collective_is_stalled_but_not_hung(phase: Phase) -> None:
     stall = after(2.0, seen=Seen(beat=beat(phase)))
-    assert stall is not None and stall.waits and not hung(stall)
+    assert stall is not None and stall.is_waiting and not hung(stall)
 
 
 @pytest.mark.parametrize("step", [0.01, 0.36, 0.5, 2.0, 60.0])
@@ -129,9 +129,9 @@ def test_who_waits_for_a_rank_that_hangs_is_asked_where_before_that_one_is_given
     """Both have the same limit, and the one that hangs may have stood still for a whole step before the other began to wait."""
     steps = tuple(step for _ in range(100))
     given_up = step_limit(beat(durations=steps)) - LOOK_SECONDS
-    waits = Watched(seen=Seen(beat=beat(Phase.BACKWARD, durations=steps)), stalled=given_up - step - LOOK_SECONDS)
-    assert stalled(DEFAULT, waits) is None
-    assert stalled(DEFAULT, waits, EARLY) is not None
+    is_waiting = Watched(seen=Seen(beat=beat(Phase.BACKWARD, durations=steps)), stalled=given_up - step - LOOK_SECONDS)
+    assert stalled(DEFAULT, is_waiting) is None
+    assert stalled(DEFAULT, is_waiting, EARLY) is not None
 
 
 def test_a_rank_that_computes_all_the_time_waits_for_nobody() -> None:
@@ -143,7 +143,7 @@ def test_a_rank_that_computes_all_the_time_waits_for_nobody() -> None:
 def test_on_a_gpu_a_busy_processor_says_nothing() -> None:
     rules = Rules(spinning=True)
     stall = after(2.0, seen=Seen(beat=beat(Phase.BACKWARD)), cpu=1.9, rules=rules)
-    assert stall is not None and stall.waits and not hung(stall, rules)
+    assert stall is not None and stall.is_waiting and not hung(stall, rules)
 
 
 @pytest.mark.parametrize("step", [0.01, 3.0])
@@ -176,7 +176,7 @@ def test_a_rank_that_computes_or_loads_when_its_group_ends_has_its_time() -> Non
         (Phase.BACKWARD, LOOK_SECONDS),
         (Phase.FORWARD, 0.0),
         (Phase.STARTING, 0.0),
-        (Phase.TAKING_UP, 0.0),
+        (Phase.STATE_TRANSFER, 0.0),
     ]:
         watched = None
         for i in range(50):
@@ -192,9 +192,9 @@ def pod(*ranks: tuple[Phase, float, float]) -> bool | None:
 
 
 def test_a_pod_waits_for_others_when_all_its_ranks_have_for_five_seconds() -> None:
-    meeting, in_a_collective = (Phase.MEETING, 5.0, 0.1), (Phase.BACKWARD, 6.0, 0.1)
+    meeting, in_a_collective = (Phase.RENDEZVOUS, 5.0, 0.1), (Phase.BACKWARD, 6.0, 0.1)
     assert pod(meeting) and pod(meeting, in_a_collective)
-    assert not pod((Phase.MEETING, 4.0, 0.1)), "the others may still come"
+    assert not pod((Phase.RENDEZVOUS, 4.0, 0.1)), "the others may still come"
     assert not pod(in_a_collective, (Phase.FORWARD, 6.0, 0.1)), "one is at work"
     assert not pod((Phase.BACKWARD, 6.0, 5.9)), "a long backward pass"
 
@@ -205,7 +205,7 @@ def test_ranks_without_signs_of_life_do_not_say_whether_they_wait() -> None:
 
 
 def test_a_collective_that_nobody_ends_ends_at_last() -> None:
-    stall = after(WAIT_SECONDS + 1, seen=Seen(beat=beat(Phase.AGREEING)))
+    stall = after(WAIT_SECONDS + 1, seen=Seen(beat=beat(Phase.COORDINATING)))
     assert stall is not None and hung(stall)
 
 
@@ -239,7 +239,7 @@ def test_a_script_that_neither_computes_nor_prints_for_as_long_as_its_owner_allo
     assert script(59.0, rules=rules) is None
     for idle in (0.0, 0.005):  # threads of a library that look around a hundred times a second
         stall = script(61.0, rules=rules, cpu=idle)
-        assert stall is not None and stall.waits
+        assert stall is not None and stall.is_waiting
 
 
 def test_a_script_that_does_anything_or_whose_owner_sets_no_limit_is_left_alone() -> None:
@@ -335,11 +335,11 @@ def test_a_hundred_thousand_steps_with_heavy_tails_raise_no_alarm(name: str) -> 
 
 def test_a_meeting_that_whole_models_travel_to_is_no_hang() -> None:
     """diLoCo on a slow link: none of the steps before it says how long an exchange takes."""
-    waits = Beat(step=50, phase=Phase.EXCHANGING, since=1.0, timed=48, durations=(0.2,) * 48)
-    seen = Watched(seen=Seen(beat=waits), stalled=300.0)
+    is_waiting = HeartbeatRecord(step=50, phase=Phase.EXCHANGING, since=1.0, timed=48, durations=(0.2,) * 48)
+    seen = Watched(seen=Seen(beat=is_waiting), stalled=300.0)
     assert stalled(Rules(), seen) is None
     late = replace(seen, stalled=1000.0)
     found = stalled(Rules(), late)
-    assert found is not None and found.waits and not is_hung(Rules(), late, found), (
+    assert found is not None and found.is_waiting and not is_hung(Rules(), late, found), (
         "others may be a thousand seconds behind"
     )

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from tests.support.harness.agent_process import until
 
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.process_tree import cpu_seconds
 from disttrain_runtime.agent.watchdog import main_thread
+from disttrain_runtime.system import process as kernel
 
 
 async def test_a_name_that_the_kernel_cuts_within_a_letter_is_no_obstacle(tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ async def test_a_name_that_cannot_be_looked_up_is_looked_up_for_ever(
     rig: Rig, names: NameServer, dialling: Callable[..., AgentProcess], tmp_path: Path
 ) -> None:
     """First the name server does not answer, then it knows no such name, then it gives an address where nobody is."""
-    agent = dialling(python("import time; time.sleep(100)")).change(operator_url=f"wss://{HOST}:{rig.port}")
+    agent = dialling(python("import time; time.sleep(100)")).configure(operator_url=f"wss://{HOST}:{rig.port}")
     agent.start(wrap=with_own_resolver(tmp_path))
     for says, words in (
         (None, "Temporary failure in name resolution"),

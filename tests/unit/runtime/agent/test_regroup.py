@@ -19,9 +19,9 @@ from tests.unit.runtime.agent.test_decide import (
     wait,
 )
 
-from disttrain_contract.drill import Fault, Strike
+from disttrain_contract.drill import DrillRequest, Fault
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import VICTIM_SECONDS, AgentState, Assignment
+from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS, AgentState, Assignment
 from disttrain_runtime.agent.state_machine import (
     ABANDON_SECONDS,
     UNDEAD_SECONDS,
@@ -94,8 +94,8 @@ def test_victims_are_told_of_once_all_have_spoken_or_the_others_had_their_time()
     both.then(RankHolds(0, VICTIM))
     assert (both.agent.told_state, both.agent.wake_at()) == (AgentState.FAILED, both.agent.give_up_at)
     one.then(RankHolds(1, VICTIM))
-    assert one.agent.wake_at() == one.now + VICTIM_SECONDS
-    assert one.then(Tick(), after=VICTIM_SECONDS) == ()
+    assert one.agent.wake_at() == one.now + SECONDARY_FAILURE_DELAY_SECONDS
+    assert one.then(Tick(), after=SECONDARY_FAILURE_DELAY_SECONDS) == ()
     assert one.agent.told_state is AgentState.FAILED
 
 
@@ -240,12 +240,12 @@ def test_every_story_ends(events: list[Event]) -> None:
 
 
 def planned(incarnation: int, fault: Fault = Fault.KILL_RANK) -> Assigned:
-    return Assigned(replace(go(incarnation).assignment, drill=Strike(fault, 1)))
+    return Assigned(replace(go(incarnation).assignment, drill=DrillRequest(fault, 1)))
 
 
 def test_a_planned_fault_is_made_once_however_often_it_is_told() -> None:
     story = running()
-    assert story.then(planned(1)) == (Break(Strike(Fault.KILL_RANK, 1)),)
+    assert story.then(planned(1)) == (Break(DrillRequest(Fault.KILL_RANK, 1)),)
     assert story.then(StreamChanged(False)) == () and story.then(StreamChanged(True)) == ()
     assert story.then(planned(1)) == (), "by an operator that was started anew"
     assert story.then(Assigned(replace(planned(1).assignment, group_rank=0))) == (), "in other words"
@@ -257,7 +257,7 @@ def test_a_planned_fault_is_for_the_group_that_trains() -> None:
     assert story.then(planned(1)) == (), "something else came first"
     story.then(go(2))
     assert story.then(planned(1)) == (), "it is late"
-    assert Break(Strike(Fault.STOP_RANK, 1)) in story.then(planned(2, Fault.STOP_RANK))
+    assert Break(DrillRequest(Fault.STOP_RANK, 1)) in story.then(planned(2, Fault.STOP_RANK))
 
 
 def test_a_pod_leaves_when_a_killed_rank_of_it_never_dies() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tests.support.harness.agent_process import ROOT, until
 
-from disttrain_contract.env import PULSE
+from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.watchdog import main_thread, stacks
 from disttrain_runtime.agent.watchdog.heartbeat_page import Board
@@ -69,7 +69,7 @@ def start() -> Iterator[Callable[[str], Rank]]:
 
     def begin(program: str) -> Rank:
         board = Board()
-        environment = os.environ | {PULSE: board.path, "PYTHONPATH": str(ROOT / "trainer_image")}
+        environment = os.environ | {HEARTBEAT_FILE: board.path, "PYTHONPATH": str(ROOT / "trainer_image")}
         ranks.append(Rank(subprocess.Popen([sys.executable, "-c", program], env=environment), board))
         return ranks[-1]
 
@@ -148,7 +148,7 @@ async def test_a_stopped_rank_whose_end_is_decided_says_where_it_stood_and_does_
     await until(lambda: (beat := rank.board.beat()) is not None and beat.step > 7)
     await stop(rank)
     stood = rank.board.beat()
-    frames = main_frames(stacks.last_words(rank))
+    frames = main_frames(stacks.termination_report(rank))
     assert any(line.endswith("in work") for line in frames)
     assert rank.process.wait(timeout=20) == -LAST_STACK_SIGNAL
     assert rank.board.beat() == stood
@@ -158,7 +158,7 @@ async def test_a_stopped_rank_without_last_words_is_not_waited_for_long(start: C
     rank = start(MUTE.replace("SIGUSR1", "SIGUSR2"))
     await until(lambda: arrived(rank))
     await stop(rank)
-    assert stacks.last_words(rank) == ""
+    assert stacks.termination_report(rank) == ""
 
 
 async def test_a_rank_whose_program_took_the_signal_for_itself_is_described_by_the_kernel(

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import ROOT, alive, until
+from tests.support.harness.agent_process import ROOT, is_alive, until
 
 from disttrain_contract.messages import Progress, RankBody, RankEvent
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import Listener, RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
-from support.harness.limits import no_descriptor_left
+from support.harness.limits import limit_file_descriptors
 
 
 @dataclass
@@ -129,7 +129,7 @@ async def test_descriptors_are_given_back(world: World) -> None:
 async def test_without_a_descriptor_left_nothing_is_started_and_nothing_lost(world: World, but: int) -> None:
     """Refused at each of the descriptors that a start needs; the limit is the kernel's."""
     before = len(list(Path("/proc/self/fd").iterdir()))
-    with no_descriptor_left(but=but):
+    with limit_file_descriptors(but=but):
         try:
             world.start("print(1)")
         except OSError as error:
@@ -157,7 +157,7 @@ async def test_sigterm_reaches_the_rank_but_not_its_data_loaders(world: World) -
     await world.end_of(0)
     assert world.said()[1] == b"loader None"
     loader = int(world.said()[0].split()[1])
-    await until(lambda: not alive(loader), "the group to be gone with its leader")
+    await until(lambda: not is_alive(loader), "the group to be gone with its leader")
 
 
 async def test_one_rank_may_be_spared(world: World) -> None:
@@ -180,7 +180,7 @@ async def test_kill_takes_the_whole_group_even_when_stopped(world: World) -> Non
     world.supervisor.terminate()
     world.supervisor.kill()
     assert await world.end_of(0) == [-signal.SIGKILL]
-    await until(lambda: not alive(int(world.said()[0])))
+    await until(lambda: not is_alive(int(world.said()[0])))
 
 
 async def test_a_daemon_that_keeps_the_pipes_open_delays_nothing(world: World) -> None:

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.support.harness.agent_process import AgentProcess, alive, children, go, until
+from tests.support.harness.agent_process import AgentProcess, children, go, is_alive, until
 from tests.support.harness.agent_server import Rig, pod
 from tests.unit.runtime.agent.test_alone import memory_cgroup
 
@@ -38,12 +38,12 @@ def task(alone: Callable[[RunConfig], AgentProcess], program: str, **options: ob
 
 def parent_of(agent: AgentProcess) -> list[int]:
     """The warm parent, by its command line."""
-    return [p for p in children(agent.pid) if b"warm_parent" in command_line(p)]
+    return [p for p in children(agent.pid) if b"forkserver.server" in command_line(p)]
 
 
 async def test_all_ranks_of_a_task_are_forked(alone: Callable[[RunConfig], AgentProcess]) -> None:
     agent = task(alone, "import os; print('child of', os.getppid(), os.environ['LOCAL_RANK'])")
-    assert await agent.ended() == 0, agent.output
+    assert await agent.wait_for_exit() == 0, agent.output
     assert "tests.support.fakes.rank is imported, in " in agent.output and "executed" not in agent.output
     assert f"[rank 0] child of {agent.pid} 0\n" in agent.output and f"[rank 1] child of {agent.pid} 1\n" in agent.output
 
@@ -54,9 +54,9 @@ async def test_sigterm_ends_the_parent_with_the_pod(alone: Callable[[RunConfig],
     family = children(agent.pid)
     assert len(family) == 3 and parent_of(agent)
     agent.signal(signal.SIGTERM)
-    assert await agent.ended() == 143
-    await until(lambda: not any(map(alive, family)))
-    assert agent.last_words.state is AgentState.STOPPED and agent.last_words.failure is None
+    assert await agent.wait_for_exit() == 143
+    await until(lambda: not any(map(is_alive, family)))
+    assert agent.termination_report.state is AgentState.STOPPED and agent.termination_report.failure is None
 
 
 async def test_neither_parent_nor_forked_rank_outlives_the_agent(alone: Callable[[RunConfig], AgentProcess]) -> None:
@@ -64,17 +64,17 @@ async def test_neither_parent_nor_forked_rank_outlives_the_agent(alone: Callable
     await until(lambda: agent.output.count("] up ") == 2)
     family = children(agent.pid)
     agent.signal(signal.SIGKILL)
-    await agent.ended()
-    await until(lambda: not any(map(alive, family)), "the kernel to end them")
+    await agent.wait_for_exit()
+    await until(lambda: not any(map(is_alive, family)), "the kernel to end them")
 
 
 async def test_a_rank_that_runs_out_of_memory_is_still_told_so(alone: Callable[[RunConfig], AgentProcess]) -> None:
     hungry = "import os, time\nif os.environ['RANK'] == '1': x = b'x' * (1 << 30)\ntime.sleep(100)"
     with memory_cgroup(200 * 2**20) as group:
         agent = task(alone, hungry, wrap=("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh"))
-        assert await agent.ended() == 137, agent.output
+        assert await agent.wait_for_exit() == 137, agent.output
         await until(lambda: not (group / "cgroup.procs").read_text())
-    failure = agent.last_words.failure
+    failure = agent.termination_report.failure
     assert failure and failure.failure_class is FailureClass.OOM and failure.rank == 1
 
 
@@ -88,8 +88,8 @@ async def test_a_parent_that_dies_under_running_ranks_disturbs_nobody(
     ranks = [pid for pid in agent.ranks if pid not in parent_of(agent)]
     assert len(ranks) == 2 and agent.output.count("] up ") == 2
     os.kill(ranks[0], signal.SIGKILL)
-    assert await agent.ended() == 137
-    failure = agent.last_words.failure
+    assert await agent.wait_for_exit() == 137
+    failure = agent.termination_report.failure
     assert failure and failure.failure_class is FailureClass.SIGNAL
 
 
@@ -143,7 +143,7 @@ async def test_a_spare_that_dies_disturbs_nobody(dialling: Callable[..., AgentPr
     await rig.until(lambda: rig.hub.assign(UID, go(1)))
     await until(lambda: said(agent, "[spare] up"))
     os.kill(int(said(agent, "[spare] up")[0]), signal.SIGKILL)
-    await until(lambda: not alive(int(said(agent, "[spare] up")[0])))
+    await until(lambda: not is_alive(int(said(agent, "[spare] up")[0])))
     report = rig.hub.report_of(UID).report
     assert report.state is AgentState.RUNNING and report.failure is None
 
@@ -151,7 +151,7 @@ async def test_a_spare_that_dies_disturbs_nobody(dialling: Callable[..., AgentPr
 async def test_a_standby_has_ranks_ready_before_it_gets_a_place(
     dialling: Callable[..., AgentProcess], rig: Rig
 ) -> None:
-    agent = task(lambda run: dialling(run).change(worker_index=3, workers=3), OBEDIENT, soon=True)
+    agent = task(lambda run: dialling(run).configure(worker_index=3, workers=3), OBEDIENT, soon=True)
     await until(lambda: len(said(agent, "[spare] up")) == 2, "a spare for each of its ranks")
     spares = set(said(agent, "[spare] up"))
     seat = replace(go(1), group_rank=0)
@@ -199,12 +199,12 @@ async def test_where_memory_is_limited_a_spare_is_made_behind_the_first_steps_an
         (agent.folder / "train").touch()
         await until(lambda: said(agent, "[spare] up"))
         (agent.folder / "grow").touch()
-        await until(lambda: not alive(int(said(agent, "[spare] up")[0])), "the spare to go")
+        await until(lambda: not is_alive(int(said(agent, "[spare] up")[0])), "the spare to go")
         await until(lambda: said(agent, "[rank 1] grown") == [""])
         await until(lambda: "the spare rank is ended" in agent.output)
-        assert all(alive(int(said(agent, f"[rank {rank}] up")[0])) for rank in (0, 1))
+        assert all(is_alive(int(said(agent, f"[rank {rank}] up")[0])) for rank in (0, 1))
         agent.signal(signal.SIGTERM)
-        await agent.ended()
+        await agent.wait_for_exit()
         await until(lambda: not (group / "cgroup.procs").read_text())
 
 
@@ -239,4 +239,4 @@ async def test_what_a_rank_said_before_it_died_is_not_held_against_the_one_that_
     over = (AgentState.FINISHED, AgentState.FAILED)
     await until(lambda: rig.hub.report_of(UID).report.state in over, "the second two to end")
     assert rig.hub.report_of(UID).report.state is AgentState.FINISHED, agent.output
-    assert await agent.ended() == 0 and agent.last_words.failure is None
+    assert await agent.wait_for_exit() == 0 and agent.termination_report.failure is None

@@ -11,7 +11,7 @@ import pytest
 from tests.support.harness.agent_process import ROOT
 
 from disttrain_contract.env import WorkerEnv
-from disttrain_runtime.agent.trial import trial_environment
+from disttrain_runtime.agent.trial import build_trial_environment
 
 TASK = """
 import torch
@@ -51,7 +51,9 @@ def test_its_exit_code_is_the_scripts(tmp_path: Path) -> None:
 
 
 def test_a_task_takes_the_words_as_its_arguments() -> None:
-    run = WorkerEnv.from_env(trial_environment(["--entrypoint", "digits:build", "--seed=3", "--", "--lr", "1"])).run
+    run = WorkerEnv.from_env(
+        build_trial_environment(["--entrypoint", "digits:build", "--seed=3", "--", "--lr", "1"])
+    ).run
     assert (run.entrypoint, run.command, run.args, run.seed) == ("digits:build", (), ("--lr", "1"), 3)
 
 
@@ -68,17 +70,17 @@ def test_entrypoint_trains_without_volume(tmp_path: Path) -> None:
     ("options", "every_steps"), [([], None), (["--volume=keep"], 100), (["--volume=keep", "--every-steps=7"], 7)]
 )
 def test_checkpoint_interval(options: list[str], every_steps: int | None) -> None:
-    run = WorkerEnv.from_env(trial_environment(["--entrypoint", "digits:build", *options])).run
+    run = WorkerEnv.from_env(build_trial_environment(["--entrypoint", "digits:build", *options])).run
     assert run.checkpoint.every_steps == every_steps
 
 
 def test_every_steps_requires_volume(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
-        trial_environment(["--entrypoint", "digits:build", "--every-steps=7"])
+        build_trial_environment(["--entrypoint", "digits:build", "--every-steps=7"])
     assert "add --volume DIR" in capsys.readouterr().err
 
 
 def test_without_anything_to_run_it_says_what_is_missing(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
-        trial_environment([])
+        build_trial_environment([])
     assert "say what to run" in capsys.readouterr().err

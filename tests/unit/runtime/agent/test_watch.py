@@ -13,7 +13,7 @@ from tests.support.harness.agent_process import until
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.watchdog import monitor as watch
 from disttrain_runtime.agent.watchdog.detection import Rules
-from disttrain_runtime.recovery.heartbeat import Beat
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
 STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  File "train.py", line 3 in outer\n'
 
@@ -31,8 +31,8 @@ class Rank:
     def await_death(self, _: object) -> None:
         """Nobody dies here."""
 
-    def beat(self) -> Beat:
-        return Beat(step=self.step, phase=self.phase, since=1.0, timed=50)
+    def beat(self) -> HeartbeatRecord:
+        return HeartbeatRecord(step=self.step, phase=self.phase, since=1.0, timed=50)
 
     def kill_group(self) -> None:
         """There is nothing to kill."""
@@ -96,7 +96,7 @@ async def test_so_are_they_when_the_group_breaks_under_them_before_it_is_ended(p
     """The one that they waited for hung in another pod, and its agent killed it."""
     await until(lambda: eye.stall)
     for rank in pod.ranks:
-        rank.phase = Phase.REGROUPING
+        rank.phase = Phase.RECONFIGURING
     await until(lambda: eye.stall is None)
     eye.begin()
     (text,) = pod.files

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from support.checkpoints import Shelf, shelf_in
+from support.checkpoints import CheckpointDir, make_checkpoint_dir
 
 if TYPE_CHECKING:
     from disttrain_runtime.checkpoint.saver import Saver
 
 
 @pytest.fixture
-def shelf(tmp_path: Path) -> Shelf:
+def job(tmp_path: Path) -> CheckpointDir:
     """A job's volume, claimed."""
-    return shelf_in(tmp_path / "mnist")
+    return make_checkpoint_dir(tmp_path / "mnist")
 
 
 @pytest.fixture
@@ -25,11 +25,11 @@ def saver_of() -> Iterator[Callable[..., Saver]]:
     """Makes savers; their processes end with the story."""
     made: list[Saver] = []
 
-    def make(shelf: Shelf, **changes: Any) -> Saver:
+    def make(job: CheckpointDir, **changes: Any) -> Saver:
         from disttrain_runtime.checkpoint.saver import Saver
 
         given: dict[str, Any] = {"keep": 2, "asynchronous": True, "committed": None, "rejected": ()}
-        made.append(Saver(shelf.volume, shelf.fence, **(given | changes)))
+        made.append(Saver(job.volume, job.fence, **(given | changes)))
         return made[-1]
 
     yield make

@@ -19,20 +19,20 @@ from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.checkpoint import buffers, saver, writer_process
 from disttrain_runtime.checkpoint import checkpointer as checkpointing
-from disttrain_runtime.checkpoint.checkpointer import MAX_SAVE_SHARE, Checkpointing
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.checkpointer import MAX_SAVE_SHARE, Checkpointer
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.read_back import was_read
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.config import Identity, Place, WorkerConfig
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.checkpoints import Shelf, no_commit
-from support.faulty_writer import Plan
+from support.checkpoints import CheckpointDir, block_commits
+from support.faulty_writer import WriterFault
 from support.tasks.basic import build
 
 pytestmark = pytest.mark.torch
@@ -47,22 +47,25 @@ class Rank:
     def __init__(self, folder: Path, checkpoint: CheckpointConfig, strategy: StrategyConfig | None = None) -> None:
         self.said: list[str] = []
         self.config = WorkerConfig(
-            place=Place(), identity=Identity(), job_dir=folder, run=RunConfig(entrypoint="a:b", checkpoint=checkpoint)
+            rank_info=RankInfo(),
+            identity=JobIdentity(),
+            job_dir=folder,
+            run=RunConfig(entrypoint="a:b", checkpoint=checkpoint),
         )
         task, self.group = build(steps=8), Group(0, 1, torch.device("cpu"))
         self.strategy: Strategy = make_strategy(strategy or StrategyConfig(), task, self.group.device)
         order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
-        self.strategy.rehearse(next(training_batches(task, order, [order.share(0, 0, 1)], self.group.device)))
+        self.strategy.warm_up(next(training_batches(task, order, [order.batch_slice(0, 0, 1)], self.group.device)))
         self.strategy.join(self.group)
         reporter = Reporter(None, self.said.append, time.monotonic)
-        self.checkpoints = Checkpointing(self.config, order, self.strategy, reporter)
+        self.checkpoints = Checkpointer(self.config, order, self.strategy, reporter)
         self.checkpoints.join(self.group, self.config.identity)
         self.checkpoints.restore(0.0)
 
 
 @pytest.fixture(autouse=True)
 def _group() -> Iterator[None]:
-    with alone():
+    with single_rank_group():
         yield
 
 
@@ -89,7 +92,7 @@ def test_saves_by_the_clock_come_less_often_where_the_copy_takes_long(
 def test_the_best_evaluation_waits_for_a_slow_disk_and_is_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer_process, "PROGRAM", Plan(at=1, fault="slow").program())
+    monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
     rank.checkpoints.save(1, 0.0)
     rank.checkpoints.spare([2], 2)
@@ -104,8 +107,8 @@ def test_a_disk_that_hangs_is_not_waited_for_and_what_it_lacks_is_not_the_best(
 ) -> None:
     monkeypatch.setattr(checkpointing, "BEST_SECONDS", 0.1)
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
-    shelf = Shelf(Volume(tmp_path / "job"), Fence(tmp_path / "job", Holder("nobody", 0)))
-    with no_commit(shelf):
+    job = CheckpointDir(Volume(tmp_path / "job"), Fence(tmp_path / "job", FenceHolder("nobody", 0)))
+    with block_commits(job):
         rank.checkpoints.spare([1], 1)
         rank.checkpoints.save_best(1, 0.0)
         rank.checkpoints.spare([2, 1], 2)
@@ -115,7 +118,7 @@ def test_a_disk_that_hangs_is_not_waited_for_and_what_it_lacks_is_not_the_best(
     rank.checkpoints.spare([3, 2, 1], 3)
     rank.checkpoints.save_best(3, 0.0)
     rank.checkpoints.abandon()
-    assert shelf.volume.steps() == (3, 1)
+    assert job.volume.steps() == (3, 1)
     assert [step for step in (1, 2, 3) if rank.checkpoints.holds(step)] == [1, 3]
 
 
@@ -144,14 +147,14 @@ def test_what_is_being_written_is_not_changed_by_the_memory_that_is_made_for_the
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replacement of rank 0 may save the best evaluation before it has made a step."""
-    monkeypatch.setattr(writer_process, "PROGRAM", Plan(at=1, fault="slow").program())
+    monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
-    before = {name: value.clone() for name, value in rank.strategy.state()["model"].items()}
+    before = {name: value.clone() for name, value in rank.strategy.state_dict()["model"].items()}
     rank.checkpoints.spare([1], 1)
     rank.checkpoints.save_best(1, 0.0)
     rank.checkpoints.settle_copy()
     with torch.no_grad():
-        for parameter in rank.strategy.replicated():
+        for parameter in rank.strategy.replicated_tensors():
             parameter.add_(1.0)
     rank.checkpoints.prepare()
     rank.checkpoints.abandon()
@@ -164,7 +167,7 @@ def test_who_is_told_to_stop_without_a_group_finishes_its_part_of_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be the only one that is missing; the process that writes ends with the rank."""
-    monkeypatch.setattr(writer_process, "PROGRAM", Plan(at=1, fault="slow").program())
+    monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
     remembers = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)
     rank.checkpoints.save(1, 0.0)
@@ -178,7 +181,7 @@ def test_who_is_told_to_stop_without_a_group_finishes_its_part_of_a_checkpoint(
 def test_a_part_that_does_not_come_to_the_disk_is_told_of_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whichever rank's it is: rank 0 hears no more than that somebody writes."""
     told = list[Any]()
-    monkeypatch.setattr(saver, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(saver, "PARTITION_SECONDS", 0.0)
     monkeypatch.setattr(Reporter, "checkpoint", lambda _, event: told.append(event))
     remembers = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.manifest import (
-    Expectation,
+    ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
     ForeignError,
@@ -36,7 +36,7 @@ MANIFEST = Manifest(
     job="mnist", job_uid="u-1", step=40, incarnation=2, world_size=3, epoch=2, position=960,
     sampling=SAMPLING, fingerprint=FINGERPRINT, files=(FileEntry("model.safetensors", 208, "0" * 64), FileEntry("structure.json", 2, "1" * 64)),
 )  # fmt: skip
-EXPECTED = Expectation(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
+EXPECTED = ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
 
 def forged(**changes: Any) -> bytes:

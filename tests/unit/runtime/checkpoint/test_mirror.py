@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.messages import RemoteCopy
-from disttrain_runtime.checkpoint.fence import Holder
+from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.remote.mirror import RETRY_SECONDS, Mirror
 from disttrain_runtime.checkpoint.remote.store import Store, connect
-from support.checkpoints import Shelf
+from support.checkpoints import CheckpointDir
 from support.remote_checkpoints import committed, good, new_volume
 
 BUCKET = "checkpoints"
@@ -57,14 +57,14 @@ def s3(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
     return f"s3://{BUCKET}/{uuid.uuid4().hex}/default/mnist"
 
 
-def mirror_of(shelf: Shelf, url: str, mirrors: list[Mirror], keep: int = 2) -> Mirror:
-    mirrors.append(Mirror(url, shelf.volume.job_dir, keep))
+def mirror_of(job: CheckpointDir, url: str, mirrors: list[Mirror], keep: int = 2) -> Mirror:
+    mirrors.append(Mirror(url, job.volume.job_dir, keep))
     return mirrors[-1]
 
 
-def copy(shelf: Shelf, mirror: Mirror, step: int) -> RemoteCopy:
-    committed(shelf, step)
-    events = mirror.offer(shelf.fence, step) + mirror.settle(60)
+def copy(job: CheckpointDir, mirror: Mirror, step: int) -> RemoteCopy:
+    committed(job, step)
+    events = mirror.offer(job.fence, step) + mirror.settle(60)
     return events[-1]
 
 
@@ -78,30 +78,32 @@ def last_of(mirror: Mirror) -> list[RemoteCopy]:
 
 
 def test_the_volume_is_lost_and_training_goes_on_from_the_second_tier(
-    shelf: Shelf, s3: str, mirrors: list[Mirror]
+    job: CheckpointDir, s3: str, mirrors: list[Mirror]
 ) -> None:
     """Over the wire, with retention, by two processes that share nothing but the store."""
-    mirror = mirror_of(shelf, s3, mirrors)
+    mirror = mirror_of(job, s3, mirrors)
     for step in (10, 20, 30):
-        event = copy(shelf, mirror, step)
+        event = copy(job, mirror, step)
         assert (event.step, event.reason, event.url) == (step, "", s3)
         assert event.digest.startswith("sha256:")
     assert good(connect(s3)) == [30, 20]
-    fresh = new_volume(shelf, Holder("uid", 2))
+    fresh = new_volume(job, FenceHolder("uid", 2))
     answer = mirror_of(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
     assert (answer.step, answer.digest, answer.reason) == (30, event.digest, "")
-    for file in shelf.volume.path(30).iterdir():
+    for file in job.volume.path(30).iterdir():
         assert (fresh.volume.path(30) / file.name).read_bytes() == file.read_bytes()
-    assert copy(shelf, mirror, 40).reason == "RemoteFenced"
+    assert copy(job, mirror, 40).reason == "RemoteFenced"
     assert good(connect(s3)) == [30, 20]
 
 
-def test_a_bit_flips_in_the_store_and_the_copy_before_it_serves(shelf: Shelf, s3: str, mirrors: list[Mirror]) -> None:
-    mirror = mirror_of(shelf, s3, mirrors)
+def test_a_bit_flips_in_the_store_and_the_copy_before_it_serves(
+    job: CheckpointDir, s3: str, mirrors: list[Mirror]
+) -> None:
+    mirror = mirror_of(job, s3, mirrors)
     for step in (10, 20):
-        copy(shelf, mirror, step)
+        copy(job, mirror, step)
     flip(connect(s3), "step-00000020")
-    fresh = new_volume(shelf, Holder("uid", 2))
+    fresh = new_volume(job, FenceHolder("uid", 2))
     answer = mirror_of(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
     assert answer.step == 10
     assert answer.skipped == ("remote step 20: model.safetensors does not match its digest",)
@@ -115,24 +117,24 @@ def flip(store: Store, step: str) -> None:
     store.put(path, bytes(data))
 
 
-def test_a_bucket_that_is_not_there_is_named(shelf: Shelf, s3: str, mirrors: list[Mirror]) -> None:
-    event = copy(shelf, mirror_of(shelf, "s3://nowhere/prefix", mirrors), 10)
+def test_a_bucket_that_is_not_there_is_named(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
+    event = copy(job, mirror_of(job, "s3://nowhere/prefix", mirrors), 10)
     assert event.reason == "RemoteMissing"
     assert "s3://nowhere/prefix" in event.message
 
 
 @pytest.mark.more
 def test_a_store_that_is_away_is_said_and_tried_again(
-    shelf: Shelf, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
     with monkeypatch.context() as away, socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # bound, but nobody listens
         away.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{nobody.getsockname()[1]}")
-        mirror = Mirror(s3, shelf.volume.job_dir, 2, lambda: now)
+        mirror = Mirror(s3, job.volume.job_dir, 2, lambda: now)
         mirrors.append(mirror)
-        committed(shelf, 10)
-        assert mirror.offer(shelf.fence, 10) == []
+        committed(job, 10)
+        assert mirror.offer(job.fence, 10) == []
         (event,) = last_of(mirror)
         assert event.reason == "RemoteUnreachable"
     os.kill(mirror.pid or 0, signal.SIGKILL)  # the next one has the environment of a network that works again
@@ -146,15 +148,15 @@ def test_a_store_that_is_away_is_said_and_tried_again(
 
 
 def test_training_does_not_wait_for_a_store_that_hangs(
-    shelf: Shelf, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Connections are taken and never answered. Each call returns at once, and a newer step replaces the one that waits."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
-        mirror = mirror_of(shelf, s3, mirrors)
+        mirror = mirror_of(job, s3, mirrors)
         for step in (10, 20, 30):
-            committed(shelf, step)
-            assert mirror.offer(shelf.fence, step) == []
+            committed(job, step)
+            assert mirror.offer(job.fence, step) == []
         assert mirror.poll() == []
         (late,) = mirror.settle(0.2)
         assert (late.step, late.reason) == (10, "RemoteSlow")
@@ -162,72 +164,72 @@ def test_training_does_not_wait_for_a_store_that_hangs(
 
 
 def test_of_what_is_committed_meanwhile_only_the_newest_is_copied(
-    shelf: Shelf, tmp_path: Path, mirrors: list[Mirror]
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
 ) -> None:
     url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(shelf, url, mirrors)
+    mirror = mirror_of(job, url, mirrors)
     for step in (10, 20, 30):
-        committed(shelf, step)
+        committed(job, step)
     for step in (10, 20, 30):  # faster than any process starts
-        mirror.offer(shelf.fence, step)
+        mirror.offer(job.fence, step)
     assert [e.step for e in mirror.settle(60)] == [10, 30]
     assert good(connect(url)) == [30, 10]
 
 
 def test_the_last_one_is_copied_although_the_copy_before_it_fails(
-    shelf: Shelf, tmp_path: Path, mirrors: list[Mirror]
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
 ) -> None:
     """Training ends while step 10 is under way, which is not on the volume any more."""
     url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(shelf, url, mirrors)
-    committed(shelf, 20)
-    mirror.offer(shelf.fence, 10)
-    mirror.offer(shelf.fence, 20)
+    mirror = mirror_of(job, url, mirrors)
+    committed(job, 20)
+    mirror.offer(job.fence, 10)
+    mirror.offer(job.fence, 20)
     assert [(e.step, e.reason) for e in mirror.settle(60)] == [(10, "NotVerified"), (20, "")]
     assert good(connect(url)) == [20]
 
 
 def test_who_looks_for_a_copy_does_not_take_the_answer_to_an_earlier_question_for_one(
-    shelf: Shelf, tmp_path: Path, mirrors: list[Mirror]
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
 ) -> None:
     """Else the store would seem to have nothing, and training would begin anew."""
-    mirror = mirror_of(shelf, f"file://{tmp_path}/tier", mirrors)
-    copy(shelf, mirror, 10)
-    mirror.offer(shelf.fence, 20)
-    answer = mirror.fetch(shelf.fence, shelf.expected, ())
+    mirror = mirror_of(job, f"file://{tmp_path}/tier", mirrors)
+    copy(job, mirror, 10)
+    mirror.offer(job.fence, 20)
+    answer = mirror.fetch(job.fence, job.expected, ())
     assert answer.name and (answer.step, answer.reason) == (10, "")
 
 
 def test_the_mirror_is_killed_in_mid_copy_and_the_next_one_copies_whole(
-    shelf: Shelf, tmp_path: Path, mirrors: list[Mirror]
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
 ) -> None:
     """A fifo in the place of the file holds the copy up, so that the kill finds it half-way."""
     url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(shelf, url, mirrors)
-    copy(shelf, mirror, 10)
-    committed(shelf, 20)
-    place = tmp_path / "tier" / "checkpoints" / f"step-00000020-{shelf.fence.claimant[:8]}"
+    mirror = mirror_of(job, url, mirrors)
+    copy(job, mirror, 10)
+    committed(job, 20)
+    place = tmp_path / "tier" / "checkpoints" / f"step-00000020-{job.fence.claimant[:8]}"
     place.mkdir()
     os.mkfifo(place / "structure.json")
-    mirror.offer(shelf.fence, 20)
+    mirror.offer(job.fence, 20)
     assert mirror.poll() == []
     os.kill(mirror.pid or 0, signal.SIGKILL)
     (event,) = last_of(mirror)
     assert (event.reason, event.step) == ("MirrorDied", 20)
     assert "SIGKILL" in event.message
     (place / "structure.json").unlink()
-    assert copy(shelf, mirror, 30).reason == ""
+    assert copy(job, mirror, 30).reason == ""
     assert good(connect(url)) == [30, 10]
     assert not place.exists(), "what never became a checkpoint is cleared"
 
 
 def test_without_a_mirror_process_training_is_told_and_goes_on(
-    shelf: Shelf, tmp_path: Path, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(*_: object, **__: object) -> None:
         raise OSError("Resource temporarily unavailable")
 
     monkeypatch.setattr("disttrain_runtime.checkpoint.helper_process.subprocess.Popen", refused)
-    committed(shelf, 10)
-    (event,) = mirror_of(shelf, f"file://{tmp_path}/tier", mirrors).offer(shelf.fence, 10)
+    committed(job, 10)
+    (event,) = mirror_of(job, f"file://{tmp_path}/tier", mirrors).offer(job.fence, 10)
     assert (event.reason, event.step) == ("MirrorDied", 10)

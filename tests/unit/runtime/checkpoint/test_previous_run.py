@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from disttrain_contract.messages import MAX_TEXT
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -20,12 +20,12 @@ from disttrain_runtime.checkpoint.previous_run import (
     read_record,
     write_record,
 )
-from disttrain_runtime.checkpoint.remote.checkpoints import Fetched, Remote
+from disttrain_runtime.checkpoint.remote.checkpoints import FetchResult, RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from disttrain_runtime.checkpoint.run_record import Action, RunRecord, build_refusal, list_differences
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, RunChangedError
-from support.checkpoints import Shelf
+from support.checkpoints import CheckpointDir
 from support.remote_checkpoints import committed, good
 
 OLD = RunRecord(
@@ -41,17 +41,17 @@ CHANGED = replace(SAME, args=("--epochs", "4", "--lr", "0.2"))
 RUN_FILES = ("privacy.json", "metrics.jsonl", "tensorboard", "run.json")
 
 
-def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnation: int = 1) -> Shelf:
+def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnation: int = 1) -> CheckpointDir:
     """Open the volume in the order in which rank 0 does."""
     action = check_previous_run(job_dir, run, policy)
-    volume, fence = Volume(job_dir), Fence(job_dir, Holder(run.job_uid, incarnation))
+    volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder(run.job_uid, incarnation))
     volume.create()
     fence.claim()
     finish_archives(job_dir, fence)
     if action is Action.ARCHIVE:
         archive_previous_run(volume, fence, run)
     write_record(job_dir, fence, run)
-    return Shelf(volume, fence)
+    return CheckpointDir(volume, fence)
 
 
 def make_old_run(job_dir: Path) -> Path:
@@ -158,7 +158,7 @@ def test_never_archives_each_earlier_run(job_dir: Path) -> None:
 
 
 def test_older_incarnation_cannot_archive(job_dir: Path) -> None:
-    stale = Fence(job_dir, Holder("new", 1))
+    stale = Fence(job_dir, FenceHolder("new", 1))
     stale.claim()
     current = start(job_dir, SAME, "Never", incarnation=2)
     committed(current, 5)
@@ -225,12 +225,12 @@ def test_another_job_never_sees_half_an_archive(tmp_path: Path) -> None:
 def store(tmp_path: Path, job_dir: Path) -> Store:
     """Remote storage with step 60 of the old run."""
     store, old = connect(f"file://{tmp_path}/remote"), start(job_dir, OLD)
-    Remote(store, old.fence, OLD).copy(old.volume, 60, keep=1)
+    RemoteCheckpoints(store, old.fence, OLD).copy(old.volume, 60, keep=1)
     return store
 
 
-def fetch(store: Store, shelf: Shelf, run: RunRecord, policy: str = "IfUnchanged") -> Fetched:
-    return Remote(store, shelf.fence, run, policy).fetch(shelf.volume, shelf.expected, ())
+def fetch(store: Store, job: CheckpointDir, run: RunRecord, policy: str = "IfUnchanged") -> FetchResult:
+    return RemoteCheckpoints(store, job.fence, run, policy).fetch(job.volume, job.expected, ())
 
 
 @pytest.mark.parametrize("has_record", [True, False])
@@ -252,7 +252,7 @@ def test_remote_record_follows_the_resumed_run(tmp_path: Path, store: Store, run
 def test_remote_record_stays_if_the_copies_do_not_fit(tmp_path: Path, store: Store) -> None:
     empty = start(tmp_path / "empty", CHANGED, "Always")
     other_task = replace(empty.expected, sampling=replace(empty.expected.sampling, seed=9))
-    assert Remote(store, empty.fence, CHANGED, "Always").fetch(empty.volume, other_task, ()).foreign
+    assert RemoteCheckpoints(store, empty.fence, CHANGED, "Always").fetch(empty.volume, other_task, ()).foreign
     assert read_record(tmp_path / "remote/checkpoints") == OLD
 
 
@@ -264,7 +264,7 @@ def test_new_run_keeps_remote_copies_and_never_restores_them(tmp_path: Path, sto
         assert fetch(store, new, CHANGED, policy).name == ""
     for step in (10, 20):
         committed(new, step)
-        Remote(store, new.fence, CHANGED, policy).copy(new.volume, step, keep=1)
+        RemoteCheckpoints(store, new.fence, CHANGED, policy).copy(new.volume, step, keep=1)
     replacement = replace(CHANGED, image_digest="sha256:" + "b" * 64)
     assert fetch(store, start(tmp_path / "lost", replacement, policy, 2), replacement, policy).step == 20
     assert read_files(tmp_path / "remote/checkpoints") == before and good(store) == [60]

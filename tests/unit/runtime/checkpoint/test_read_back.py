@@ -15,10 +15,10 @@ pytest.importorskip("torch")
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import read_back, writer_process
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.read_back import ReadBack, mark, was_read
+from disttrain_runtime.checkpoint.read_back import ReadBack, mark_verified, was_read
 from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.checkpoint.writer import retire
-from support.checkpoints import Shelf, no_commit, state_of, wait_for_draft
+from support.checkpoints import CheckpointDir, block_commits, state_of, wait_for_draft
 
 pytestmark = pytest.mark.torch
 
@@ -45,97 +45,97 @@ def flip(checkpoint: Path) -> None:
     file.write_bytes(data)
 
 
-@pytest.mark.parametrize("save", [Shelf.save, Shelf.save_parts], ids=["in one piece", "in parts"])
+@pytest.mark.parametrize("save", [CheckpointDir.save, CheckpointDir.save_parts], ids=["in one piece", "in parts"])
 def test_a_bit_that_flips_behind_a_commit_does_not_cost_the_last_good_one(
-    shelf: Shelf, save: Callable[[Shelf, int], Path]
+    job: CheckpointDir, save: Callable[[CheckpointDir, int], Path]
 ) -> None:
     for step in (10, 20):
-        save(shelf, step)
-    retire(shelf.volume, shelf.fence, 20, (), keep=1)
-    assert shelf.volume.steps() == (20,), "it was read, so the one before may go"
-    flip(save(shelf, 30))
+        save(job, step)
+    retire(job.volume, job.fence, 20, (), keep=1)
+    assert job.volume.steps() == (20,), "it was read, so the one before may go"
+    flip(save(job, 30))
     with pytest.raises(RejectedError, match="safetensors does not match its digest"):
-        retire(shelf.volume, shelf.fence, 30, (), keep=1)
-    assert shelf.volume.steps() == (20,), "what is damaged leaves its room to the next"
+        retire(job.volume, job.fence, 30, (), keep=1)
+    assert job.volume.steps() == (20,), "what is damaged leaves its room to the next"
 
 
 def test_a_disk_that_reads_differently_is_a_problem_of_that_checkpoint(
-    shelf: Shelf, saver_of: Callable[..., Saver], monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, saver_of: Callable[..., Saver], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    saver = saver_of(shelf, keep=1, asynchronous=False)
+    saver = saver_of(job, keep=1, asynchronous=False)
     for step in (1, 2):
-        saver.save(state_of(1.0), shelf.facts(step))
+        saver.save(state_of(1.0), job.metadata(step))
     saver.close()
     with monkeypatch.context() as patch:
         patch.setattr(writer_process, "PROGRAM", SPOILT_DISK)
-        (problem,) = saver.save(state_of(1.0), shelf.facts(3))
+        (problem,) = saver.save(state_of(1.0), job.metadata(3))
     assert isinstance(problem, CheckpointProblem)
     assert (problem.step, problem.reason) == (3, "NotVerified")
     assert "model.safetensors does not match its digest" in problem.message
-    assert (saver.committed, shelf.volume.steps()) == (2, (2,))
+    assert (saver.committed_step, job.volume.steps()) == (2, (2,))
     saver.close()
-    (event,) = saver.save(state_of(1.0), shelf.facts(4))
+    (event,) = saver.save(state_of(1.0), job.metadata(4))
     assert isinstance(event, Checkpoint)
-    assert shelf.volume.steps() == (4,)
+    assert job.volume.steps() == (4,)
 
 
 def test_what_is_large_is_not_read_while_somebody_waits_or_all_the_time(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read_back, "AT_ONCE_BYTES", 0)
-    mark(shelf.save(10))
+    mark_verified(job.save(10))
     for step in (20, 30, 40):
-        shelf.save(step)
-    retire(shelf.volume, shelf.fence, 40, (), keep=2, reader=ReadBack(hurried=lambda: True))
-    assert shelf.volume.steps() == (40, 10), "it has the place of the second newest"
+        job.save(step)
+    retire(job.volume, job.fence, 40, (), keep=2, reader=ReadBack(hurried=lambda: True))
+    assert job.volume.steps() == (40, 10), "it has the place of the second newest"
     reader = ReadBack()
     reader.rests_until = float("inf")
-    assert not reader.passes(shelf.volume.path(40), 40)
+    assert not reader.passes(job.volume.path(40), 40)
     reader.rests_until = 0.0
-    assert reader.passes(shelf.volume.path(40), 40) and was_read(shelf.volume.path(40))
-    assert not reader.passes(shelf.volume.path(40), 40), "now it rests"
+    assert reader.passes(job.volume.path(40), 40) and was_read(job.volume.path(40))
+    assert not reader.passes(job.volume.path(40), 40), "now it rests"
 
 
-def test_what_cannot_be_read_now_may_be_whole(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_cannot_be_read_now_may_be_whole(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     for step in (10, 20):
-        shelf.save(step)
+        job.save(step)
 
     def away(*_: object) -> None:
         raise OSError(errno.EHOSTDOWN, "Host is down")
 
     with monkeypatch.context() as patch:
         patch.setattr(read_back, "_forget", away)
-        retire(shelf.volume, shelf.fence, 20, (), keep=1)
-    assert shelf.volume.steps() == (20, 10)
-    retire(shelf.volume, shelf.fence, 20, (), keep=1)
-    assert shelf.volume.steps() == (20,)
+        retire(job.volume, job.fence, 20, (), keep=1)
+    assert job.volume.steps() == (20, 10)
+    retire(job.volume, job.fence, 20, (), keep=1)
+    assert job.volume.steps() == (20,)
 
 
-def test_who_keeps_one_checkpoint_needs_room_for_no_other(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_keeps_one_checkpoint_needs_room_for_no_other(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_back, "AT_ONCE_BYTES", 0)
-    mark(shelf.save(10))
-    shelf.save(20)
-    retire(shelf.volume, shelf.fence, 20, (), keep=1, reader=ReadBack(hurried=lambda: True))
-    assert shelf.volume.steps() == (20,), "though nobody has read it yet"
+    mark_verified(job.save(10))
+    job.save(20)
+    retire(job.volume, job.fence, 20, (), keep=1, reader=ReadBack(hurried=lambda: True))
+    assert job.volume.steps() == (20,), "though nobody has read it yet"
 
 
-def test_it_is_the_disk_that_is_read(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_the_disk_that_is_read(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     """What has just been written would come out of the kernel's memory."""
     dropped: list[int] = []
     monkeypatch.setattr(os, "posix_fadvise", lambda fd, *_: dropped.append(os.lseek(fd, 0, os.SEEK_CUR)))
-    ReadBack().passes(shelf.save(10), 10)
+    ReadBack().passes(job.save(10), 10)
     assert dropped[0] == 0, "before anything is read"
 
 
-def test_a_writer_that_is_hurried_at_any_time_goes_on(shelf: Shelf, saver_of: Callable[..., Saver]) -> None:
-    saver = saver_of(shelf)
-    saver.save(state_of(1.0), shelf.facts(1))
-    saver.hurry()  # it may not even run yet
+def test_a_writer_that_is_hurried_at_any_time_goes_on(job: CheckpointDir, saver_of: Callable[..., Saver]) -> None:
+    saver = saver_of(job)
+    saver.save(state_of(1.0), job.metadata(1))
+    saver.expedite()  # it may not even run yet
     assert isinstance(saver.finish()[0], Checkpoint)
     assert saver.writer_pid is not None
     os.kill(saver.writer_pid, signal.SIGURG)  # it has nothing to do
-    with no_commit(shelf):
-        saver.save(state_of(1.0), shelf.facts(2))
-        wait_for_draft(shelf)
-        saver.hurry()
+    with block_commits(job):
+        saver.save(state_of(1.0), job.metadata(2))
+        wait_for_draft(job)
+        saver.expedite()
     assert isinstance(saver.finish()[0], Checkpoint)

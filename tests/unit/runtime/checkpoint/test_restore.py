@@ -18,18 +18,18 @@ pytest.importorskip("torch")
 
 from disttrain_runtime.checkpoint.manifest import FileEntry, Fingerprint, decode, encode
 from disttrain_runtime.checkpoint.opening import search
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorAnswer
-from disttrain_runtime.checkpoint.restore import assemble, newest
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
+from disttrain_runtime.checkpoint.restore import assemble, find_latest
 from disttrain_runtime.errors import ForeignCheckpointError, StorageError
-from support.checkpoints import SAMPLING, Shelf
+from support.checkpoints import SAMPLING, CheckpointDir
 
 pytestmark = pytest.mark.torch
 
 
-def test_the_newest_one_wins_and_holds_what_was_saved(shelf: Shelf) -> None:
+def test_the_newest_one_wins_and_holds_what_was_saved(job: CheckpointDir) -> None:
     for step in (10, 20, 30):
-        shelf.save(step)
-    found = newest(shelf.volume, shelf.expected)
+        job.save(step)
+    found = find_latest(job.volume, job.expected)
     assert found.verified is not None
     assert (found.verified.manifest.step, found.skipped) == (30, ())
     state = assemble(found.verified.files.items())
@@ -71,11 +71,11 @@ def make_pipe(path: Path) -> None:
     ],
 )
 def test_a_damaged_one_is_skipped_with_a_reason_and_the_one_before_it_wins(
-    shelf: Shelf, damage: Callable[[Path], object], why: str
+    job: CheckpointDir, damage: Callable[[Path], object], why: str
 ) -> None:
-    shelf.save(10)
-    damage(shelf.save(20))
-    found = newest(shelf.volume, shelf.expected)
+    job.save(10)
+    damage(job.save(20))
+    found = find_latest(job.volume, job.expected)
     assert found.verified is not None
     assert found.verified.manifest.step == 10
     assert found.rejected == {20}
@@ -128,49 +128,49 @@ def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, call: str, erro
 @pytest.mark.parametrize("name", ["manifest.json", "structure.json", "model.safetensors"])
 @pytest.mark.parametrize("call", ["open", "read"])
 def test_one_that_the_disk_cannot_read_is_skipped_and_the_one_before_it_wins(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, name: str, call: str
+    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch, name: str, call: str
 ) -> None:
     """Nothing is concluded from it but that: it stays where it is."""
-    shelf.save(10)
-    make_unreadable(monkeypatch, shelf.save(20) / name, call)
-    found = newest(shelf.volume, shelf.expected)
+    job.save(10)
+    make_unreadable(monkeypatch, job.save(20) / name, call)
+    found = find_latest(job.volume, job.expected)
     assert found.verified is not None and found.verified.manifest.step == 10
     assert found.rejected == {20} and found.skipped[0].startswith(f"step 20: {name} cannot be {call}")
     assert "Input/output error" in found.skipped[0]
-    assert shelf.volume.steps() == (20, 10)
+    assert job.volume.steps() == (20, 10)
 
 
 @pytest.mark.parametrize(("call", "error"), [("open", SICK), ("read", SICK), ("read", MemoryError())])
 def test_where_none_can_be_read_now_training_does_not_begin_anew(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, call: str, error: Exception
+    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch, call: str, error: Exception
 ) -> None:
     """It would in time delete them, and they may be whole."""
 
-    def bring(_: object) -> MirrorAnswer:
-        shelf.save(5)
-        return MirrorAnswer(name="a copy", step=5)
+    def bring(_: object) -> MirrorResponse:
+        job.save(5)
+        return MirrorResponse(name="a copy", step=5)
 
-    saved = shelf.save(10)
+    saved = job.save(10)
     with monkeypatch.context() as ill:
         make_unreadable(ill, saved / "model.safetensors", call, error)
-        for fetch in (None, lambda _: MirrorAnswer()):
+        for fetch in (None, lambda _: MirrorResponse()):
             with pytest.raises(StorageError, match=r"training was not started.*step 10: model.safetensors cannot be"):
-                search(shelf.volume, shelf.expected, fetch)
-        found = search(shelf.volume, shelf.expected, bring)
+                search(job.volume, job.expected, fetch)
+        found = search(job.volume, job.expected, bring)
         assert found.verified is not None and found.verified.manifest.step == 5, "the second tier serves"
-    found = search(shelf.volume, shelf.expected)
+    found = search(job.volume, job.expected)
     assert found.verified is not None and found.verified.manifest.step == 10
 
 
 def test_a_folder_that_the_disk_cannot_list_ends_the_start_with_a_reason(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That nothing can be seen is not that nothing is there."""
-    shelf.save(10)
+    job.save(10)
     monkeypatch.setattr(os, "listdir", lambda path: _fail())
     monkeypatch.setattr(os, "scandir", lambda path: _fail())
     with pytest.raises(StorageError, match="training was not started.*Input/output error"):
-        search(shelf.volume, shelf.expected)
+        search(job.volume, job.expected)
 
 
 def _fail() -> Any:
@@ -201,28 +201,28 @@ PICKLE = b"\x80\x04\x95\x1c\x00\x00\x00\x00\x00\x00\x00\x8c\x05posix\x94\x8c\x06
         ("structure.json", json.dumps({"model": {"__reduce__": "os.system"}}).encode()),
     ],
 )
-def test_a_forged_file_with_a_right_digest_is_still_not_loaded(shelf: Shelf, name: str, data: bytes) -> None:
-    shelf.save(10)
-    forge(shelf.save(20), name, data)
-    found = newest(shelf.volume, shelf.expected)
+def test_a_forged_file_with_a_right_digest_is_still_not_loaded(job: CheckpointDir, name: str, data: bytes) -> None:
+    job.save(10)
+    forge(job.save(20), name, data)
+    found = find_latest(job.volume, job.expected)
     assert found.verified is not None
     assert found.verified.manifest.step == 10
     assert "its contents cannot be read" in found.skipped[0]
 
 
-def test_a_forged_file_whose_tensors_would_not_load_is_not_accepted(shelf: Shelf) -> None:
+def test_a_forged_file_whose_tensors_would_not_load_is_not_accepted(job: CheckpointDir) -> None:
     """A right digest, a right header, sixty-four numbers: but another shape than the manifest says."""
-    shelf.save(10)
+    job.save(10)
     header = b'{"w":{"dtype":"F32","shape":[8,8],"data_offsets":[0,256]}}'
-    forge(shelf.save(20), "model.safetensors", struct.pack("<Q", len(header)) + header + bytes(256))
-    found = newest(shelf.volume, shelf.expected)
+    forge(job.save(20), "model.safetensors", struct.pack("<Q", len(header)) + header + bytes(256))
+    found = find_latest(job.volume, job.expected)
     assert found.verified is not None
     assert found.verified.manifest.step == 10
     assert "not those that its manifest names" in found.skipped[0]
 
 
-def test_drafts_trash_and_strangers_are_not_looked_at(shelf: Shelf) -> None:
-    good = shelf.save(10)
+def test_drafts_trash_and_strangers_are_not_looked_at(job: CheckpointDir) -> None:
+    good = job.save(10)
     for name in (
         ".writing-00000020-abcd",
         ".removing-abcd",
@@ -232,33 +232,33 @@ def test_drafts_trash_and_strangers_are_not_looked_at(shelf: Shelf) -> None:
         "latest",
     ):
         good.parent.joinpath(name).mkdir()
-    found = newest(shelf.volume, shelf.expected)
+    found = find_latest(job.volume, job.expected)
     assert (found.verified is not None, found.skipped) == (True, ())
 
 
-def test_when_nothing_verifies_training_starts_anew_and_says_why(shelf: Shelf) -> None:
-    flip(shelf.save(10) / "model.safetensors")
-    found = search(shelf.volume, shelf.expected)
+def test_when_nothing_verifies_training_starts_anew_and_says_why(job: CheckpointDir) -> None:
+    flip(job.save(10) / "model.safetensors")
+    found = search(job.volume, job.expected)
     assert found.verified is None
     assert found.skipped == ("step 10: model.safetensors does not match its digest",)
 
 
-def test_an_intact_checkpoint_of_another_task_is_never_buried(shelf: Shelf) -> None:
+def test_an_intact_checkpoint_of_another_task_is_never_buried(job: CheckpointDir) -> None:
     """The user changed the model under the same job name: starting from step 0 would in time delete the old work."""
-    shelf.save(10)
-    changed = replace(shelf.expected, fingerprint=Fingerprint(parameters=(), optimizer="torch.optim.adamw.AdamW"))
+    job.save(10)
+    changed = replace(job.expected, fingerprint=Fingerprint(parameters=(), optimizer="torch.optim.adamw.AdamW"))
     with pytest.raises(
         ForeignCheckpointError,
         match="parameter w is only in the checkpoint.*undo the change, give the job another name",
     ):
-        search(shelf.volume, changed)
-    assert shelf.volume.steps() == (10,)
+        search(job.volume, changed)
+    assert job.volume.steps() == (10,)
 
 
-def test_an_older_one_that_fits_serves_although_a_newer_is_foreign(shelf: Shelf) -> None:
-    shelf.save(10)
-    shelf.save(20, sampling=replace(SAMPLING, batch_size=7))
-    found = search(shelf.volume, shelf.expected)
+def test_an_older_one_that_fits_serves_although_a_newer_is_foreign(job: CheckpointDir) -> None:
+    job.save(10)
+    job.save(20, sampling=replace(SAMPLING, batch_size=7))
+    found = search(job.volume, job.expected)
     assert found.verified is not None
     assert found.verified.manifest.step == 10
     assert "batch_size was 7 and is 10" in found.skipped[0]

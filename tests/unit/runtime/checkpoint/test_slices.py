@@ -16,16 +16,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as some
 
-from disttrain_runtime.checkpoint.slices import Cut, Slice, box, join
-from disttrain_runtime.checkpoint.structure import put_together, take_apart
+from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds, merge_shards
+from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
 
 pytestmark = pytest.mark.torch
 
 
-def cut(whole: torch.Tensor, cuts: tuple[Cut, ...]) -> Slice:
-    offsets, sizes = box(whole.shape, cuts)
+def cut(whole: torch.Tensor, cuts: tuple[DimSplit, ...]) -> TensorSlice:
+    offsets, sizes = compute_slice_bounds(whole.shape, cuts)
     place = tuple(slice(o, o + n) for o, n in zip(offsets, sizes, strict=True))
-    return Slice(whole[place], offsets, tuple(whole.shape))
+    return TensorSlice(whole[place], offsets, tuple(whole.shape))
 
 
 @given(
@@ -38,15 +38,15 @@ def test_parts_make_the_whole_however_it_was_cut(shape: list[int], ways: list[tu
     ways = [(dimension % len(shape), ranks) for dimension, ranks in ways]
     ranks = itertools.product(*(range(ranks) for _, ranks in ways))
     parts = [
-        {"model": {"w": cut(whole, tuple(Cut(d, n, place) for (d, n), place in zip(ways, places, strict=True)))}}
+        {"model": {"w": cut(whole, tuple(DimSplit(d, n, place) for (d, n), place in zip(ways, places, strict=True)))}}
         for places in ranks
     ]
-    assert torch.equal(join(parts)["model"]["w"], whole)
+    assert torch.equal(merge_shards(parts)["model"]["w"], whole)
 
 
 def test_a_second_cut_is_made_in_what_the_first_has_left() -> None:
     """Tensor parallel first, FSDP inside of it: 3 rows are cut into 2 and 1."""
-    assert box([6, 4], [Cut(0, 2, 1), Cut(0, 2, 1)]) == ((5, 0), (1, 4))
+    assert compute_slice_bounds([6, 4], [DimSplit(0, 2, 1), DimSplit(0, 2, 1)]) == ((5, 0), (1, 4))
 
 
 def test_layers_of_several_stages_are_merged_and_what_is_alike_is_taken_once() -> None:
@@ -54,26 +54,26 @@ def test_layers_of_several_stages_are_merged_and_what_is_alike_is_taken_once() -
         {"model": {"a": torch.ones(1)}, "optimizer": {"state": {0: {"step": 3}}, "param_groups": [{"lr": 0.1}]}},
         {"model": {"b": torch.zeros(1)}, "optimizer": {"state": {1: {"step": 3}}, "param_groups": [{"lr": 0.1}]}},
     ]
-    whole = join(parts)
+    whole = merge_shards(parts)
     assert list(whole["model"]) == ["a", "b"]
     assert whole["optimizer"] == {"state": {0: {"step": 3}, 1: {"step": 3}}, "param_groups": [{"lr": 0.1}]}
 
 
 def test_what_is_on_two_ranks_alike_counts_once() -> None:
     whole = torch.arange(4)
-    first, last = cut(whole, (Cut(0, 2, 0),)), cut(whole, (Cut(0, 2, 1),))
-    assert torch.equal(join([{"w": first}, {"w": last}, {"w": last}])["w"], whole)
+    first, last = cut(whole, (DimSplit(0, 2, 0),)), cut(whole, (DimSplit(0, 2, 1),))
+    assert torch.equal(merge_shards([{"w": first}, {"w": last}, {"w": last}])["w"], whole)
 
 
 @pytest.mark.parametrize(
     "slices",
     [
-        [Slice(torch.ones(2), (0,), (4,))],
-        [Slice(torch.ones(2), (0,), (4,)), Slice(torch.ones(2), (3,), (4,))],
-        [Slice(torch.ones(2), (0,), (4,)), Slice(torch.ones(1, 2), (0, 2), (4,))],
-        [Slice(torch.ones(2), (0,), (2**60,))],
-        [Slice(torch.ones(2), (0,), (4,)), Slice(torch.ones(2), (1,), (4,))],
-        [Slice(torch.ones(1, 2), (0, 0), (2, 2)), Slice(torch.ones(2, 1), (0, 1), (2, 2))],
+        [TensorSlice(torch.ones(2), (0,), (4,))],
+        [TensorSlice(torch.ones(2), (0,), (4,)), TensorSlice(torch.ones(2), (3,), (4,))],
+        [TensorSlice(torch.ones(2), (0,), (4,)), TensorSlice(torch.ones(1, 2), (0, 2), (4,))],
+        [TensorSlice(torch.ones(2), (0,), (2**60,))],
+        [TensorSlice(torch.ones(2), (0,), (4,)), TensorSlice(torch.ones(2), (1,), (4,))],
+        [TensorSlice(torch.ones(1, 2), (0, 0), (2, 2)), TensorSlice(torch.ones(2, 1), (0, 1), (2, 2))],
     ],
     ids=[
         "one is missing",
@@ -84,14 +84,14 @@ def test_what_is_on_two_ranks_alike_counts_once() -> None:
         "two cross each other",
     ],
 )
-def test_what_makes_no_whole_is_refused_before_memory_is_taken(slices: list[Slice]) -> None:
+def test_what_makes_no_whole_is_refused_before_memory_is_taken(slices: list[TensorSlice]) -> None:
     with pytest.raises(ValueError, match="do not make a whole"):
-        join([{"w": part} for part in slices])
+        merge_shards([{"w": part} for part in slices])
 
 
 def test_a_slice_keeps_its_place_in_a_file() -> None:
-    structure, tensors = take_apart({"part_1": {"w": Slice(torch.ones(2), (2,), (4,))}})
-    read = put_together(structure, tensors)["part_1"]["w"]
+    structure, tensors = flatten_state({"part_1": {"w": TensorSlice(torch.ones(2), (2,), (4,))}})
+    read = unflatten_state(structure, tensors)["part_1"]["w"]
     assert (read.offsets, read.shape, read.values.tolist()) == ((2,), (4,), [1.0, 1.0])
 
 
@@ -99,4 +99,4 @@ def test_a_slice_keeps_its_place_in_a_file() -> None:
 def test_a_file_with_a_place_that_is_none_is_a_value_error(place: Any) -> None:
     structure = json.dumps({"part_1": {"dict": [["w", {"slice": [{"tensor": "w"}, place, [4]]}]]}}).encode()
     with pytest.raises(ValueError, match="place"):
-        put_together(structure, {"part_1": {"w": torch.ones(2)}})
+        unflatten_state(structure, {"part_1": {"w": torch.ones(2)}})

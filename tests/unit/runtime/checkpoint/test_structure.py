@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import LinearLR, MultiStepLR, SequentialLR
 
-from disttrain_runtime.checkpoint.structure import put_together, take_apart
+from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
 from disttrain_runtime.errors import TaskError
 
 pytestmark = pytest.mark.torch
@@ -29,8 +29,8 @@ trees = st.recursive(
 
 
 def there_and_back(state: dict[str, Any]) -> dict[str, Any]:
-    structure, tensors = take_apart(state)
-    return put_together(structure, tensors)
+    structure, tensors = flatten_state(state)
+    return unflatten_state(structure, tensors)
 
 
 @given(trees)
@@ -75,7 +75,7 @@ def test_tensors_whose_paths_read_alike_are_kept_apart() -> None:
 
 def test_the_models_tensors_keep_their_names() -> None:
     """So that `model.safetensors` is of use to others."""
-    _, tensors = take_apart({"model": dict(torch.nn.Sequential(torch.nn.Linear(1, 1)).state_dict())})
+    _, tensors = flatten_state({"model": dict(torch.nn.Sequential(torch.nn.Linear(1, 1)).state_dict())})
     assert set(tensors["model"]) == {"0.weight", "0.bias"}
 
 
@@ -90,7 +90,7 @@ def test_the_models_tensors_keep_their_names() -> None:
 )
 def test_what_only_pickle_could_keep_is_refused_by_name(state: dict[str, Any], complaint: str) -> None:
     with pytest.raises(TaskError, match=complaint):
-        take_apart(state)
+        flatten_state(state)
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_what_only_pickle_could_keep_is_refused_by_name(state: dict[str, Any], c
 )  # fmt: skip
 def test_a_malicious_structure_is_a_value_error(structure: bytes) -> None:
     with pytest.raises(ValueError):
-        put_together(structure, {})
+        unflatten_state(structure, {})
 
 
 def test_a_schedule_with_milestones_goes_on_behind_them() -> None:

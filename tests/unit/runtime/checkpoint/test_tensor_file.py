@@ -10,8 +10,8 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import Buffers
-from disttrain_runtime.checkpoint.tensor_file import NAMES, lay_out, parse
+from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES, lay_out, parse
 from disttrain_runtime.errors import TaskError
 
 pytestmark = pytest.mark.torch
@@ -19,14 +19,14 @@ pytestmark = pytest.mark.torch
 
 def file_of(tensors: dict[str, torch.Tensor]) -> bytes:
     return b"".join(
-        bytes(part) for part in Buffers().capture({"model": tensors}).finish().files["model.safetensors"].parts
+        bytes(part) for part in SnapshotBuffers().capture({"model": tensors}).finish().files["model.safetensors"].parts
     )
 
 
 def test_every_dtype_and_shape_reads_back_to_the_bit() -> None:
     tensors = {
         f"{name}.{shape}": torch.randint(0, 256, (*shape, dtype.itemsize), dtype=torch.uint8).view(dtype).squeeze(-1)
-        for dtype, name in NAMES.items() if dtype != torch.bool for shape in [(), (1,), (3, 5)]
+        for dtype, name in DTYPE_NAMES.items() if dtype != torch.bool for shape in [(), (1,), (3, 5)]
     }  # fmt: skip
     tensors |= {"flags": torch.tensor([True, False, True]), "none": torch.zeros(0, 4), "scalar": torch.tensor(1.5)}
     back = parse(file_of(tensors))

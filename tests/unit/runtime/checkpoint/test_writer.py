@@ -12,12 +12,18 @@ from typing import Any
 import pytest
 
 from disttrain_contract.paths import MANIFEST
-from disttrain_runtime.checkpoint.block import Block
-from disttrain_runtime.checkpoint.fence import Fence, Holder
-from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, RejectedError, Sampling, decode
-from disttrain_runtime.checkpoint.snapshot import File, Snapshot
-from disttrain_runtime.checkpoint.volume import Folder, Volume
-from disttrain_runtime.checkpoint.writer import Facts, explain, reason, retire, write
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.manifest import (
+    CheckpointMetadata,
+    Fingerprint,
+    ParameterShape,
+    RejectedError,
+    Sampling,
+    decode,
+)
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error, retire, write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 CHANGES = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")
@@ -28,21 +34,21 @@ class Crash(BaseException):
     """The power is gone: no handler runs that expects an Exception."""
 
 
-def facts(step: int) -> Facts:
-    return Facts(
+def metadata(step: int) -> CheckpointMetadata:
+    return CheckpointMetadata(
         job="mnist", step=step, world_size=1, epoch=0, position=0, sampling=Sampling(seed=0, randomness="r", samples=9, batch_size=1),
         fingerprint=Fingerprint(parameters=(ParameterShape("w", "float32", (1,)),), optimizer="o"),
     )  # fmt: skip
 
 
 def snapshot(step: int) -> Snapshot:
-    block = Block.make(100)
+    block = SharedMemory.make(100)
     block.map[:] = bytes([step]) * 100
-    return Snapshot({"structure.json": File(b"{}"), "model.safetensors": File(b"header", block)})
+    return Snapshot({"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)})
 
 
 def opened(job_dir: Path, incarnation: int = 1) -> tuple[Volume, Fence]:
-    volume, fence = Volume(job_dir), Fence(job_dir, Holder("uid", incarnation))
+    volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", incarnation))
     volume.create()
     fence.claim()
     return volume, fence
@@ -52,7 +58,7 @@ def newest_good(volume: Volume) -> int:
     """The newest step whose manifest and files are whole, by reading them."""
     for step in volume.steps():
         try:
-            with Folder(volume.path(step)) as folder:
+            with CheckpointReader(volume.path(step)) as folder:
                 manifest, _ = decode(folder.read(MANIFEST))
                 assert all(len(folder.read(e.name, size=e.bytes)) == e.bytes for e in manifest.files)
                 assert folder.read("model.safetensors") == b"header" + bytes([step]) * 100
@@ -64,7 +70,7 @@ def newest_good(volume: Volume) -> int:
 
 def test_a_commit_can_be_read_back(tmp_path: Path) -> None:
     volume, fence = opened(tmp_path / "mnist")
-    committed = write(volume, fence, snapshot(10), facts(10))
+    committed = write_checkpoint(volume, fence, snapshot(10), metadata(10))
     assert committed.path == tmp_path / "mnist" / "checkpoints" / "step-00000010"
     assert committed.bytes == sum(f.stat().st_size for f in committed.path.iterdir())
     assert newest_good(volume) == 10
@@ -94,11 +100,11 @@ def commits_of(
 ) -> tuple[Volume, Failing, bool]:
     """Commit step 1 in peace, then step 2 with a fault at the given change. True: the second write came to its end."""
     volume, fence = opened(tmp_path / f"job-{at}")
-    write(volume, fence, snapshot(1), facts(1))
+    write_checkpoint(volume, fence, snapshot(1), metadata(1))
     with monkeypatch.context() as patch:
         failing = Failing(patch, at, error)
         try:
-            write(volume, fence, snapshot(2), facts(2))
+            write_checkpoint(volume, fence, snapshot(2), metadata(2))
             retire(volume, fence, 2, (), keep=1)
         except (Crash, OSError):
             return volume, failing, False
@@ -114,7 +120,7 @@ def test_a_crash_at_any_change_to_the_disk_leaves_the_old_or_the_new_checkpoint(
         outcomes.append(newest_good(volume))
         successor, fence = opened(volume.job_dir, incarnation=2)
         successor.sweep()
-        write(successor, fence, snapshot(3), facts(3))
+        write_checkpoint(successor, fence, snapshot(3), metadata(3))
         assert newest_good(successor) == 3, f"after a crash at change {at} the next incarnation can commit"
         assert all(p.name.startswith("step-") for p in successor.checkpoints.iterdir())
         if failing.count < at:
@@ -152,7 +158,7 @@ def test_fsync_is_never_tried_a_second_time(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(os, "fsync", failing)
     with pytest.raises(OSError, match="Input/output"):
-        write(volume, fence, snapshot(2), facts(2))
+        write_checkpoint(volume, fence, snapshot(2), metadata(2))
     assert len(synced) == 1
     assert volume.steps() == ()
 
@@ -161,7 +167,7 @@ def test_a_fenced_incarnation_cannot_commit_and_cleans_up(tmp_path: Path) -> Non
     volume, old = opened(tmp_path / "mnist")
     opened(tmp_path / "mnist", incarnation=2)
     with pytest.raises(FencedError):
-        write(volume, old, snapshot(5), facts(5))
+        write_checkpoint(volume, old, snapshot(5), metadata(5))
     assert list(volume.checkpoints.iterdir()) == []
 
 
@@ -169,9 +175,9 @@ def test_what_stands_in_the_way_is_replaced(tmp_path: Path) -> None:
     volume, fence = opened(tmp_path / "mnist")
     volume.path(5).mkdir()
     (volume.path(5) / "half").write_bytes(b"x")
-    write(volume, fence, snapshot(5), facts(5))
+    write_checkpoint(volume, fence, snapshot(5), metadata(5))
     volume.path(6).symlink_to("/etc")
-    write(volume, fence, snapshot(6), facts(6))
+    write_checkpoint(volume, fence, snapshot(6), metadata(6))
     assert newest_good(volume) == 6
     assert Path("/etc/passwd").exists()
 
@@ -181,7 +187,7 @@ def test_retention_runs_after_the_commit_and_forgives_what_cannot_be_deleted(
 ) -> None:
     volume, fence = opened(tmp_path / "mnist")
     for step in (1, 2, 3, 4):
-        write(volume, fence, snapshot(step), facts(step))
+        write_checkpoint(volume, fence, snapshot(step), metadata(step))
     monkeypatch.setattr(os, "rename", lambda *_a, **_k: (_ for _ in ()).throw(OSError(errno.EIO, "Input/output error")))
     retire(volume, fence, 4, (), keep=2)
     assert volume.steps() == (4, 3, 2, 1)
@@ -195,9 +201,9 @@ def test_an_overtaken_writer_cleans_nothing_up(tmp_path: Path) -> None:
     went on from an older one: the only ones that are good now are those that the old writer thinks it may delete."""
     volume, old = opened(tmp_path / "mnist")
     for step in (10, 30):
-        write(volume, old, snapshot(step), facts(step))
+        write_checkpoint(volume, old, snapshot(step), metadata(step))
     successor, new = opened(tmp_path / "mnist", incarnation=2)
-    write(successor, new, snapshot(20), facts(20))
+    write_checkpoint(successor, new, snapshot(20), metadata(20))
     retire(volume, old, 30, (), keep=1)
     assert volume.steps() == (30, 20, 10)
     retire(successor, new, 20, {30}, keep=1)
@@ -211,7 +217,7 @@ def test_a_clean_up_that_has_begun_is_over_for_whoever_reads_next(
     for gigabytes to be deleted either."""
     volume, fence = opened(tmp_path / "mnist")
     for step in (10, 20, 30):
-        write(volume, fence, snapshot(step), facts(step))
+        write_checkpoint(volume, fence, snapshot(step), metadata(step))
     seen: list[tuple[int, ...]] = []
     real = shutil.rmtree
 
@@ -240,5 +246,5 @@ def test_a_clean_up_that_has_begun_is_over_for_whoever_reads_next(
 )
 def test_each_error_has_a_reason_and_a_remedy(tmp_path: Path, number: int, name: str, advice: str) -> None:
     error = OSError(number, os.strerror(number))
-    assert reason(error) == name
-    assert advice in explain(error, Volume(tmp_path))
+    assert classify_os_error(error) == name
+    assert advice in describe_os_error(error, Volume(tmp_path))

@@ -13,19 +13,18 @@ import pytest
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import writer_main, writer_process
-from disttrain_runtime.checkpoint.block import Block
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode
 from disttrain_runtime.checkpoint.opening import open_volume
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
-from disttrain_runtime.checkpoint.sharded import Joint, name_of
-from disttrain_runtime.checkpoint.snapshot import File, Snapshot
-from disttrain_runtime.checkpoint.volume import Folder, Volume
-from disttrain_runtime.checkpoint.writer import finish_others, write
+from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, write_checkpoint
 from disttrain_runtime.checkpoint.writer_main import attempt
 from disttrain_runtime.checkpoint.writer_process import WriterDiedError, WriterProcess
-from support.checkpoints import Shelf
-from support.faulty_writer import Plan
+from support.checkpoints import CheckpointDir
+from support.faulty_writer import WriterFault
 
 TEXTS = {1: {"structure.json": b"{}"}, 2: {"structure_0.json": b"{}", "structure_1.json": b"{}"}}
 DATA = {1: ("model.safetensors",), 2: ("part_0.safetensors", "part_1.safetensors")}
@@ -38,12 +37,12 @@ FEWEST_OF_PARTS = 12
 
 def request_of(job_dir: Path, step: int, incarnation: int) -> SaveRequest:
     """What the leader of that incarnation asks, once it has claimed the volume."""
-    volume, fence = Volume(job_dir), Fence(job_dir, Holder("uid", incarnation))
+    volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", incarnation))
     volume.create()
     fence.claim()
-    block = Block.make(1000)
+    block = SharedMemory.make(1000)
     block.map[:] = bytes([step]) * 1000
-    files = {"structure.json": File(b"{}"), "model.safetensors": File(b"header", block)}
+    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)}
     return SaveRequest(
         job_dir=job_dir,
         holder=fence.holder,
@@ -51,7 +50,7 @@ def request_of(job_dir: Path, step: int, incarnation: int) -> SaveRequest:
         keep=1,
         rejected=(),
         began=time.monotonic(),
-        facts=Shelf(volume, fence).facts(step),
+        metadata=CheckpointDir(volume, fence).metadata(step),
         snapshot=Snapshot(files),
     )
 
@@ -95,7 +94,7 @@ def good(volume: Volume) -> list[int]:
     found = []
     for step in volume.steps():
         try:
-            with Folder(volume.path(step)) as folder:
+            with CheckpointReader(volume.path(step)) as folder:
                 manifest, _ = decode(folder.read("manifest.json"))
                 contents = {e.name: folder.read(e.name, size=e.bytes) for e in manifest.files}
         except RejectedError:
@@ -117,9 +116,9 @@ def test_a_writer_may_die_at_any_call_of_a_commit(tmp_path: Path, monkeypatch: p
     for at in range(1, 200):
         job_dir = tmp_path / f"job-{at}"
         first = request_of(job_dir, 1, incarnation=1)
-        write(Volume(job_dir), first.fence, first.snapshot, first.facts)
+        write_checkpoint(Volume(job_dir), first.fence, first.snapshot, first.metadata)
         with monkeypatch.context() as patch:
-            patch.setattr(writer_process, "PROGRAM", Plan(at=at, fault=fault).program())
+            patch.setattr(writer_process, "PROGRAM", WriterFault(at=at, fault=fault).program())
             through = save(job_dir, 2, incarnation=2) is not None
         volume = Volume(job_dir)
         torn = set(volume.steps()) - set(good(volume))
@@ -139,8 +138,8 @@ def test_a_writer_may_die_at_any_call_of_a_commit(tmp_path: Path, monkeypatch: p
 
 def part_of(request: SaveRequest, name: str, part: int) -> SaveRequest:
     """What one of two ranks asks for the same step."""
-    files = {"structure.json": File(b"{}"), DATA[2][part]: request.snapshot.files["model.safetensors"]}
-    return replace(request, joint=Joint(name, part), snapshot=Snapshot(files))
+    files = {"structure.json": SnapshotFile(b"{}"), DATA[2][part]: request.snapshot.files["model.safetensors"]}
+    return replace(request, sharded=ShardedTarget(name, part), snapshot=Snapshot(files))
 
 
 @pytest.mark.more
@@ -153,19 +152,23 @@ def test_a_writer_may_die_at_any_call_of_a_checkpoint_in_parts(
     that commits has died: who takes the volume over finishes it."""
     outcomes = []
     for at in range(1, 200):
-        job_dir, name = tmp_path / f"job-{at}", name_of(2, at, parts=2)
+        job_dir, name = tmp_path / f"job-{at}", make_draft_name(2, at, parts=2)
         first = request_of(job_dir, 1, incarnation=1)
-        write(Volume(job_dir), first.fence, first.snapshot, first.facts)
+        write_checkpoint(Volume(job_dir), first.fence, first.snapshot, first.metadata)
         request = request_of(job_dir, 2, incarnation=2)
         parts = [part_of(request, name, part) for part in (0, 1)]
-        last = parts.pop() if who == "writes a part" else replace(request, joint=Joint(name), snapshot=Snapshot({}))
+        last = (
+            parts.pop()
+            if who == "writes a part"
+            else replace(request, sharded=ShardedTarget(name), snapshot=Snapshot({}))
+        )
         for part in parts:
             assert isinstance(attempt(part, sweep=False), Checkpoint)
         with monkeypatch.context() as patch:
-            patch.setattr(writer_process, "PROGRAM", Plan(at=at, fault=fault).program())
+            patch.setattr(writer_process, "PROGRAM", WriterFault(at=at, fault=fault).program())
             through = ask(last) is not None
-        volume, fence = open_volume(job_dir, Holder("uid", 3))
-        finish_others(volume, fence)
+        volume, fence = open_volume(job_dir, FenceHolder("uid", 3))
+        commit_orphaned_drafts(volume, fence)
         torn = set(volume.steps()) - set(good(volume))
         assert torn <= ({1} if fault == "power" and 2 in good(volume) else set()), f"torn at call {at}: {torn}"
         outcomes.append(max(good(volume)))
@@ -189,9 +192,9 @@ def test_a_step_that_is_saved_again_is_never_without_a_checkpoint(
         job_dir = tmp_path / f"job-{at}"
         assert isinstance(attempt(request_of(job_dir, 1, incarnation=1), sweep=True), Checkpoint)
         with monkeypatch.context() as patch:
-            patch.setattr(writer_process, "PROGRAM", Plan(at=at, fault=fault).program())
+            patch.setattr(writer_process, "PROGRAM", WriterFault(at=at, fault=fault).program())
             through = isinstance(save(job_dir, 1, incarnation=2), Checkpoint)
-        volume, _ = open_volume(job_dir, Holder("uid", 3))
+        volume, _ = open_volume(job_dir, FenceHolder("uid", 3))
         assert good(volume) == [1], f"after call {at}: {[p.name for p in volume.checkpoints.iterdir()]}"
         assert isinstance(attempt(request_of(job_dir, 1, incarnation=4), sweep=True), Checkpoint), f"after call {at}"
         assert [path.name for path in volume.checkpoints.iterdir()] == ["step-00000001"], f"after call {at}"
@@ -203,7 +206,7 @@ def test_a_step_that_is_saved_again_is_never_without_a_checkpoint(
 def test_an_error_ends_the_save_and_not_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     process = WriterProcess()
     with monkeypatch.context() as patch:
-        patch.setattr(writer_process, "PROGRAM", Plan(at=8, fault=str(errno.EIO)).program())
+        patch.setattr(writer_process, "PROGRAM", WriterFault(at=8, fault=str(errno.EIO)).program())
         process.ask(request_of(tmp_path, 1, incarnation=1))
     pid, problem = process.pid, process.answer()
     assert isinstance(problem, CheckpointProblem)

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_runtime.distributed import abort as connections
-from disttrain_runtime.distributed.abort import Connections
+from disttrain_runtime.distributed.abort import GroupSockets
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -45,7 +45,7 @@ def between_look_and_cut(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], 
 
 
 def test_what_was_open_before_stays_and_what_came_after_is_cut(before: Pair) -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     with one, other:
         group.cut()
@@ -59,7 +59,7 @@ def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytes
     timers: list[threading.Timer] = []
     monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
-        group = Connections()
+        group = GroupSockets()
         with server.accept()[0] as ours:
             group.cut()
             assert ours.recv(1) == b"", "our own wait ends at once"
@@ -79,7 +79,7 @@ def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
     kind: type, call: str, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as peer:
-        group = Connections()
+        group = GroupSockets()
         with server.accept()[0]:
             monkeypatch.setattr(kind, call, Mock(side_effect=error))
             group.cut()
@@ -87,7 +87,7 @@ def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
 
 
 def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     with one, other:
         assert not group.lost()
@@ -100,7 +100,7 @@ def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
 
 
 def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     group.settle()
     database, server = joined()
@@ -115,7 +115,7 @@ def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The fence of the checkpoints, taken by the thread that writes metrics: rank 0 waited for it for ever, for itself."""
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     locked = os.open(tmp_path / "fence.lock", os.O_RDWR | os.O_CREAT)
     fcntl.flock(locked, fcntl.LOCK_EX)
@@ -132,7 +132,7 @@ def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
 def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
     before: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     with one, other:
         between_look_and_cut(monkeypatch, lambda: os.dup2(before[0].fileno(), one.fileno()))
@@ -143,7 +143,7 @@ def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
 
 def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> None:
     """A group that is whole may still finish its step, or its last save."""
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     with one, other:
         assert not group.at_rest(), "one look says nothing"
@@ -156,7 +156,7 @@ def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> Non
 
 
 def test_what_is_not_the_groups_may_move_while_it_rests() -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     group.settle()
     writer, answer = joined()
@@ -167,7 +167,7 @@ def test_what_is_not_the_groups_may_move_while_it_rests() -> None:
 
 
 def test_connections_that_never_rest_are_cut_all_the_same() -> None:
-    group = Connections()
+    group = GroupSockets()
     one, other = joined()
     with one, other:
         looks = [bool(one.send(b"x")) and group.at_rest() for _ in range(connections._LOOKS + 1)]

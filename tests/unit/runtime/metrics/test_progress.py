@@ -14,7 +14,7 @@ from disttrain_runtime.trainer.data import Batch
 def test_an_evaluation_does_not_make_training_look_slow() -> None:
     now = 0.0
     meter = Meter(torch.device("cpu"), lambda: now)
-    batch = cast(Batch, SimpleNamespace(own=32.0, share=SimpleNamespace(total=64)))
+    batch = cast(Batch, SimpleNamespace(loss_weight=32.0, share=SimpleNamespace(global_batch_size=64)))
     meter.add(torch.tensor(1.0), batch)
     now = 1.0
     with meter.paused():

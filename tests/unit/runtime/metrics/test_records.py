@@ -13,19 +13,19 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.paths import METRICS
-from disttrain_runtime.checkpoint.fence import Fence, Holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.metrics import history
 from disttrain_runtime.metrics.history import decode
 from disttrain_runtime.metrics.records import Records
-from disttrain_runtime.system import background_writer as scribe
+from disttrain_runtime.system import background_writer
 
 pytestmark = pytest.mark.torch
 
 
 @pytest.fixture(autouse=True)
 def a_disk_has_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scribe, "PATIENCE_SECONDS", 60.0)
+    monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
 
 
 def leading(job_dir: Path, fence: Fence) -> Records:
@@ -37,11 +37,11 @@ def leading(job_dir: Path, fence: Fence) -> Records:
 
 
 def test_a_rank_that_led_writes_nothing_of_what_still_waits_once_another_one_leads(tmp_path: Path) -> None:
-    old, new = Fence(tmp_path, Holder("uid", 1)), Fence(tmp_path, Holder("uid", 2))
+    old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     old.claim()
     led, leads, gate = Records(EvaluationConfig(), print), Records(EvaluationConfig(), print), threading.Event()
     led.take_up(tmp_path, old, 0)
-    led._scribe.do(gate.wait)  # a disk that takes its time
+    led._writer.submit(gate.wait)  # a disk that takes its time
     led.training(1, 0, 0.5, {})
     led.follow(1)
     new.claim()
@@ -49,14 +49,14 @@ def test_a_rank_that_led_writes_nothing_of_what_still_waits_once_another_one_lea
     gate.set()
     assert led.sync(), "it is no failure of this rank's"
     assert not (tmp_path / METRICS).exists()
-    again = Fence(tmp_path, Holder("uid", 3))
+    again = Fence(tmp_path, FenceHolder("uid", 3))
     again.claim()
     led.take_up(tmp_path, again, 1)
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1], "it leads again, and remembers"
 
 
 def test_a_rank_that_leads_hears_that_its_write_was_refused(tmp_path: Path) -> None:
-    old, new = Fence(tmp_path, Holder("uid", 1)), Fence(tmp_path, Holder("uid", 2))
+    old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     led = leading(tmp_path, old)
     new.claim()
     led.training(1, 0, 0.5, {})
@@ -67,13 +67,13 @@ def test_a_rank_that_leads_hears_that_its_write_was_refused(tmp_path: Path) -> N
 def until_refused(records: Records) -> None:
     """The thread has tried."""
     end = time.monotonic() + 60
-    while records._scribe._error is None:
+    while records._writer._error is None:
         assert time.monotonic() < end
         time.sleep(0.005)
 
 
 def test_a_refusal_that_was_heard_before_it_followed_is_not_held_against_it_when_it_leads_again(tmp_path: Path) -> None:
-    old, new, again = (Fence(tmp_path, Holder("uid", n)) for n in (1, 2, 3))
+    old, new, again = (Fence(tmp_path, FenceHolder("uid", n)) for n in (1, 2, 3))
     led = leading(tmp_path, old)
     new.claim()
     led.training(1, 0, 0.5, {})
@@ -85,7 +85,7 @@ def test_a_refusal_that_was_heard_before_it_followed_is_not_held_against_it_when
 
 def test_a_leader_that_begins_again_from_the_volume_is_not_refused_by_its_own_new_claim(tmp_path: Path) -> None:
     """A line that waited was written under the claim before."""
-    before, again = Fence(tmp_path, Holder("uid", 1)), Fence(tmp_path, Holder("uid", 2))
+    before, again = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     leads = leading(tmp_path, before)
     again.claim()
     leads.training(1, 0, 0.5, {})
@@ -97,7 +97,7 @@ def test_a_leader_that_begins_again_from_the_volume_is_not_refused_by_its_own_ne
 
 def test_a_leader_that_goes_on_writes_what_the_disk_has_lost(tmp_path: Path) -> None:
     """Half a line and what was glued to it, by a disk that was full for a while."""
-    fence = Fence(tmp_path, Holder("uid", 1))
+    fence = Fence(tmp_path, FenceHolder("uid", 1))
     leads = leading(tmp_path, fence)
     for step in (1, 2, 3):
         leads.training(step, 0, 1 / step, {})
@@ -114,13 +114,13 @@ def test_a_leader_that_goes_on_writes_what_the_disk_has_lost(tmp_path: Path) -> 
 def test_a_leader_does_not_wait_for_a_claim_that_hangs_and_has_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scribe, "PATIENCE_SECONDS", 0.1)
-    fence = Fence(tmp_path, Holder("uid", 1))
+    monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 0.1)
+    fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
     leads = Records(EvaluationConfig(), print)
-    with fence.held():
-        leads.take_up(tmp_path, fence.renewed(Holder("uid", 2)), 0)
-    monkeypatch.setattr(scribe, "PATIENCE_SECONDS", 60.0)
+    with fence.locked():
+        leads.take_up(tmp_path, fence.with_holder(FenceHolder("uid", 2)), 0)
+    monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
     leads.take_up(tmp_path, fence, 0)
     leads.training(1, 0, 0.5, {})
     assert leads.sync() and (tmp_path / METRICS).exists(), "it answers again"
@@ -130,7 +130,7 @@ def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may fail once, and not the next time."""
-    fence = Fence(tmp_path, Holder("uid", 1))
+    fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
     before = Records(EvaluationConfig(metric="accuracy", mode="max"), print)
     before.take_up(tmp_path, fence, 0)
@@ -151,7 +151,7 @@ def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
 def test_a_board_that_cannot_be_made_costs_its_pictures_and_not_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fence = Fence(tmp_path, Holder("uid", 1))
+    fence = Fence(tmp_path, FenceHolder("uid", 1))
     leads = leading(tmp_path, fence)
 
     def full(*_: object) -> None:

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.torch
 def measures(*told: dict[str, float], **strategy: Any) -> Measures:
     """Of a strategy that says this, one after the other."""
     answers = iter(told)
-    group = SimpleNamespace(total=lambda values: values)
-    made = {"metrics": lambda: next(answers), "learning_rate": 0.1, "tells_loss": True, "group": group, **strategy}
+    group = SimpleNamespace(sum_floats=lambda values: values)
+    made = {"metrics": lambda: next(answers), "learning_rate": 0.1, "reports_loss": True, "group": group, **strategy}
     return Measures(cast(Any, SimpleNamespace(**made)))
 
 
@@ -32,7 +32,7 @@ def test_what_was_counted_since_the_last_question_stands_until_there_is_more() -
 
 def test_what_does_not_exist_is_not_said() -> None:
     assert measures({}, learning_rate=None).of_step() == (None, {}), "nobody has made the step"
-    secret = measures({"epsilon": 0.5}, tells_loss=False)
+    secret = measures({"epsilon": 0.5}, reports_loss=False)
     secret.loss = (cast(Any, 3.0), 4)
     assert secret.of_step() == (None, {"lr": 0.1, "epsilon": 0.5})
 

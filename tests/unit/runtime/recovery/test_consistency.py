@@ -10,19 +10,19 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_contract.messages import STILL_STEPS
-from disttrain_runtime.errors import NonFiniteError, judge
-from disttrain_runtime.recovery.consistency import Guard, inspect, minority, require_finite
+from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
+from disttrain_runtime.errors import NonFiniteError, classify_failure
+from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors, minority, require_finite
 
 pytestmark = pytest.mark.torch
 
 
 def digest(tensors: list[torch.Tensor]) -> int:
-    return inspect(tensors)[0]
+    return digest_tensors(tensors)[0]
 
 
 def finite(tensors: list[torch.Tensor]) -> bool:
-    return inspect(tensors)[1]
+    return digest_tensors(tensors)[1]
 
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8, torch.complex64)
@@ -83,7 +83,7 @@ def test_a_loss_that_is_no_number_has_a_class_a_step_and_advice() -> None:
     require_finite(torch.tensor(0.5), 41, 1)
     with pytest.raises(NonFiniteError, match="the loss of rank 1 is nan in step 41: lower the learning rate") as caught:
         require_finite(torch.tensor(math.nan), 41, 1)
-    assert judge(caught.value).failure_class == "NonFinite"
+    assert classify_failure(caught.value).failure_class == "NonFinite"
 
 
 class Alone:
@@ -91,7 +91,7 @@ class Alone:
 
     rank, world_size = 0, 1
 
-    def agree(self, wishes: list[int]) -> list[int]:
+    def all_reduce_max(self, wishes: list[int]) -> list[int]:
         return wishes
 
 
@@ -100,10 +100,15 @@ def test_weights_that_stand_still_for_long_are_noticed_and_the_first_bit_ends_th
     """Also where each rank has a part of them."""
     weights = [torch.ones(3)]
     sources = (lambda: (), lambda: weights) if cut else (lambda: weights,)
-    guard = Guard(Alone(), *sources[:1], lambda: 0.0, *sources[1:])  # type: ignore[arg-type]
-    for step, since in ((10, None), (9 + STILL_STEPS, None), (10 + STILL_STEPS, 10), (500, 10)):
+    guard = ConsistencyCheck(Alone(), *sources[:1], lambda: 0.0, *sources[1:])  # type: ignore[arg-type]
+    for step, since in (
+        (10, None),
+        (9 + UNCHANGED_STEPS_THRESHOLD, None),
+        (10 + UNCHANGED_STEPS_THRESHOLD, 10),
+        (500, 10),
+    ):
         guard.check(step)
-        assert (guard.still_since, guard.changes) == (since, False)
+        assert (guard.unchanged_since, guard.parameters_changed) == (since, False)
     weights[0][0] += 1e-6
     guard.check(501)
-    assert guard.still_since is None and guard.changes
+    assert guard.unchanged_since is None and guard.parameters_changed

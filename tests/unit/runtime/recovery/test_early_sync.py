@@ -13,16 +13,22 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.env import RunConfig
-from disttrain_runtime.config import Identity, Place, WorkerConfig
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.coordinator import EARLY_SECONDS, MOST_SILENT, SILENT_SECONDS, Wishes, silent_steps
-from disttrain_runtime.recovery.heartbeat import Pulse
+from disttrain_runtime.recovery.coordinator import (
+    EARLY_SECONDS,
+    MAX_SKIPPED_STEPS,
+    PARTITION_SECONDS,
+    ControlFlags,
+    silent_steps,
+)
+from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loop import Training
-from support.scenarios.strategies import smooth
+from support.scenarios.strategies import build_deterministic_task
 
 pytestmark = pytest.mark.torch
 
@@ -42,9 +48,9 @@ class Far(Group):
 
     world: World
 
-    def start_agree(self, wishes: Sequence[int]) -> Callable[[], list[int]]:
-        answer = Group.start_agree(self, wishes)
-        if len(wishes) == len(Wishes().row()):  # what is done behind a step, and no other question
+    def all_reduce_max_async(self, wishes: Sequence[int]) -> Callable[[], list[int]]:
+        answer = Group.all_reduce_max_async(self, wishes)
+        if len(wishes) == len(ControlFlags().row()):  # what is done behind a step, and no other question
             self.world.told.append("asks")
 
         def wait() -> list[int]:
@@ -56,9 +62,9 @@ class Far(Group):
 
 def course(world: World, steps: int = 3) -> list[str]:
     """Steps and questions, in order."""
-    place = Place(rank=0, world_size=1, local_rank=0)
-    config = WorkerConfig(place=place, identity=Identity(), run=RunConfig(entrypoint="story"))
-    task, device = smooth(steps=steps), torch.device("cpu")
+    place = RankInfo(rank=0, world_size=1, local_rank=0)
+    config = WorkerConfig(rank_info=place, identity=JobIdentity(), run=RunConfig(entrypoint="story"))
+    task, device = build_deterministic_task(steps=steps), torch.device("cpu")
     strategy = make_strategy(config.run.strategy, task, device)
     inner = strategy.step
 
@@ -69,9 +75,9 @@ def course(world: World, steps: int = 3) -> list[str]:
 
     strategy.step = step  # type: ignore[method-assign]
     quiet = Reporter(None, lambda text: None, lambda: world.now)
-    training = Training(config, task, strategy, quiet, lambda: world.now, Pulse.from_env({}))
-    training.rehearse()
-    with alone():
+    training = Training(config, task, strategy, quiet, lambda: world.now, Heartbeat.from_env({}))
+    training.warm_up()
+    with single_rank_group():
         group = Far(0, 1, device)
         object.__setattr__(group, "world", world)
         assert training.run(group, config.identity)
@@ -100,13 +106,13 @@ def test_steps_of_milliseconds_ask_only_now_and_then_and_always_behind_the_last(
 @pytest.mark.parametrize(
     ("step_seconds", "until_due", "silent"),
     [
-        (0.001, None, MOST_SILENT),
+        (0.001, None, MAX_SKIPPED_STEPS),
         (0.001, 3, 2),
         (0.001, 1, 0),
         (0.06, None, 3),
-        (SILENT_SECONDS, None, 0),
+        (PARTITION_SECONDS, None, 0),
         (60.0, None, 0),
-        (0.0, None, MOST_SILENT),
+        (0.0, None, MAX_SKIPPED_STEPS),
     ],
 )
 def test_nobody_is_silent_for_long_nor_over_a_step_that_is_due(

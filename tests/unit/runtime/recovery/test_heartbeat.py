@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from disttrain_contract.env import PULSE
+from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.watchdog.heartbeat_page import Board
-from disttrain_runtime.recovery.heartbeat import PAGE, RING, Pulse, read
+from disttrain_runtime.recovery.heartbeat import PAGE, RING, Heartbeat, read
 
-STEP = (Phase.SYNCHRONISING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING)
+STEP = (Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING)
 
 
 class Life:
@@ -18,7 +18,7 @@ class Life:
     def __init__(self) -> None:
         self.now = 100.0
         self.page = bytearray(PAGE)
-        self.pulse = Pulse(self.page, lambda: self.now)
+        self.pulse = Heartbeat(self.page, lambda: self.now)
         self.pulse.enter(Phase.LOADING, 500)
 
     def step(self, seconds: float, evaluation: float = 0.0) -> None:
@@ -26,7 +26,7 @@ class Life:
         for phase in STEP:
             self.pulse.enter(phase)
             self.now += seconds / len(STEP)
-        self.pulse.enter(Phase.AGREEING, done)
+        self.pulse.enter(Phase.COORDINATING, done)
         if evaluation:
             self.pulse.enter(Phase.EVALUATING)
             self.now += evaluation
@@ -79,18 +79,18 @@ def test_own_time_is_what_is_spent_without_waiting_for_others() -> None:
     life = Life()
     for _ in range(10):
         life.step(4.0)  # one second in each phase; two of them are its own
-    assert life.pulse.own_seconds() == pytest.approx(2.0)
-    assert life.pulse.own_seconds() == 0.0
+    assert life.pulse.pop_mean_compute_seconds() == pytest.approx(2.0)
+    assert life.pulse.pop_mean_compute_seconds() == 0.0
     life.step(8.0)
-    assert life.pulse.own_seconds() == pytest.approx(4.0)
+    assert life.pulse.pop_mean_compute_seconds() == pytest.approx(4.0)
 
 
 def test_where_forward_passes_wait_for_others_what_is_left_of_a_step_tells_nothing() -> None:
     life = Life()
-    for phase in (Phase.SYNCHRONISING, Phase.BACKWARD, Phase.UPDATING, Phase.LOADING) * 5:
+    for phase in (Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.UPDATING, Phase.LOADING) * 5:
         life.now += 1.0
         life.pulse.enter(phase)
-    assert life.pulse.own_seconds() == 0.0
+    assert life.pulse.pop_mean_compute_seconds() == 0.0
 
 
 def test_a_page_that_nobody_has_written_to_or_somebody_else_says_nothing() -> None:
@@ -102,7 +102,7 @@ def test_a_page_that_nobody_has_written_to_or_somebody_else_says_nothing() -> No
 def test_rank_and_agent_share_the_page_by_its_path() -> None:
     board = Board()
     assert board.beat() is None
-    pulse = Pulse.from_env({PULSE: board.path})
+    pulse = Heartbeat.from_env({HEARTBEAT_FILE: board.path})
     pulse.enter(Phase.BACKWARD, 7)
     beat = board.beat()
     assert beat is not None and (beat.step, beat.phase, board.writes_stacks) == (7, Phase.BACKWARD, True)
@@ -111,5 +111,5 @@ def test_rank_and_agent_share_the_page_by_its_path() -> None:
 
 
 def test_without_an_agent_or_its_page_a_rank_trains_all_the_same() -> None:
-    for env in ({}, {PULSE: "/proc/1/fd/no-such-file"}):
-        Pulse.from_env(env).enter(Phase.FORWARD, 1)
+    for env in ({}, {HEARTBEAT_FILE: "/proc/1/fd/no-such-file"}):
+        Heartbeat.from_env(env).enter(Phase.FORWARD, 1)

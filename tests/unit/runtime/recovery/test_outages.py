@@ -18,8 +18,8 @@ import urllib3
 from s3fs.errors import translate_boto_error
 from torch._utils import ExceptionWrapper
 
-from disttrain_runtime.errors import judge
-from disttrain_runtime.recovery.outages import is_read_only_by_choice
+from disttrain_runtime.errors import classify_failure
+from disttrain_runtime.recovery.outages import is_read_only_mount_error
 
 URL = "https://data.example.com/shard-500.tar"
 
@@ -81,17 +81,17 @@ OWN: dict[str, Exception] = {
 
 @pytest.mark.parametrize("error", AWAY.values(), ids=AWAY.keys())
 def test_what_is_away_is_no_bug(error: Exception) -> None:
-    assert judge(error).failure_class == "Outage"
+    assert classify_failure(error).failure_class == "Outage"
 
 
 @pytest.mark.parametrize("error", OWN.values(), ids=OWN.keys())
 def test_what_will_fail_again_is_the_programs_own(error: Exception) -> None:
-    assert judge(error).failure_class == "CodeError"
+    assert classify_failure(error).failure_class == "CodeError"
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.ENOSPC])
 def test_a_disk_or_a_mount_is_storage(number: int) -> None:
-    assert judge(OSError(number, os.strerror(number))).failure_class == "Storage"
+    assert classify_failure(OSError(number, os.strerror(number))).failure_class == "Storage"
 
 
 def raises(error: Exception) -> Callable[[], None]:
@@ -117,7 +117,7 @@ def test_it_is_told_through_what_a_loader_makes_of_it(error: Exception, failure_
         passed_on = ExceptionWrapper(where="in DataLoader worker process 0")
     with pytest.raises(Exception, match="DataLoader worker") as caught:
         passed_on.reraise()
-    assert judge(caught.value).failure_class == failure_class
+    assert classify_failure(caught.value).failure_class == failure_class
 
 
 MOUNTS = """30 1 0:40 / / ro,relatime - overlay overlay rw
@@ -130,4 +130,4 @@ def test_where_a_program_may_not_write_is_told_from_a_disk_that_has_failed(tmp_p
     (tmp_path / "mounts").write_text(MOUNTS)
     for path, chosen in {"/workspace/runs": True, "/data/x.lock": True, "/checkpoints/mnist/x": False}.items():
         line = f"OSError: [Errno 30] Read-only file system: '{path}'"
-        assert is_read_only_by_choice(line, tmp_path / "mounts") is chosen, path
+        assert is_read_only_mount_error(line, tmp_path / "mounts") is chosen, path

@@ -15,17 +15,26 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.errors import TransferError, is_victim
-from disttrain_runtime.recovery.state_transfer import CHUNK, LONG, NOTHING, Sharing, cut, give, share, take
+from disttrain_runtime.errors import TransferError, is_peer_failure
+from disttrain_runtime.recovery.state_transfer import (
+    CHUNK,
+    LONG,
+    NO_STATE,
+    TransferPlan,
+    cut,
+    recv_state,
+    send_state,
+    share,
+)
 
 pytestmark = pytest.mark.torch
 
 
 def test_the_newest_state_goes_to_those_who_have_none_or_are_behind() -> None:
-    assert share([7, NOTHING, 7, 6]) == Sharing(7, {1: 0, 3: 2}), "two holders share the work"
-    assert share([0, NOTHING]) == Sharing(0, {1: 0}), "an untrained state is a state, too"
-    assert share([5, 5]) == Sharing(5, {})
-    assert share([NOTHING, NOTHING]) is None
+    assert share([7, NO_STATE, 7, 6]) == TransferPlan(7, {1: 0, 3: 2}), "two holders share the work"
+    assert share([0, NO_STATE]) == TransferPlan(0, {1: 0}), "an untrained state is a state, too"
+    assert share([5, 5]) == TransferPlan(5, {})
+    assert share([NO_STATE, NO_STATE]) is None
 
 
 @given(st.lists(st.integers(0, 50), max_size=12), st.integers(1, 17), st.integers(1, 60))
@@ -89,10 +98,10 @@ STATE = {
 def carried(
     wire: Wire, given: Callable[[], None] = lambda: None, taken: Callable[[], None] = lambda: None
 ) -> dict[str, Any]:
-    giver = threading.Thread(target=give, args=(STATE, wire, 1, given))
+    giver = threading.Thread(target=send_state, args=(STATE, wire, 1, given))
     giver.start()
     try:
-        return take(wire, 0, taken)  # type: ignore[arg-type]
+        return recv_state(wire, 0, taken)  # type: ignore[arg-type]
     finally:
         giver.join(20)
 
@@ -116,4 +125,4 @@ def test_each_chunk_is_a_sign_of_life_on_both_ends() -> None:
 def test_a_bit_that_flips_on_the_way_is_noticed_and_is_nobodys_fault() -> None:
     with pytest.raises(TransferError, match="digests differ") as caught:
         carried(Wire(damage=True))
-    assert is_victim(caught.value), "the group forms anew and tries again"
+    assert is_peer_failure(caught.value), "the group forms anew and tries again"

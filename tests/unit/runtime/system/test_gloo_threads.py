@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from disttrain_runtime.system.gloo_threads import patient_threads
+from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 pytestmark = pytest.mark.skipif(os.sched_getscheduler(0) != os.SCHED_OTHER, reason="run under a policy that would stay")
 
@@ -18,7 +18,7 @@ def policy_of_a_new_thread() -> int:
 
 
 def test_threads_started_inside_are_patient_and_no_others_also_if_the_group_never_forms() -> None:
-    with pytest.raises(TimeoutError), patient_threads():
+    with pytest.raises(TimeoutError), batch_scheduled_threads():
         assert policy_of_a_new_thread() == os.SCHED_BATCH
         raise TimeoutError
     assert policy_of_a_new_thread() == os.SCHED_OTHER
@@ -27,7 +27,7 @@ def test_threads_started_inside_are_patient_and_no_others_also_if_the_group_neve
 def test_a_policy_that_somebody_has_chosen_stays() -> None:
     def idle() -> tuple[int, int]:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        with patient_threads():
+        with batch_scheduled_threads():
             inside = os.sched_getscheduler(0)
         return inside, os.sched_getscheduler(0)
 
@@ -40,5 +40,5 @@ def test_a_sandbox_may_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
         raise PermissionError
 
     monkeypatch.setattr(os, "sched_setscheduler", refuse)
-    with patient_threads():
+    with batch_scheduled_threads():
         assert policy_of_a_new_thread() == os.SCHED_OTHER

@@ -18,7 +18,7 @@ from typing_extensions import override
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import to_device, training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder, Share
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
 pytestmark = pytest.mark.torch
 
@@ -46,8 +46,8 @@ def task(**changes: Any) -> Task:
 ORDER = SampleOrder(seed=3, samples=10, batch_size=4)
 
 
-def shares(steps: range, rank: int, world: int) -> list[Share]:
-    return [ORDER.share(step, rank, world) for step in steps]
+def shares(steps: range, rank: int, world: int) -> list[BatchSlice]:
+    return [ORDER.batch_slice(step, rank, world) for step in steps]
 
 
 def test_a_step_fetched_again_is_the_same_to_the_last_bit() -> None:
@@ -60,7 +60,7 @@ def test_a_step_fetched_again_is_the_same_to_the_last_bit() -> None:
 
 def test_ranks_draw_different_noise_for_the_same_sample() -> None:
     one, two = (next(iter(training_batches(task(), ORDER, shares(range(2, 3), rank, 3), CPU))) for rank in (0, 2))
-    assert two.share.own == 0, "two samples for three ranks: the third fetches a stand-in"
+    assert two.share.num_samples == 0, "two samples for three ranks: the third fetches a stand-in"
     assert one.share.indices == two.share.indices
     assert not torch.equal(one.inputs, two.inputs)
 
@@ -82,9 +82,9 @@ def test_what_a_task_counts_is_counted_by_sample_and_a_stand_in_counts_nothing()
     """`weight` may say it of each token."""
     order = SampleOrder(seed=0, samples=2, batch_size=2)
     given = task(train_data=[(0, torch.tensor([4, 9, 9])), (1, torch.tensor([4, 4, 9]))], weight=lambda t: t != 9)
-    own, stand_in = training_batches(given, order, [Share(0, 0, (0, 1), 2, 2), Share(0, 2, (1,), 0, 2)], CPU)
-    assert own.weights is not None and own.weights.tolist() == [1, 2] and own.own == 3
-    assert stand_in.own == 0 and stand_in.empty
+    own, stand_in = training_batches(given, order, [BatchSlice(0, 0, (0, 1), 2, 2), BatchSlice(0, 2, (1,), 0, 2)], CPU)
+    assert own.weights is not None and own.weights.tolist() == [1, 2] and own.loss_weight == 3
+    assert stand_in.num_samples == 0 and stand_in.empty
 
 
 def test_what_is_no_weight_is_named() -> None:

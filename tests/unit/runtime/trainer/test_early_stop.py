@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from disttrain_contract.env import EvaluationConfig
-from disttrain_contract.messages import Best
+from disttrain_contract.messages import BestMetric
 from disttrain_runtime.metrics.history import Line
 from disttrain_runtime.trainer.early_stop import best, ranking, verdict
 
@@ -20,14 +20,16 @@ def lines(*values: float, metric: str = "accuracy") -> list[Line]:
 
 
 def test_more_is_better_or_less_is_as_the_job_says() -> None:
-    assert best(lines(0.5, 0.9, 0.7), ACCURACY, ALL) == Best(metric="accuracy", value=0.9, step=20)
-    assert best(lines(0.5, 0.9, 0.4), EvaluationConfig(metric="accuracy"), ALL) == Best(
+    assert best(lines(0.5, 0.9, 0.7), ACCURACY, ALL) == BestMetric(metric="accuracy", value=0.9, step=20)
+    assert best(lines(0.5, 0.9, 0.4), EvaluationConfig(metric="accuracy"), ALL) == BestMetric(
         metric="accuracy", value=0.4, step=30
     )
 
 
 def test_an_evaluation_without_a_checkpoint_is_not_the_best() -> None:
-    assert best(lines(0.5, 0.9, 0.7), ACCURACY, {10, 30}.__contains__) == Best(metric="accuracy", value=0.7, step=30)
+    assert best(lines(0.5, 0.9, 0.7), ACCURACY, {10, 30}.__contains__) == BestMetric(
+        metric="accuracy", value=0.7, step=30
+    )
 
 
 def test_of_two_that_are_equal_the_earlier_one_is_the_best() -> None:
@@ -62,5 +64,5 @@ def test_what_is_not_a_number_is_never_better() -> None:
 
 def test_training_lines_are_no_evaluations() -> None:
     some = [Line(step=5, time=0.0, epoch=0, loss=1.0), *lines(0.5)]
-    assert best(some, ACCURACY, ALL) == Best(metric="accuracy", value=0.5, step=10)
+    assert best(some, ACCURACY, ALL) == BestMetric(metric="accuracy", value=0.5, step=10)
     assert verdict(some * 3, ACCURACY) is not None

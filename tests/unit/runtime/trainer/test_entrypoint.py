@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_runtime.errors import EntrypointError, TaskError, judge
+from disttrain_runtime.errors import EntrypointError, TaskError, classify_failure
 from disttrain_runtime.trainer.entrypoint import build_task, load_builder, parse_arguments
 
 pytestmark = pytest.mark.torch
@@ -43,7 +43,7 @@ def test_arguments_take_the_types_of_the_signature() -> None:
 def test_a_wrong_entry_point_is_explained_and_never_retried(entrypoint: str, complaint: str) -> None:
     with pytest.raises(EntrypointError, match=complaint) as caught:
         build_task(entrypoint, [])
-    verdict = judge(caught.value)
+    verdict = classify_failure(caught.value)
     assert (verdict.failure_class, verdict.exit_code) == ("EntrypointError", 64)
 
 
@@ -83,7 +83,7 @@ def test_a_hub_that_is_away_while_a_module_is_imported_is_no_mistake_of_the_job(
     module.write_text("raise ConnectionError('503: service unavailable')\n")
     with pytest.raises(ConnectionError) as caught:
         load_builder(f"{module.stem}:build")
-    assert judge(caught.value).failure_class == "Outage"
+    assert classify_failure(caught.value).failure_class == "Outage"
 
 
 def test_an_argument_without_a_type_is_refused(module: Path) -> None:
@@ -95,7 +95,7 @@ def test_an_argument_without_a_type_is_refused(module: Path) -> None:
 def test_what_the_users_own_code_raises_while_building_is_a_code_error() -> None:
     with pytest.raises(FileNotFoundError) as caught:
         build_task("support.tasks.basic:build_without_data", [])
-    assert judge(caught.value).failure_class == "CodeError"
+    assert classify_failure(caught.value).failure_class == "CodeError"
 
 
 def test_a_task_that_contradicts_itself_can_never_run() -> None:

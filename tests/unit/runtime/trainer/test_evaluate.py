@@ -18,15 +18,15 @@ from typing_extensions import override
 from disttrain_contract.env import RunConfig
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.config import Identity, Place, WorkerConfig
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.strategy import Seat
+from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import evaluate, try_out
-from support.harness.gloo_group import together
+from support.harness.gloo_group import run_on_ranks
 from support.tasks.counted import classes, measured
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 def test_f1_is_taken_once_from_what_all_ranks_have_counted(samples: int, accuracy: float, f1: float) -> None:
     """Of seven samples one rank has four: together 2 hits, 2 false alarms, 1 miss; the mean of their own would be 0.583. Of a single one the
     other rank has none."""
-    first, second = together(2, measured, samples)
+    first, second = run_on_ranks(2, measured, samples)
     assert first == second
     assert (first["accuracy"], first["f1"]) == (pytest.approx(accuracy), pytest.approx(f1))
 
@@ -45,11 +45,11 @@ def test_f1_is_taken_once_from_what_all_ranks_have_counted(samples: int, accurac
 def test_rows_of_unequal_length_are_refused_by_name() -> None:
     """torch would add the one number of a batch that has a single class to the counts of every class."""
     with pytest.raises(Exception, match="counts of metric 'classes' gave 1 numbers for one batch and 2 for another"):
-        together(1, classes, False)
+        run_on_ranks(1, classes, False)
 
 
 def test_what_cannot_be_divided_is_no_number() -> None:
-    (found,) = together(1, classes, True)
+    (found,) = run_on_ranks(1, classes, True)
     assert math.isnan(found["classes"])
 
 
@@ -79,8 +79,10 @@ def a_task(**more: Any) -> Task:
 
 def alone_with(task: Task, parts: int = 1) -> tuple[dict[str, float], list[Phase]]:
     phases: list[Phase] = []
-    with alone():
-        found = evaluate(task, task.model, Group(0, 1, torch.device("cpu")), Seat(0, 1, 0), phases.append, parts)
+    with single_rank_group():
+        found = evaluate(
+            task, task.model, Group(0, 1, torch.device("cpu")), DataParallelInfo(0, 1, 0), phases.append, parts
+        )
     return found, phases
 
 
@@ -105,9 +107,11 @@ def test_a_metric_that_is_a_mean_is_found_before_anything_is_trained() -> None:
     def tried(metric: Any, ranks: int = 2) -> None:
         task = a_task(metrics={"error": metric})
         config = WorkerConfig(
-            place=Place(rank=0, world_size=ranks, local_rank=0), identity=Identity(), run=RunConfig(entrypoint="story")
+            rank_info=RankInfo(rank=0, world_size=ranks, local_rank=0),
+            identity=JobIdentity(),
+            run=RunConfig(entrypoint="story"),
         )
-        with alone():
+        with single_rank_group():
             try_out(task, make_strategy(StrategyConfig(), task, torch.device("cpu")), config)
 
     tried(lambda o, t: (o - t).abs().squeeze())

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_runtime.trainer import sampler
-from disttrain_runtime.trainer.sampler import SampleOrder, evaluation_shares, split
+from disttrain_runtime.trainer.sampler import SampleOrder, evaluation_shares, split_range
 
 orders = st.builds(SampleOrder, seed=st.integers(0, 9), samples=st.integers(1, 60), batch_size=st.integers(1, 70))
 
@@ -19,8 +19,8 @@ def test_an_epoch_shows_every_sample_exactly_once(order: SampleOrder, world: int
     ledger: Counter[int] = Counter()
     for step in range(order.steps_per_epoch, 2 * order.steps_per_epoch):
         for rank in range(world):
-            share = order.share(step, rank, world)
-            ledger.update(share.indices[: share.own])
+            share = order.batch_slice(step, rank, world)
+            ledger.update(share.indices[: share.num_samples])
     assert ledger == Counter(range(order.samples))
 
 
@@ -32,8 +32,8 @@ def test_the_ledger_holds_when_the_world_size_changes_at_any_step(
     for step in range(order.steps_per_epoch):
         world = data.draw(st.sampled_from(worlds))
         for rank in range(world):
-            share = order.share(step, rank, world)
-            ledger.update(share.indices[: share.own])
+            share = order.batch_slice(step, rank, world)
+            ledger.update(share.indices[: share.num_samples])
     assert set(ledger.values()) == {1}
     assert len(ledger) == order.samples
 
@@ -41,7 +41,7 @@ def test_the_ledger_holds_when_the_world_size_changes_at_any_step(
 @given(orders, st.integers(0, 200), st.integers(1, 7))
 def test_weighted_means_over_ranks_are_the_mean_over_the_batch(order: SampleOrder, step: int, world: int) -> None:
     """With each sample's gradient being its own index: DDP's mean over ranks must give the mean over samples."""
-    shares = [order.share(step, rank, world) for rank in range(world)]
+    shares = [order.batch_slice(step, rank, world) for rank in range(world)]
     means = [sum(s.indices) / len(s.indices) * s.weight(world) for s in shares]
     batch = order.global_batch(step)
     assert sum(means) / world == pytest.approx(sum(batch) / len(batch))
@@ -49,12 +49,12 @@ def test_weighted_means_over_ranks_are_the_mean_over_the_batch(order: SampleOrde
 
 @given(orders, st.integers(0, 200), st.integers(1, 7))
 def test_no_rank_goes_empty_handed_but_a_stand_in_weighs_nothing(order: SampleOrder, step: int, world: int) -> None:
-    shares = [order.share(step, rank, world) for rank in range(world)]
+    shares = [order.batch_slice(step, rank, world) for rank in range(world)]
     assert all(s.indices for s in shares)
-    assert shares[0].own > 0, "rank 0 always has its own: its buffers are everybody's"
-    assert all(s.weight(world) == 0 for s in shares if s.own == 0)
-    assert max(s.own for s in shares) - min(s.own for s in shares) <= 1
-    assert sum(s.own for s in shares) == shares[0].total
+    assert shares[0].num_samples > 0, "rank 0 always has its own: its buffers are everybody's"
+    assert all(s.weight(world) == 0 for s in shares if s.num_samples == 0)
+    assert max(s.num_samples for s in shares) - min(s.num_samples for s in shares) <= 1
+    assert sum(s.num_samples for s in shares) == shares[0].global_batch_size
 
 
 def test_positions_count_samples_and_epochs() -> None:
@@ -65,7 +65,7 @@ def test_positions_count_samples_and_epochs() -> None:
 
 @given(st.integers(0, 100), st.integers(1, 9))
 def test_split_covers_everything_in_order(count: int, parts: int) -> None:
-    bounds = [split(count, part, parts) for part in range(parts)]
+    bounds = [split_range(count, part, parts) for part in range(parts)]
     assert bounds[0][0] == 0
     assert bounds[-1][1] == count
     assert all(a[1] == b[0] for a, b in zip(bounds, bounds[1:], strict=False))

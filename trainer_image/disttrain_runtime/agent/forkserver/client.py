@@ -20,12 +20,12 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from disttrain_contract.exits import describe, from_signal
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.execute import Ends, disowned, execute
 from disttrain_runtime.agent.forkserver.protocol import PRELOAD, ask
 from disttrain_runtime.agent.launch import RankSpec, settled
 from disttrain_runtime.agent.lines import LineBuffer
 from disttrain_runtime.system import blas_threads
+from disttrain_runtime.system import process as kernel
 
 PARENT_MODULE = "disttrain_runtime.agent.forkserver.server"
 READY_SECONDS = 60.0
@@ -210,7 +210,7 @@ class Warm:
                 stderr=output,
                 pass_fds=(line,),
                 start_new_session=True,
-                preexec_fn=partial(kernel.die_with_parent, os.getpid()),
+                preexec_fn=partial(kernel.kill_on_parent_exit, os.getpid()),
             )
         )
 

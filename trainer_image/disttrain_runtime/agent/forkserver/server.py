@@ -23,10 +23,10 @@ from pathlib import Path
 from types import ModuleType
 
 from disttrain_contract import env
-from disttrain_contract.drill import WARM_PARENT, process_name
-from disttrain_runtime.agent import kernel
+from disttrain_contract.drill import FORK_SERVER, process_name
 from disttrain_runtime.agent.forkserver.protocol import PRELOAD, ForkRequest, asked, wait_for_go
 from disttrain_runtime.system import blas_threads
+from disttrain_runtime.system import process as kernel
 
 _ORPHANED_SECONDS = 0.0002
 """Between looks whether the process between has ended. It has nothing left to do but that."""
@@ -38,7 +38,7 @@ _HIGH = 64
 def main(fd: int) -> None:
     """Never returns."""
     agent = os.getppid()
-    kernel.name_self(WARM_PARENT)
+    kernel.set_process_name(FORK_SERVER)
     line = socket.socket(fileno=fd)
     program = preload(os.environ[PRELOAD].split(","))
     require_one_thread()
@@ -49,9 +49,9 @@ def main(fd: int) -> None:
     argv, environment = request.read()
     take_over(request, environment)
     sys.orig_argv = argv
-    kernel.call_self(argv)
+    kernel.set_command_line(argv)
     rank = environment.get("RANK")
-    kernel.name_self(process_name(int(rank) if rank else None))
+    kernel.set_process_name(process_name(int(rank) if rank else None))
     run(program, argv)
 
 
@@ -94,7 +94,7 @@ def belong(agent: int, between: int) -> None:
     while os.getppid() == between:
         time.sleep(_ORPHANED_SECONDS)
     os.setsid()
-    kernel.die_with_parent(agent)
+    kernel.kill_on_parent_exit(agent)
 
 
 def take_over(request: ForkRequest, environment: Mapping[str, str]) -> None:

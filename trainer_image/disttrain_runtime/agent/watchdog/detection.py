@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from disttrain_contract.stall import Phase, Stall
-from disttrain_runtime.recovery.heartbeat import Beat
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
 LOOK_SECONDS = 0.2
 """Between two looks at the ranks. An alarm is raised at the last look before the limit is passed."""
@@ -45,9 +45,9 @@ PATIENCE = {
     Phase.SAVING: 600.0,
     Phase.EVALUATING: 300.0,  # one batch of it
     Phase.LOADING: 60.0,  # a stall of the data's storage
-    Phase.REGROUPING: math.inf,  # the operator's business
-    Phase.MEETING: 30.0,  # the others may be late, but if all are here and do not meet, nobody is
-    Phase.TAKING_UP: 30.0,  # a chunk of the state takes milliseconds; 4 MB in half a minute is no link to train over
+    Phase.RECONFIGURING: math.inf,  # the operator's business
+    Phase.RENDEZVOUS: 30.0,  # the others may be late, but if all are here and do not meet, nobody is
+    Phase.STATE_TRANSFER: 30.0,  # a chunk of the state takes milliseconds; 4 MB in half a minute is no link to train over
 }
 """Limits of what is not a part of every step, or waits for a disk: much longer than it should ever take."""
 UNHEARD_SECONDS = 60.0
@@ -65,7 +65,7 @@ MEETING_SECONDS = 3600.0
 class Seen:
     """One rank at one look. Beside its page, what the kernel says about its main thread."""
 
-    beat: Beat | None
+    beat: HeartbeatRecord | None
     """None: it keeps no page (a script of the user's)."""
     state: str = "S"
     """As in /proc: R runs, S sleeps, D waits for a disk, T is stopped, t is traced."""
@@ -135,9 +135,9 @@ def stalled(rules: Rules, watched: Watched, part: float = 1.0) -> Stall | None:
     return _stall(rules, watched)
 
 
-def has_gone_on(then: Beat | None, now: Beat | None) -> bool:
+def has_gone_on(then: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
     """Whether a rank that waited for others got what it waited for. One whose group broke meanwhile did not."""
-    if then is not None and now is not None and now.phase is Phase.REGROUPING and now.step == then.step:
+    if then is not None and now is not None and now.phase is Phase.RECONFIGURING and now.step == then.step:
         return False
     return now != then
 
@@ -147,11 +147,11 @@ def all_wait(rules: Rules, ranks: Iterable[Watched]) -> bool | None:
     watched = [w for w in ranks if w.seen.beat is not None]
     if not watched:
         return None
-    return all(w.stalled >= WAITING_SECONDS and _stall(rules, w).waits for w in watched)
+    return all(w.stalled >= WAITING_SECONDS and _stall(rules, w).is_waiting for w in watched)
 
 
-def _beat(watched: Watched) -> Beat:
-    return watched.seen.beat or Beat(step=0, phase=Phase.STARTING, since=0.0)
+def _beat(watched: Watched) -> HeartbeatRecord:
+    return watched.seen.beat or HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
 def _stall(rules: Rules, watched: Watched) -> Stall:
@@ -165,23 +165,23 @@ def _is_deaf(rules: Rules, watched: Watched) -> bool:
     beat = watched.seen.beat
     if watched.deaf + LOOK_SECONDS <= FLOOR_SECONDS or beat is None or beat.phase in PATIENCE or rules.spinning:
         return False
-    return _stall(rules, watched).waits
+    return _stall(rules, watched).is_waiting
 
 
 def is_hung(rules: Rules, watched: Watched, stall: Stall) -> bool:
     """Its own fault for all that can be seen here, or nobody's and too long, or its wait was ended and it waits still."""
     if watched.deaf + LOOK_SECONDS > FLOOR_SECONDS:
         return True
-    if stall.waits and watched.seen.beat is None:
+    if stall.is_waiting and watched.seen.beat is None:
         return False  # a script: whether those of other pods work, only the operator can tell
-    if stall.waits:
-        longest = MEETING_SECONDS if stall.phase in (Phase.MEETING, Phase.EXCHANGING) else WAIT_SECONDS
+    if stall.is_waiting:
+        longest = MEETING_SECONDS if stall.phase in (Phase.RENDEZVOUS, Phase.EXCHANGING) else WAIT_SECONDS
         return stall.seconds > max(longest, 2 * (rules.timeout or 0.0))
-    loads = stall.phase is Phase.TAKING_UP and not stall.stopped  # what came is put into model and optimizer
+    loads = stall.phase is Phase.STATE_TRANSFER and not stall.stopped  # what came is put into model and optimizer
     return not loads or stall.seconds > FIRST_SECONDS
 
 
-def step_limit(beat: Beat) -> float:
+def step_limit(beat: HeartbeatRecord) -> float:
     """For the parts of a step."""
     if not beat.durations:
         return FIRST_SECONDS
@@ -211,10 +211,10 @@ def _limit(rules: Rules, seen: Seen) -> float:
     if beat.phase is Phase.EXCHANGING:  # not in PATIENCE: who is told that its group is over must hear it at once
         return max(EXCHANGE_SECONDS, rules.timeout or 0.0)
     patience = PATIENCE.get(beat.phase, 0.0)
-    if beat.phase in (Phase.MEETING, Phase.TAKING_UP):
+    if beat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
         return max(patience, rules.timeout or 0.0)  # steps, done or not, say nothing about these
     if rules.timeout is None:
         return max(patience, step_limit(beat))
-    if beat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.REGROUPING):
+    if beat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING):
         return max(patience, rules.timeout)
     return rules.timeout if beat.timed else max(rules.timeout, FIRST_SECONDS)

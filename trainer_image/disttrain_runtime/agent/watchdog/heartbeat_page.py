@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from disttrain_runtime.recovery import liveness as death_notice
-from disttrain_runtime.recovery.heartbeat import LOCK_AT, PAGE, Beat, read, writes_stacks
+from disttrain_runtime.recovery.heartbeat import LOCK_AT, PAGE, HeartbeatRecord, read, writes_stacks
 from disttrain_runtime.system import syscalls
 
 MAX_STACKS = 256 * 1024
@@ -18,7 +18,7 @@ class Board:
     """A file without a name. The rank opens it through /proc: same user, same pod."""
 
     def __init__(self) -> None:
-        self._last: Beat | None = None
+        self._last: HeartbeatRecord | None = None
         self._fd = syscalls.memfd_create("rank")
         try:
             os.ftruncate(self._fd, PAGE)
@@ -33,7 +33,7 @@ class Board:
         """Where the rank finds it. It maps the page at its start; afterwards nothing depends on the path."""
         return f"/proc/{os.getpid()}/fd/{self._fd}"
 
-    def beat(self) -> Beat | None:
+    def beat(self) -> HeartbeatRecord | None:
         """The newest sign of life, the last one of a rank that is gone. None: there was none; it is a script, or still imports."""
         return self._last if self._page.closed else read(self._page)
 

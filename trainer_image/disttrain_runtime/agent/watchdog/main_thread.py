@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from disttrain_runtime.agent.kernel import stat_fields
+from disttrain_runtime.system.process import stat_fields
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 _STATE, _FLAGS, _USER, _SYSTEM, _EXIT_CODE = 0, 6, 11, 12, 49

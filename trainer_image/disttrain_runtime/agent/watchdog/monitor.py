@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from disttrain_contract.messages import Failure
-from disttrain_contract.stall import Stall, suspicion
+from disttrain_contract.stall import Stall, blame_key
 from disttrain_runtime.agent import process_tree
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.watchdog import detection as hang
@@ -88,7 +88,7 @@ class Watch:
         if self.alone and len(hung) == len(ranks):  # nobody waits for them, and nobody else has their state
             hung = {pid: stall for pid, stall in hung.items() if stall.stopped or stall.seconds > hang.FEW_SECONDS}
         if hung and self._asking is None:
-            pid = min(hung, key=lambda pid: suspicion(hung[pid]))
+            pid = min(hung, key=lambda pid: blame_key(hung[pid]))
             self._ask(self._end(ranks[pid], hung[pid], list(ranks.values())))
         self._tell(self._standstill(ranks, stalls), hang.all_wait(self._rules, self._watched.values()))
 
@@ -100,8 +100,8 @@ class Watch:
             self._look_early(ranks)
         if not stalls or len(stalls) < len(ranks):
             return None
-        worst = min(stalls.values(), key=suspicion)
-        if not worst.waits or self._rules.scripts:  # a script cannot be asked where it stands
+        worst = min(stalls.values(), key=blame_key)
+        if not worst.is_waiting or self._rules.scripts:  # a script cannot be asked where it stands
             return worst
         return replace(self._picture.stall, seconds=worst.seconds) if self._picture is not None else None
 
@@ -110,9 +110,9 @@ class Watch:
         if self._rules.scripts:
             return
         found = {pid: hang.stalled(self._rules, watched, hang.EARLY) for pid, watched in self._watched.items()}
-        waiting = {pid: stall for pid, stall in found.items() if stall is not None and stall.waits}
+        waiting = {pid: stall for pid, stall in found.items() if stall is not None and stall.is_waiting}
         if waiting and len(waiting) == len(ranks):
-            pid = min(waiting, key=lambda pid: suspicion(waiting[pid]))
+            pid = min(waiting, key=lambda pid: blame_key(waiting[pid]))
             self._ask(self._remember(ranks[pid], waiting[pid], list(ranks.values())))
 
     def _forget_old(self, ranks: Iterable[RankProcess]) -> None:

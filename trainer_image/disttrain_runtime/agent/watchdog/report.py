@@ -10,8 +10,8 @@ from pathlib import PurePath
 from disttrain_contract.exits import from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK, Failure
-from disttrain_contract.stall import ADVICE, Stall
-from disttrain_runtime.recovery.heartbeat import Beat
+from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
 _KILLED = from_signal(9)
 _FRAMES = (
@@ -25,7 +25,7 @@ _FRAMES = (
 class Picture:
     """Where the ranks of a pod stood when all of them waited."""
 
-    beats: Mapping[int, Beat | None]
+    beats: Mapping[int, HeartbeatRecord | None]
     """By process number."""
     stall: Stall
     """As the operator hears of it."""
@@ -33,10 +33,10 @@ class Picture:
     """The file."""
 
 
-def picture(rank: int, stall: Stall, stacks: Mapping[int, str], beats: Mapping[int, Beat | None]) -> Picture:
+def picture(rank: int, stall: Stall, stacks: Mapping[int, str], beats: Mapping[int, HeartbeatRecord | None]) -> Picture:
     """Nobody of the pod is to blame: `rank`, the one furthest behind, stands for all. `stacks`: what each rank wrote."""
     frames = main_frames(stacks[rank])
-    line = f"waited for other ranks after step {stall.step} in its {stall.phase.word} phase{_place(frames)}, as did all of its pod"
+    line = f"waited for other ranks after step {stall.step} in its {stall.phase.label} phase{_place(frames)}, as did all of its pod"
     told = replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:])
     return Picture(beats, told, whole(stacks, rank, line))
 
@@ -85,11 +85,11 @@ def _message(stall: Stall, frames: list[str]) -> str:
     where = _place(frames)
     if stall.stopped:
         return f"{after}: stopped (state T) for {stall.seconds:.1f} s{where}; somebody sent it SIGSTOP"
-    if stall.waits:
-        return (
-            f"{after}: it waited {stall.seconds:.0f} s for other ranks in its {stall.phase.word} phase{where}{ADVICE}"
-        )
-    return f"{after}: no sign of life for {stall.seconds:.1f} s in its {stall.phase.word} phase{where}{ADVICE}"
+    if stall.is_waiting:
+        return f"{after}: it waited {stall.seconds:.0f} s for other ranks in its {stall.phase.label} phase{where}{HANG_TIMEOUT_HINT}"
+    return (
+        f"{after}: no sign of life for {stall.seconds:.1f} s in its {stall.phase.label} phase{where}{HANG_TIMEOUT_HINT}"
+    )
 
 
 def _place(frames: list[str]) -> str:

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.agent.execute import disowned
 from disttrain_runtime.agent.watchdog import main_thread
 from disttrain_runtime.agent.watchdog.heartbeat_page import Board
 from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL
+from disttrain_runtime.system import process as kernel
 
 ANSWER_SECONDS = 0.5
 """The C handler runs within milliseconds of the signal, whoever holds the interpreter's lock."""

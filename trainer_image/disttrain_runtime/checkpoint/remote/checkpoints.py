@@ -26,7 +26,7 @@ from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory, write_fi
 from disttrain_runtime.checkpoint.fence import Fence, may_claim
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
-    Expectation,
+    ExpectedCheckpoint,
     FileEntry,
     ForeignError,
     RejectedError,
@@ -46,14 +46,14 @@ from disttrain_runtime.checkpoint.run_record import (
     decode_record,
     encode_record,
 )
-from disttrain_runtime.checkpoint.volume import Folder, Volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
 
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 
 @dataclass(frozen=True, slots=True)
-class Fetched:
+class FetchResult:
     """The outcome of a search in the store; without a name nothing good was found."""
 
     name: str = ""
@@ -63,7 +63,7 @@ class Fetched:
     foreign: tuple[str, ...] = ()
 
 
-class Remote:
+class RemoteCheckpoints:
     """The copies of one job, from the point of view of one holder of its volume."""
 
     def __init__(
@@ -98,7 +98,7 @@ class Remote:
         if self._select_directory(restoring=False):
             self._write_record()
         claim = self.claim()
-        with Folder(volume.path(step)) as folder:
+        with CheckpointReader(volume.path(step)) as folder:
             written = folder.read(MANIFEST, at_most=MAX_BYTES)
             manifest, digest = decode(written)
             if manifest.step != step:
@@ -110,7 +110,7 @@ class Remote:
         self._retire(claim, step, keep)
         return digest
 
-    def fetch(self, volume: Volume, expected: Expectation, avoid: Collection[str]) -> Fetched:
+    def fetch(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
         """Bring the newest good copy to the volume and commit it there.
 
         Raises RunChangedError (the store is then unchanged), FencedError, StoreError, or OSError (the volume).
@@ -151,7 +151,7 @@ class Remote:
         assert self._run is not None
         self._store.put(f"{self._directory}/{RUN_RECORD}", encode_record(self._run))
 
-    def _fetch_newest(self, volume: Volume, expected: Expectation, avoid: Collection[str]) -> Fetched:
+    def _fetch_newest(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
         skipped: list[str] = []
         foreign: list[str] = []
         for name in believed(self._complete(), self.claim()):
@@ -165,10 +165,10 @@ class Remote:
                 if isinstance(error, ForeignError):
                     foreign.append(skipped[-1])
             else:
-                return Fetched(name, step, digest, tuple(skipped), tuple(foreign))
-        return Fetched(skipped=tuple(skipped), foreign=tuple(foreign))
+                return FetchResult(name, step, digest, tuple(skipped), tuple(foreign))
+        return FetchResult(skipped=tuple(skipped), foreign=tuple(foreign))
 
-    def _upload(self, folder: Folder, files: Iterable[FileEntry], manifest: bytes, name: str) -> None:
+    def _upload(self, folder: CheckpointReader, files: Iterable[FileEntry], manifest: bytes, name: str) -> None:
         """Files first, read back; then the manifest. Retention may delete the source meanwhile: its files are open."""
         place = f"{self._directory}/{name}"
         with folder.opened([entry.name for entry in files]) as sources:
@@ -191,22 +191,22 @@ class Remote:
         if not back.is_(entry):
             raise RejectedError(f"{entry.name} came back from the store changed")
 
-    def _download(self, name: str, step: int, volume: Volume, expected: Expectation) -> str:
+    def _download(self, name: str, step: int, volume: Volume, expected: ExpectedCheckpoint) -> str:
         place = f"{self._directory}/{name}"
         data = self._store.get(f"{place}/{MANIFEST}", MAX_BYTES)
         if data is None:
             raise RejectedError(f"{MANIFEST} is missing")
         manifest, digest = decode(data)
         check(manifest, expected, step)
-        draft = volume.draft(step)
+        draft = volume.create_draft(step)
         try:
             for entry in manifest.files:
                 if write_file(draft / entry.name, self._pieces(place, entry)) != (entry.bytes, entry.sha256):
                     raise RejectedError(f"{entry.name} does not match its digest")
             write_file(draft / MANIFEST, [data])
             sync_directory(draft)
-            with self._fence.held():
-                volume.put(draft, step)
+            with self._fence.locked():
+                volume.commit(draft, step)
         except BaseException:
             volume.try_discard(draft)
             raise

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from disttrain_contract.paths import step_dir_name
-from disttrain_runtime.checkpoint.fence import Holder
+from disttrain_runtime.checkpoint.fence import FenceHolder
 
 MAX_BYTES = 1024 * 1024
 """Of a claim: a name takes 30 bytes and `keep` is at most 1000."""
@@ -29,7 +29,7 @@ _NAME = re.compile(r"step-(\d{8,18})-([0-9a-f]{8})")
 class Claim:
     """Who owns the remote copies, and what it found when it took over."""
 
-    holder: Holder
+    holder: FenceHolder
     claimant: str
     accepted: tuple[str, ...]
 
@@ -65,7 +65,7 @@ def decode(data: bytes) -> Claim | None:
         body = json.loads(data)
         if body.pop("digest") != _digest(body):
             return None
-        holder = Holder(str(body["holder"]["job_uid"]), int(body["holder"]["incarnation"]))
+        holder = FenceHolder(str(body["holder"]["job_uid"]), int(body["holder"]["incarnation"]))
         return Claim(holder, str(body["claimant"]), tuple(str(name) for name in body["accepted"]))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None

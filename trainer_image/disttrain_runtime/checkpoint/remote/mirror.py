@@ -12,8 +12,8 @@ from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
-from disttrain_runtime.checkpoint.manifest import Expectation
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorAnswer, MirrorRequest, decode_answer
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_answer
 from disttrain_runtime.checkpoint.run_record import RunRecord
 
 PROGRAM = (
@@ -64,7 +64,7 @@ class Mirror:
         """Of the process; None before it is needed."""
         return self._process.pid
 
-    def fetch(self, fence: Fence, expected: Expectation, avoid: Collection[str]) -> MirrorAnswer:
+    def fetch(self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str]) -> MirrorResponse:
         """Bring the newest copy that fits to the volume, and wait for it: there is nothing to train from. A copy under way is broken off."""
         if self._flight is not None:  # the next answer would be about that one
             self._process.close()
@@ -101,7 +101,7 @@ class Mirror:
                 events += self.poll()
         if self._flight is not None:
             late = f"it was not done {timeout:.0f} s after the end of training; the volume has it"
-            events.append(self._event(MirrorAnswer(step=self._flight, reason="RemoteSlow", message=late)))
+            events.append(self._event(MirrorResponse(step=self._flight, reason="RemoteSlow", message=late)))
         return events
 
     def close(self) -> None:
@@ -131,7 +131,7 @@ class Mirror:
         self._flight = None
         return [self._ended(answer)]
 
-    def _ended(self, answer: MirrorAnswer) -> RemoteCopy:
+    def _ended(self, answer: MirrorResponse) -> RemoteCopy:
         if self._wanted == answer.step:  # else a newer one is wanted, which does not wait because this one failed
             if answer.reason:
                 self._not_before = self._clock() + RETRY_SECONDS
@@ -139,11 +139,11 @@ class Mirror:
                 self._wanted = None
         return self._event(answer)
 
-    def _event(self, answer: MirrorAnswer) -> RemoteCopy:
+    def _event(self, answer: MirrorResponse) -> RemoteCopy:
         return RemoteCopy(
             step=answer.step, url=self._url, digest=answer.digest, reason=answer.reason, message=answer.message
         )
 
 
-def _lost(step: int, error: Exception) -> MirrorAnswer:
-    return MirrorAnswer(step=step, reason="MirrorDied", message=str(error))
+def _lost(step: int, error: Exception) -> MirrorResponse:
+    return MirrorResponse(step=step, reason="MirrorDied", message=str(error))

@@ -12,15 +12,15 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from disttrain_runtime.agent import kernel
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.remote.checkpoints import Remote
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorAnswer, MirrorRequest, decode_request
+from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect, forget
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import explain, reason
+from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error
 from disttrain_runtime.errors import FencedError, RunChangedError
+from disttrain_runtime.system import process
 
 NICENESS = 15
 """Below the writer: the volume comes first."""
@@ -30,8 +30,8 @@ RUN_CHANGED = "RunChanged"
 
 def main(fd: int, rank: int) -> None:
     """Serve one rank until it ends, however it ends."""
-    kernel.die_with_parent(rank)
-    kernel.call_self(["disttrain-checkpoint-mirror"])
+    process.kill_on_parent_exit(rank)
+    process.set_command_line(["disttrain-checkpoint-mirror"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # meant for the rank
     os.nice(NICENESS)
@@ -41,25 +41,25 @@ def main(fd: int, rank: int) -> None:
             line.sendall(attempt(decode_request(text)).encode())
 
 
-def attempt(request: MirrorRequest) -> MirrorAnswer:
+def attempt(request: MirrorRequest) -> MirrorResponse:
     """One request, whatever becomes of it."""
     step, volume = request.step or 0, Volume(Path(request.job_dir))
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
-        remote = Remote(connect(request.url), fence, request.run, request.resume)
+        remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume)
         if request.expected is None:
-            return MirrorAnswer(step=step, digest=remote.copy(volume, step, request.keep))
+            return MirrorResponse(step=step, digest=remote.copy(volume, step, request.keep))
         got = remote.fetch(volume, request.expected, request.avoid)
-        return MirrorAnswer(name=got.name, step=got.step, digest=got.digest, skipped=got.skipped, foreign=got.foreign)
+        return MirrorResponse(name=got.name, step=got.step, digest=got.digest, skipped=got.skipped, foreign=got.foreign)
     except StoreError as error:
         with suppress(Exception):  # there may be no library for it
             forget(request.url)
-        return MirrorAnswer(step=step, reason=error.reason, message=str(error))
+        return MirrorResponse(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
-        return MirrorAnswer(step=step, reason=FENCED, message=str(error))
+        return MirrorResponse(step=step, reason=FENCED, message=str(error))
     except RunChangedError as error:
-        return MirrorAnswer(step=step, reason=RUN_CHANGED, message=str(error))
+        return MirrorResponse(step=step, reason=RUN_CHANGED, message=str(error))
     except RejectedError as error:
-        return MirrorAnswer(step=step, reason="NotVerified", message=f"it did not verify on its way: {error}")
+        return MirrorResponse(step=step, reason="NotVerified", message=f"it did not verify on its way: {error}")
     except OSError as error:
-        return MirrorAnswer(step=step, reason=reason(error), message=explain(error, volume))
+        return MirrorResponse(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))

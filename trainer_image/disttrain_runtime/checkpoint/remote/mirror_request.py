@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import ResumePolicy
-from disttrain_runtime.checkpoint.fence import Holder
-from disttrain_runtime.checkpoint.manifest import Expectation
+from disttrain_runtime.checkpoint.fence import FenceHolder
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.run_record import RunRecord
 
 
@@ -19,11 +19,11 @@ class MirrorRequest:
 
     url: str
     job_dir: str
-    holder: Holder
+    holder: FenceHolder
     claimant: str
     keep: int = 1
     step: int | None = None
-    expected: Expectation | None = None
+    expected: ExpectedCheckpoint | None = None
     avoid: tuple[str, ...] = ()
     """Copies that were fetched before and turned out to be of no use."""
     run: RunRecord | None = None
@@ -35,7 +35,7 @@ class MirrorRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MirrorAnswer:
+class MirrorResponse:
     """How it went. With a reason: not at all."""
 
     name: str = ""
@@ -57,6 +57,6 @@ def decode_request(line: bytes) -> MirrorRequest:
     return build(MirrorRequest, parse_object(line))
 
 
-def decode_answer(line: bytes) -> MirrorAnswer:
+def decode_answer(line: bytes) -> MirrorResponse:
     """Raises ValueError."""
-    return build(MirrorAnswer, parse_object(line))
+    return build(MirrorResponse, parse_object(line))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import Fence
-from disttrain_runtime.checkpoint.manifest import Expectation
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.opening import Fetch
 from disttrain_runtime.checkpoint.remote.mirror import Mirror
 from disttrain_runtime.checkpoint.run_record import RunRecord
@@ -12,7 +12,7 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.metrics.reporting import Reporter
 
 
-class SecondTier:
+class RemoteUploader:
     """Its mirror lives from `open` to `close`, as long as this rank leads."""
 
     def __init__(self, config: WorkerConfig, reporter: Reporter) -> None:
@@ -25,7 +25,7 @@ class SecondTier:
         if self._mirror is None and checkpoint.remote is not None and job_dir is not None:
             self._mirror = Mirror(checkpoint.remote, job_dir, checkpoint.keep, run=run, resume=checkpoint.resume)
 
-    def fetching(self, fence: Fence, expected: Expectation) -> Fetch | None:
+    def fetching(self, fence: Fence, expected: ExpectedCheckpoint) -> Fetch | None:
         """How a restore gets what the volume lacks."""
         mirror = self._mirror
         return (lambda useless: mirror.fetch(fence, expected, useless)) if mirror is not None else None

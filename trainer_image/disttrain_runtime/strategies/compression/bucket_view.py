@@ -46,33 +46,33 @@ class Several:
         for compressor in self._compressors:
             compressor.taken()
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """It is not: broken off, or left out."""
         for compressor in self._compressors:
-            compressor.undo()
+            compressor.rollback()
 
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """What all ranks have alike."""
         found: dict[str, Any] = {}
         for compressor in self._compressors:
-            for key, named in compressor.state().items():
+            for key, named in compressor.state_dict().items():
                 for name, values in named.items():
                     found.setdefault(key, {}).setdefault(name, {}).update(values)
         return found
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """As a compressor's."""
         for compressor in self._compressors:
-            compressor.load(state)
+            compressor.load_state_dict(state)
 
-    def own(self) -> Mapping[str, Any]:
+    def rank_local_state(self) -> Mapping[str, Any]:
         """What is left to send, by parameter."""
-        return {RESIDUAL: {n: e for c in self._compressors for n, e in c.own()[RESIDUAL].items()}}
+        return {RESIDUAL: {n: e for c in self._compressors for n, e in c.rank_local_state()[RESIDUAL].items()}}
 
-    def load_own(self, parts: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
         """As a compressor's."""
         for compressor in self._compressors:
-            compressor.load_own(parts, rank, world_size)
+            compressor.load_rank_local_state(parts, rank, world_size)
 
 
 def average(compressor: Compressor, buckets: Sequence[Bucket], parameters: Sequence[Tensor]) -> None:

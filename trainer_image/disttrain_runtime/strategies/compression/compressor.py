@@ -27,7 +27,7 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_contract import strategy as contract
-from disttrain_runtime.distributed.group import start_telling
+from disttrain_runtime.distributed.group import all_gather_async
 
 RESIDUAL = "residual"
 
@@ -158,15 +158,15 @@ class Compressor(ABC):
             self._pending = {}
             self._rows = {number: (old, new) for number, (new, old) in self._rows.items()}
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """It was not: broken off, or left out."""
         self._pending = {}
 
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """What all ranks have alike at a meeting, beside the model."""
         return {}
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """This rank is given the state behind a step that it had begun but not finished, or it is new.
 
         A peer can finish a step only with what this rank has sent in it: then the residual behind that step is
@@ -175,18 +175,18 @@ class Compressor(ABC):
         """
         if self._pending.keys() >= set(self._names.values()):
             self.taken()
-        self.undo()
+        self.rollback()
 
-    def own(self) -> Mapping[str, Any]:
+    def rank_local_state(self) -> Mapping[str, Any]:
         """The residual."""
         return {RESIDUAL: self._kept}
 
-    def load_own(self, parts: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
         """Back from a checkpoint. Another number of ranks: each takes the mean of all residuals.
 
         A step adds the mean of all residuals to the gradient. That stays what it was.
         """
-        self.undo()
+        self.rollback()
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}  # they may be of a part of it
         residuals = [{n: e for n, e in p.get(RESIDUAL, {}).items() if sizes.get(n) == e.numel()} for p in parts]
         if not self.feedback or not residuals:
@@ -214,7 +214,7 @@ class Gathered(Compressor):
 
     @override
     def exchange(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Future[Tensor]:
-        letters, gathering = start_telling(self.written(bucket, values, pieces), self.over)
+        letters, gathering = all_gather_async(self.written(bucket, values, pieces), self.over)
 
         def decode(future: Future[list[Tensor]]) -> Tensor:
             future.value()  # raises what went wrong

@@ -35,5 +35,5 @@ class Progress(Several):
         return unpack(buckets, common)
 
     @override
-    def own(self) -> Mapping[str, Any]:
-        return super().own() if self else {}
+    def rank_local_state(self) -> Mapping[str, Any]:
+        return super().rank_local_state() if self else {}

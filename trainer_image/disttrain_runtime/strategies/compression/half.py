@@ -75,9 +75,9 @@ class Fp16(Compressor):
         values.add_(letter.view(self.dtype), alpha=factor)
 
     @override
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """A group that is broken may still write to what was being sent."""
-        super().undo()
+        super().rollback()
         self._messages = {}
 
 

@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from disttrain_contract import strategy as contract
 from disttrain_runtime.distributed.buckets import Sum, divided
-from disttrain_runtime.distributed.group import start_telling
+from disttrain_runtime.distributed.group import all_gather_async
 from disttrain_runtime.strategies.compression.bucket_view import Several, Shown
 from disttrain_runtime.strategies.compression.compressor import Piece
 
@@ -77,7 +77,7 @@ class LetterSum(Sum):
         if values.dtype == torch.float64:
             return super().begin(number, values)
         letter = self._letters.write(number, values)
-        self._arriving[number], work = start_telling(letter, self.over)
+        self._arriving[number], work = all_gather_async(letter, self.over)
         self._letters.add(number, values.zero_(), letter)
         return work
 

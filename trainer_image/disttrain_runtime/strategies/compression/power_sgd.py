@@ -32,7 +32,7 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_contract import strategy as contract
-from disttrain_runtime.distributed.group import add_up
+from disttrain_runtime.distributed.group import all_reduce_sum
 from disttrain_runtime.strategies.compression.compressor import Bucket, Compressor, Piece
 
 DEFAULT_RANK = 1
@@ -98,7 +98,7 @@ class PowerSGD(Compressor):
         if before is not None:
             self.remember(pieces, _lost(before, compressed, whole, ps, qs))
         if compressed:
-            add_up(message, self.over)
+            all_reduce_sum(message, self.over)
             message.div_(dist.get_world_size(self.over))
         for alike, p, q in zip(compressed, ps, qs, strict=True):
             for matrix, left, right in zip(alike.matrices(values), p, q, strict=True):
@@ -125,7 +125,7 @@ class PowerSGD(Compressor):
             starts = torch.stack([self._start(piece.name, alike) for piece in alike.pieces]).to(values)
             for matrix, q, left in zip(alike.matrices(values), _orthogonal(starts), p, strict=True):
                 torch.mm(matrix, q, out=left)
-        add_up(message, self.over)
+        all_reduce_sum(message, self.over)
         plain.div_(dist.get_world_size(self.over))
         for p in ps:  # where a sum is as good as a mean
             p.copy_(
@@ -187,17 +187,17 @@ class PowerSGD(Compressor):
         self._next_q = {}
 
     @override
-    def undo(self) -> None:
-        super().undo()
+    def rollback(self) -> None:
+        super().rollback()
         self._next_q = {}
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         return {KEY: {_Q: self._q}}
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
-        super().load(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
         mine = set(self._names.values())
         self._q = {name: q for name, q in state.get(KEY, {}).get(_Q, {}).items() if name in mine}
 

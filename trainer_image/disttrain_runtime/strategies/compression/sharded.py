@@ -16,7 +16,7 @@ from typing_extensions import override
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.buckets import Room, pack, unpack
 from disttrain_runtime.strategies.compression.bucket_view import Several, average
-from disttrain_runtime.strategies.parallel.dtensor import own_part
+from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.sync.diloco import names_by_fragment
 
 
@@ -31,7 +31,7 @@ class PartCompressor(Several):
         over: dist.ProcessGroup,
     ) -> None:
         """`parameters`: those of the model of which nobody else in this replica has the same part, by name."""
-        self._parts = {name: own_part(p.detach()) for name, p in parameters.items()}
+        self._parts = {name: to_local(p.detach()) for name, p in parameters.items()}
         """A compressor sees of a parameter what is here."""
         names, held = {part: name for name, part in self._parts.items()}, self._parts
         fragments = names_by_fragment(model, config.synchronization)
@@ -62,10 +62,10 @@ class PartCompressor(Several):
         if taken:
             self.taken()
         else:
-            self.undo()
+            self.rollback()
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Become that."""
-        self.undo()
-        super().load(state)
+        self.rollback()
+        super().load_state_dict(state)

@@ -10,26 +10,26 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from disttrain_runtime.checkpoint.slices import Cut, Slice, box
+from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds
 from disttrain_runtime.errors import TaskError
 
 
-def own_part(tensor: Tensor) -> Tensor:
+def to_local(tensor: Tensor) -> Tensor:
     """Of a tensor that may be cut, with the same memory."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-def plain(value: Any) -> Any:
-    """Of an optimizer's value: tensors as `own_part` gives them."""
-    return own_part(value) if isinstance(value, Tensor) else value
+def to_local_value(value: Any) -> Any:
+    """Of an optimizer's value: tensors as `to_local` gives them."""
+    return to_local(value) if isinstance(value, Tensor) else value
 
 
-def joined_to(value: Any, parameter: nn.Parameter) -> Any:
-    """The inverse of `plain` for a parameter's moment, in memory of its own: an optimizer keeps what it is given."""
+def from_local_like(value: Any, parameter: nn.Parameter) -> Any:
+    """The inverse of `to_local_value` for a parameter's moment, in memory of its own: an optimizer keeps what it is given."""
     if not isinstance(value, Tensor):
         return value
     mine = value.to(parameter.device if value.dim() else value.device, copy=True)  # Adam counts its steps on the CPU
-    if not isinstance(parameter, DTensor) or value.shape != own_part(parameter).shape:
+    if not isinstance(parameter, DTensor) or value.shape != to_local(parameter).shape:
         return mine
     return DTensor.from_local(
         mine,
@@ -41,7 +41,7 @@ def joined_to(value: Any, parameter: nn.Parameter) -> Any:
     )
 
 
-def is_cut(parameter: nn.Parameter, axis: str) -> bool:
+def is_sharded(parameter: nn.Parameter, axis: str) -> bool:
     """Over the ranks of this axis of its mesh."""
     if not isinstance(parameter, DTensor):
         return False
@@ -49,17 +49,17 @@ def is_cut(parameter: nn.Parameter, axis: str) -> bool:
     return axis in ways and not ways[axis].is_replicate()
 
 
-def slice_of(tensor: DTensor) -> Slice | None:
+def get_local_slice(tensor: DTensor) -> TensorSlice | None:
     """This rank's part and where it lies; None: an earlier rank has the same."""
     if any(way.is_replicate() and place for way, place in zip(tensor.placements, _place(tensor), strict=True)):
         return None
     offsets, sizes = _box(tensor)
     mine = tensor.to_local()
     assert mine.shape == sizes, f"torch cuts {tuple(tensor.shape)} into {tuple(mine.shape)}, not {sizes}"
-    return Slice(mine, offsets, tuple(tensor.shape))
+    return TensorSlice(mine, offsets, tuple(tensor.shape))
 
 
-def offsets_of(tensor: Tensor) -> tuple[int, ...]:
+def get_local_offsets(tensor: Tensor) -> tuple[int, ...]:
     """Where this rank's part of it begins; of a tensor that is not cut, at its beginning."""
     return _box(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
 
@@ -75,14 +75,16 @@ def _box(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
     mesh, place = tensor.device_mesh, _place(tensor)
     # FSDP cuts what tensor parallel has left, though its axis comes first: torch calls that strided.
     ways = sorted(enumerate(tensor.placements), key=lambda found: hasattr(found[1], "split_factor"))
-    cuts = [Cut(way.dim, mesh.size(axis), place[axis]) for axis, way in ways if isinstance(way, (Shard, _StridedShard))]
-    return box(tensor.shape, cuts)
+    cuts = [
+        DimSplit(way.dim, mesh.size(axis), place[axis]) for axis, way in ways if isinstance(way, (Shard, _StridedShard))
+    ]
+    return compute_slice_bounds(tensor.shape, cuts)
 
 
-def fill(mine: Tensor, whole: Tensor) -> None:
+def copy_from_full(mine: Tensor, whole: Tensor) -> None:
     """With this rank's part of a tensor that all have."""
     with torch.no_grad():
-        own_part(mine).copy_(own_part(_like(whole, mine)))
+        to_local(mine).copy_(to_local(_like(whole, mine)))
 
 
 def _like(whole: Tensor, parted: Tensor) -> Tensor:
@@ -93,7 +95,7 @@ def _like(whole: Tensor, parted: Tensor) -> Tensor:
     return distribute_tensor(there, parted.device_mesh, parted.placements, src_data_rank=None)
 
 
-def parted_like(entry: Mapping[str, Any], parameter: nn.Parameter) -> dict[str, Any]:
+def shard_optimizer_state(entry: Mapping[str, Any], parameter: nn.Parameter) -> dict[str, Any]:
     """Moments are cut as their parameter is."""
     cut = isinstance(parameter, DTensor)
     for name, value in entry.items():

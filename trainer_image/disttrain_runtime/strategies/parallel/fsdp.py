@@ -31,15 +31,15 @@ from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import CUT, TENSOR, device_mesh, placed, spot_of
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.strategies.blocks import blocks_of, recompute
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
 from disttrain_runtime.strategies.compression.half import Narrow
 from disttrain_runtime.strategies.microbatch import Microbatch
-from disttrain_runtime.strategies.parallel.reduce_scatter import ExchangeAndAdd
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.parallel.tensor import cut_model
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.strategies.replica import lasting
-from disttrain_runtime.strategies.strategy import Seat
+from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.trainer.data import Batch
 
 COPIES = "copies"
@@ -47,7 +47,7 @@ _NARROWED = (nn.Linear, _ConvNd, nn.MultiheadAttention)
 """Layers whose parameters autocast makes narrow."""
 
 
-class FullyShard(Parted):
+class FullyShard(ShardedStrategy):
     """`shard: full` or `hybrid`."""
 
     @property
@@ -60,7 +60,7 @@ class FullyShard(Parted):
         super().join(group)
         shards = self.config.parallelism.tensor
         self._spot = spot_of(group.rank, group.world_size, stages=1, shards=shards)
-        sizes = {COPIES: group.world_size // self.parts, CUT: self.parts // shards, TENSOR: shards}
+        sizes = {COPIES: group.world_size // self.num_shards, CUT: self.num_shards // shards, TENSOR: shards}
         needed = {COPIES, CUT} if self.inside else {CUT}  # also with one rank
         axes = {name: size for name, size in sizes.items() if size > 1 or name in needed}
         self._mesh = device_mesh(group, axes)
@@ -70,14 +70,14 @@ class FullyShard(Parted):
 
     @property
     @override
-    def seat(self) -> Seat:
+    def dp_info(self) -> DataParallelInfo:
         """Ranks that share layers see the same samples."""
         spot = self._spot
-        return Seat(spot.replica, spot.replicas, spot.replica, speaks=spot.shard == 0)
+        return DataParallelInfo(spot.replica, spot.replicas, spot.replica, owns_loss=spot.shard == 0)
 
     @property
     @override
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         plan = self.config.parallelism
         return self.group.world_size if plan.shard == "full" else ranks_of_worker(self.group, plan.tensor)
 
@@ -87,9 +87,9 @@ class FullyShard(Parted):
         plan = self.config.parallelism
         if plan.tensor > 1:
             cut_model(model, self.task.tensor_plan, placed(self._mesh[TENSOR]), sequence=plan.sequence)
-        blocks = [block for block in blocks_of(model) if block is not model]
+        blocks = [block for block in find_blocks(model) if block is not model]
         if self.config.activation_checkpointing:
-            recompute(blocks or [model])
+            apply_activation_checkpointing(blocks or [model])
         model.forward = partial(_in_precision, self.precision, model.forward)
         policy = policy_of(model, self.precision.dtype)
         output = torch.float32 if policy.param_dtype else None
@@ -120,8 +120,8 @@ class FullyShard(Parted):
         """As many on every rank, as each pass is a collective: who has too few samples repeats some, with weight zero."""
         count = self.config.accumulate
         found = list(super().passes(batch))
-        found += [replace(found[0], part=0.0)] * (count - len(found))
-        return [replace(micro, last=number == count - 1) for number, micro in enumerate(found)]
+        found += [replace(found[0], loss_fraction=0.0)] * (count - len(found))
+        return [replace(micro, is_last=number == count - 1) for number, micro in enumerate(found)]
 
     @override
     def unsynchronised(self) -> AbstractContextManager[None]:
@@ -141,7 +141,7 @@ class FullyShard(Parted):
     @override
     def evaluation_model(self) -> nn.Module:
         """Buffers are each rank's own; rank 0's count. The forward pass gathers the rest."""
-        self.group.equalise(lasting(self.model))
+        self.group.broadcast_tensors(lasting(self.model))
         return self.model
 
 
@@ -159,8 +159,8 @@ def spread(
     `keep`: what was gathered for a pass stays for the next ones, until gradients are scattered. `output`: the dtype of what comes out.
     `narrow`: how gradients travel, if not as they are.
     """
-    scatter = ExchangeAndAdd(narrow) if narrow is not None or mesh.device_type == "cpu" else None
-    for block in (*_apart(blocks_of(model), model), model):
+    scatter = AllToAllReduceScatter(narrow) if narrow is not None or mesh.device_type == "cpu" else None
+    for block in (*_apart(find_blocks(model), model), model):
         given = replace(policy, output_dtype=output) if block is model else policy
         cut = fully_shard(block, mesh=mesh, reshard_after_forward=not keep, mp_policy=given)
         cut.set_reduce_scatter_unused_params(True, recurse=False)  # or gradients of others would take their place
@@ -207,21 +207,21 @@ def policy_of(model: nn.Module, dtype: torch.dtype | None) -> MixedPrecisionPoli
 
 def _in_precision(precision: Precision, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Evaluation gets narrow weights, too."""
-    with precision.forward():
+    with precision.autocast():
         return forward(*args, **kwargs)
 
 
 def ranks_of_worker(group: Group, tensor: int) -> int:
     """Raises EntrypointError where `hybrid` cannot cut over them."""
-    if group.per_worker < 2 * tensor or group.world_size % group.per_worker:
+    if group.local_world_size < 2 * tensor or group.world_size % group.local_world_size:
         raise EntrypointError(
             f"strategy.parallelism.shard hybrid cuts the model over the ranks of a worker, "
-            f"but a worker has {group.per_worker} of {group.world_size}{f', and tensor is {tensor}' if tensor > 1 else ''}: "
+            f"but a worker has {group.local_world_size} of {group.world_size}{f', and tensor is {tensor}' if tensor > 1 else ''}: "
             f"set processesPerWorker to {2 * tensor} or more, or shard: full"
         )
-    if group.per_worker % tensor:
+    if group.local_world_size % tensor:
         raise EntrypointError(
-            f"strategy.parallelism.shard hybrid keeps a whole model in each worker, but a worker has {group.per_worker} ranks "
+            f"strategy.parallelism.shard hybrid keeps a whole model in each worker, but a worker has {group.local_world_size} ranks "
             f"and tensor is {tensor}: make it divide them"
         )
-    return group.per_worker
+    return group.local_world_size

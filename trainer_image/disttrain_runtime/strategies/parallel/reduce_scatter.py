@@ -16,11 +16,11 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 from torch.futures import Future
 from typing_extensions import override
 
-from disttrain_runtime.distributed.group import begun
+from disttrain_runtime.distributed.group import require_work
 from disttrain_runtime.strategies.compression.half import Narrow
 
 
-class ExchangeAndAdd(ReduceScatter):
+class AllToAllReduceScatter(ReduceScatter):
     """For `FSDPModule.set_custom_reduce_scatter`. `narrow`: how parts travel, if not as they are."""
 
     def __init__(self, narrow: Narrow | None = None) -> None:
@@ -47,7 +47,7 @@ class ExchangeAndAdd(ReduceScatter):
         # 1: no sum is made at half the width, which could leave its range.
         message = input_tensor if self._narrow is None else self._narrow(input_tensor, 1)
         parts = torch.empty_like(message) if async_op else self._room_like(message)
-        work = begun(dist.all_to_all_single(parts, message, group=group, async_op=True))
+        work = require_work(dist.all_to_all_single(parts, message, group=group, async_op=True))
 
         def add_up() -> Tensor:
             first, *others = parts.view(ranks, *output_tensor.shape)

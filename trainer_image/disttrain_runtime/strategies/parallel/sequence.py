@@ -39,7 +39,7 @@ PLACES = 1
 NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
-def cut_sequences(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh) -> None:
+def apply_sequence_parallel(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh) -> None:
     """In place, as `tensor.cut_layers` does it for layers alone. `chain`: modules that feed each other, by name."""
     cut = [any(_inside(layer, name) for layer in plan) for name, _ in chain]
     if not any(cut):
@@ -47,21 +47,21 @@ def cut_sequences(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str
     for number, (name, block) in enumerate(chain):
         if not cut[number]:
             continue
-        parallelize_module(block, mesh, styles_of(name, block, plan, mesh.size()), src_data_rank=None)
+        parallelize_module(block, mesh, get_parallel_styles(name, block, plan, mesh.size()), src_data_rank=None)
         if number == 0 or not cut[number - 1]:
             _begin_run(name, block, mesh)
         if number + 1 == len(chain) or not cut[number + 1]:
             _end_run(block, mesh)
 
 
-def styles_of(name: str, block: nn.Module, plan: Mapping[str, str], ranks: int) -> dict[str, ParallelStyle]:
+def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str], ranks: int) -> dict[str, ParallelStyle]:
     """What becomes of each module of a block. Raises TaskError for what cannot be computed place by place."""
     found: dict[str, ParallelStyle] = {}
     for inner, module in block.named_modules():
         own = f"{name}.{inner}" if inner else name
         if own in plan:
-            require_even(own, module, plan[own], ranks)
-            require_own(block, inner, module)
+            check_divisible(own, module, plan[own], ranks)
+            check_untied(block, inner, module)
             _require_inner(inner, own, module)
             found[inner] = (
                 ColwiseParallel(input_layouts=Shard(PLACES))
@@ -82,7 +82,7 @@ def styles_of(name: str, block: nn.Module, plan: Mapping[str, str], ranks: int) 
     return found
 
 
-def complete(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:
+def reduce_partial_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:
     """A norm's gradient is here from this rank's places only: it becomes the sum over the ranks. A collective."""
     unfinished = [p for p in parameters if _is_partial(p.grad)]
     add_up(unfinished, group)
@@ -92,7 +92,7 @@ def complete(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> No
         parameter.grad = DTensor.from_local(whole, parameter.device_mesh, parameter.placements, run_check=False)
 
 
-def require_even(name: str, layer: nn.Module, way: str, ranks: int) -> None:
+def check_divisible(name: str, layer: nn.Module, way: str, ranks: int) -> None:
     """Raises TaskError when the features of a layer of the plan do not divide."""
     if isinstance(layer, nn.Linear):
         features = layer.out_features if way == COLUMN else layer.in_features
@@ -103,7 +103,7 @@ def require_even(name: str, layer: nn.Module, way: str, ranks: int) -> None:
         raise TaskError(f"Task: layer {name!r} has {features} features to cut over {ranks} ranks: make them divide")
 
 
-def require_own(model: nn.Module, name: str, layer: nn.Module) -> None:
+def check_untied(model: nn.Module, name: str, layer: nn.Module) -> None:
     """torch gives the layer other parameters, and who shared them would go on with the old ones."""
     own = {id(p) for p in layer.parameters(recurse=False)}
     for other, module in model.named_modules():
@@ -122,7 +122,7 @@ def _begin_run(name: str, block: nn.Module, mesh: DeviceMesh) -> None:
     parallelize_module(block, mesh, divide, src_data_rank=None)
 
     def check(_: nn.Module, given: tuple[Any, ...]) -> None:
-        require_sequences(name, given, mesh.size())
+        check_sequence_input(name, given, mesh.size())
 
     block.register_forward_pre_hook(check, prepend=True)
 
@@ -134,7 +134,7 @@ def _end_run(block: nn.Module, mesh: DeviceMesh) -> None:
     block.register_forward_hook(lambda _, given, whole: whole.clone())
 
 
-def require_sequences(name: str, given: Sequence[Any], ranks: int) -> None:
+def check_sequence_input(name: str, given: Sequence[Any], ranks: int) -> None:
     """Raises TaskError unless a block gets one activation of sequences that divide."""
     if len(given) != 1 or not isinstance(given[0], Tensor) or given[0].dim() != 3:
         shapes = ", ".join(str(tuple(x.shape)) if isinstance(x, Tensor) else type(x).__name__ for x in given)

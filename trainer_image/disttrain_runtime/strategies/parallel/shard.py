@@ -22,22 +22,22 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.checkpoint.slices import join
-from disttrain_runtime.checkpoint.snapshot import PART
+from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.distributed.mesh import TENSOR
-from disttrain_runtime.recovery.state_transfer import collect
+from disttrain_runtime.recovery.state_transfer import gather_state
 from disttrain_runtime.strategies.compression.half import Narrow, narrowing, remembers
 from disttrain_runtime.strategies.compression.sharded import PartCompressor
 from disttrain_runtime.strategies.parallel.dtensor import (
-    fill,
-    is_cut,
-    joined_to,
-    own_part,
-    parted_like,
-    plain,
-    slice_of,
+    copy_from_full,
+    from_local_like,
+    get_local_slice,
+    is_sharded,
+    shard_optimizer_state,
+    to_local,
+    to_local_value,
 )
-from disttrain_runtime.strategies.parallel.source_model import require_tensors
+from disttrain_runtime.strategies.parallel.source_model import check_state_is_tensors
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.strategies.replica import Replica, bare
@@ -50,31 +50,31 @@ _EPSILON = 1e-6
 """As in torch.nn.utils.clip_grad_norm_."""
 
 
-class Parted(Replica):
+class ShardedStrategy(Replica):
     """A rank dies and takes its part along: see `buddies`."""
 
-    sharded = lockstep = True
+    is_sharded = lockstep = True
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         self._layout: Mapping[str, Any] = {}
         self._ready = self._overflowed = False
         self._compressor: PartCompressor | None = None
-        self.part_held = 0
+        self.shard_index = 0
         """Which part this is: of the group in which it was cut."""
-        require_tensors(task.model)
+        check_state_is_tensors(task.model)
         self._state_names = list(bare(task.model).state_dict())
         super().__init__(task, config, device)
         self._stale_guard = StaleModelGuard(task.model)
         # The optimizer factory is given the original's parameters, and may read them to initialize its state.
         self.task = replace(task, optimizer=self._stale_guard.suspended()(task.optimizer))
-        self._batch_norms.forget()
+        self._batch_norms.remove_hooks()
 
     @override
     def at_first(self, model: nn.Module) -> nn.Module:
         return model
 
     @override
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         """The parts are known only in a group."""
 
     @abstractmethod
@@ -83,7 +83,7 @@ class Parted(Replica):
 
     @property
     @abstractmethod
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         """How many ranks of the present group hold a whole model together: rank r holds part r modulo this."""
 
     def find_remote_modules(self) -> Collection[nn.Module]:
@@ -94,7 +94,7 @@ class Parted(Replica):
         """What else decides which rank holds what: plain values."""
         return {}
 
-    def follow(self, layout: Mapping[str, Any]) -> None:
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Cut the next model as this layout says, if ranks could come to another one by themselves."""
 
     def layout(self) -> Mapping[str, Any]:
@@ -110,8 +110,8 @@ class Parted(Replica):
             self.adopt(self.part(model))
             self._stale_guard.track(modules, self.find_remote_modules())
         self._ready = False
-        self._layout, self.part_held = {"parts": self.parts, **self.cuts()}, self.group.rank % self.parts
-        self.quiet_until_update = frozenset({self._key})
+        self._layout, self.shard_index = {"parts": self.num_shards, **self.cuts()}, self.group.rank % self.num_shards
+        self.keys_stable_until_update = frozenset({self._key})
         if self.remembers:
             self._compressor = PartCompressor(self.config, self.model, self._unshared(), self.twins())
             self._go_on_with(unsent)
@@ -124,7 +124,7 @@ class Parted(Replica):
     def _unshared(self) -> dict[str, nn.Parameter]:
         """What no other rank of this replica has the same of. Compression would make of that something else on each of them."""
         here = {n: p for n, p in self.model.named_parameters() if p.requires_grad and not p.is_meta}
-        return here if TENSOR not in self.cut_axes() else {name: p for name, p in here.items() if is_cut(p, TENSOR)}
+        return here if TENSOR not in self.cut_axes() else {name: p for name, p in here.items() if is_sharded(p, TENSOR)}
 
     def twins(self) -> dist.ProcessGroup:
         """The ranks that hold this part, one in each replica."""
@@ -134,53 +134,53 @@ class Parted(Replica):
         """What compression has left for later and goes on from, and of which part."""
         if self._compressor is None:
             return {}
-        cut = json.dumps([self._layout, self.part_held])
-        return {_CUT: cut, **self._compressor.state(), **self._compressor.own()}
+        cut = json.dumps([self._layout, self.shard_index])
+        return {_CUT: cut, **self._compressor.state_dict(), **self._compressor.rank_local_state()}
 
     def _go_on_with(self, unsent: Mapping[str, Any]) -> None:
         """Of another part it would be of no use."""
-        if self._compressor is not None and unsent.get(_CUT) == json.dumps([self._layout, self.part_held]):
-            self._compressor.load(unsent)
-            self._compressor.load_own([unsent], 0, 1)
+        if self._compressor is not None and unsent.get(_CUT) == json.dumps([self._layout, self.shard_index]):
+            self._compressor.load_state_dict(unsent)
+            self._compressor.load_rank_local_state([unsent], 0, 1)
 
     @property
     def donor(self) -> bool:
         """Whether this rank gives a whole state the tensors that are not cut."""
-        return self.group.leads
+        return self.group.is_rank_zero
 
     @override
-    def equalise(self) -> None:
+    def broadcast_initial_state(self) -> None:
         with self._stale_guard.suspended():
-            self.group.equalise(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
+            self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
             self._compressor = None
             self.cut_anew()
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """Nothing is alike on all ranks; see `whole`."""
         return {}
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         raise AssertionError("parts are loaded from a whole state")
 
     @property
     @override
-    def savers(self) -> int:
-        return self.parts if self._compressor is None else self.group.world_size
+    def num_checkpoint_writers(self) -> int:
+        return self.num_shards if self._compressor is None else self.group.world_size
 
     @override
-    def stored(self) -> Mapping[str, Any]:
+    def checkpoint_state(self) -> Mapping[str, Any]:
         """This rank's part, each tensor with its place in the whole. Of what several ranks hold one gives it."""
         own = {f"{OWN}{self.group.rank}": self._unsent()} if self._compressor is not None else {}
-        return own if self.group.rank >= self.parts else {self._key: self._state(self._given), **own}
+        return own if self.group.rank >= self.num_shards else {self._key: self._state(self._given), **own}
 
     @property
     def _key(self) -> str:
-        return f"{PART}{self.group.rank}"
+        return f"{SHARD_KEY_PREFIX}{self.group.rank}"
 
     def _given(self, held: Mapping[str, Any]) -> dict[str, Any]:
-        found = {name: slice_of(value) if isinstance(value, DTensor) else value for name, value in held.items()}
+        found = {name: get_local_slice(value) if isinstance(value, DTensor) else value for name, value in held.items()}
         return {
             name: value
             for name, value in found.items()
@@ -188,74 +188,76 @@ class Parted(Replica):
         }
 
     @override
-    def whole(self) -> Mapping[str, Any]:
-        mine: Mapping[str, Any] = self.stored().get(self._key, {"model": {}})
-        found = collect({"model": mine["model"]}, self.group)
-        if not self.group.leads:
+    def full_state_dict(self) -> Mapping[str, Any]:
+        mine: Mapping[str, Any] = self.checkpoint_state().get(self._key, {"model": {}})
+        found = gather_state({"model": mine["model"]}, self.group)
+        if not self.group.is_rank_zero:
             return {}
-        model = join(found)["model"]
+        model = merge_shards(found)["model"]
         return {"model": {name: model[name] for name in self._state_names}}
 
     @override
-    def restless(self) -> Iterable[Tensor]:
-        return [own_part(tensor) for tensor in self._tensors().values()]
+    def forward_mutable_tensors(self) -> Iterable[Tensor]:
+        return [to_local(tensor) for tensor in self._tensors().values()]
 
     @override
-    def load_stored(self, whole: Mapping[str, Any]) -> None:
+    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
         self._compressor = None
         self.cut_anew()
         for key, tensors in self._held().items():
             for name, tensor in tensors.items() if key in whole else ():
-                fill(tensor, whole[key][name])
+                copy_from_full(tensor, whole[key][name])
         parameters = self._parameters()
         entries = whole["optimizer"]["state"]
-        mine = {i: parted_like(entry, parameters[i]) for i, entry in entries.items() if i in parameters}
+        mine = {i: shard_optimizer_state(entry, parameters[i]) for i, entry in entries.items() if i in parameters}
         self.optimizer.load_state_dict({**whole["optimizer"], "state": mine})
         if self.schedule is not None:
             self.schedule.load_state_dict(whole["schedule"])
-        self.precision.load(whole)
+        self.precision.load_state_dict(whole)
         self._go_on_with(whole.get(f"{OWN}{self.group.rank}", {}))
 
-    def part_state(self) -> dict[str, Any]:
+    def shard_state_dict(self) -> dict[str, Any]:
         """What this rank holds, with the live tensors, as they lie here: no rank is asked."""
-        remembered = self._compressor.state() if self._compressor is not None else {}
-        return {**self._state(lambda held: {name: plain(value) for name, value in held.items()}), **remembered}
+        remembered = self._compressor.state_dict() if self._compressor is not None else {}
+        return {**self._state(lambda held: {name: to_local_value(value) for name, value in held.items()}), **remembered}
 
     def _state(self, told: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> dict[str, Any]:
         """What is here, as it is to be told, and beside it what is alike on all ranks."""
         state = {
             **{key: told(tensors) for key, tensors in self._held().items()},
             "optimizer": {**self.optimizer.state_dict(), "state": {i: told(m) for i, m in self._moments().items()}},
-            **self.precision.state(),
+            **self.precision.state_dict(),
         }
         return state | ({"schedule": self.schedule.state_dict()} if self.schedule is not None else {})
 
-    def load_part(self, part: Mapping[str, Any]) -> None:
-        """Become what `part_state` said on a rank that held the same part of an equal cut. A collective."""
+    def load_shard_state_dict(self, part: Mapping[str, Any]) -> None:
+        """Become what `shard_state_dict` said on a rank that held the same part of an equal cut. A collective."""
         self.cut_anew()
         with torch.no_grad():
             for key, tensors in self._held().items():
                 for name, tensor in tensors.items():
-                    own_part(tensor).copy_(part[key][name])
+                    to_local(tensor).copy_(part[key][name])
         self.load_moments(part["optimizer"])
         if self.schedule is not None:
             self.schedule.load_state_dict(part["schedule"])
-        self.precision.load(part)
+        self.precision.load_state_dict(part)
         if self._compressor is not None:
-            self._compressor.load(part)
+            self._compressor.load_state_dict(part)
 
     def load_moments(self, state: Mapping[str, Any]) -> None:
         """The optimizer's state, of plain tensors."""
         held = self._parameters()
-        mine = {i: {name: joined_to(v, held[i]) for name, v in entry.items()} for i, entry in state["state"].items()}
+        mine = {
+            i: {name: from_local_like(v, held[i]) for name, v in entry.items()} for i, entry in state["state"].items()
+        }
         self.optimizer.load_state_dict({**state, "state": mine})
 
     @override
-    def undo(self) -> None:
+    def rollback(self) -> None:
         self._ready = False
         if self._compressor is not None:
             self._compressor.settle(taken=False)
-        super().undo()
+        super().rollback()
 
     @override
     def update(self) -> bool:
@@ -272,26 +274,28 @@ class Parted(Replica):
         """The step that the gradients say."""
         self._ready = self.lockstep  # else that a peer is ahead does not say that its gradients have reached this GPU
         self.before_update()
-        self.complete()
+        self.commit_update()
 
     def _overflows(self) -> bool:
         """Gradients lose the loss's scale. Whether those of any part of the model overflowed: then no rank takes the step."""
         if self.config.precision != "fp16":
             return False
         self.enter(Phase.BACKWARD)
-        sound = self.precision.true_gradients(own_part(p.grad) for p in self.model.parameters() if p.grad is not None)
+        sound = self.precision.unscale_gradients(
+            to_local(p.grad) for p in self.model.parameters() if p.grad is not None
+        )
         return self.anywhere(not sound)
 
     def anywhere(self, found: bool) -> bool:
         """Whether it is so on any rank that must step alike. A collective."""
-        return bool(self.group.agree([found])[0])
+        return bool(self.group.all_reduce_max([found])[0])
 
     @property
-    def ready(self) -> bool:
+    def has_pending_update(self) -> bool:
         """Broken off with all that an update needs, and before it."""
         return self._ready
 
-    def complete(self) -> None:
+    def commit_update(self) -> None:
         """Update this rank's part. Asks nobody."""
         self.enter(Phase.UPDATING)
         self._ready = False
@@ -301,7 +305,7 @@ class Parted(Replica):
             # On a GPU all parameters are updated as one list, those that are cut and those that are whole.
             with implicit_replication():
                 self.optimizer.step()
-        self.precision.settle(self._overflowed)
+        self.precision.update_scale(self._overflowed)
         if self.schedule is not None:
             self.schedule.step()
         self._stale_guard.check_attributes()
@@ -317,7 +321,7 @@ class Parted(Replica):
 
     def _clip(self, limit: float) -> None:
         """By the norm of the whole model's gradient."""
-        gradients = [None if p.grad is None else own_part(p.grad) for p in self.model.parameters()]
+        gradients = [None if p.grad is None else to_local(p.grad) for p in self.model.parameters()]
         factor = (limit / (self.squares(gradients).sqrt() + _EPSILON)).clamp(max=1.0)
         for gradient in gradients:
             if gradient is not None:
@@ -334,7 +338,7 @@ class Parted(Replica):
             if value is not None:
                 squares[number] = value.abs().double().square().sum()
         for axis, group in self.cut_axes().items():
-            cut = torch.tensor([is_cut(p, axis) for p in parameters], device=self.device)
+            cut = torch.tensor([is_sharded(p, axis) for p in parameters], device=self.device)
             totals = squares.clone()
             dist.all_reduce(totals, group=group)
             squares = torch.where(cut, totals, squares)
@@ -343,12 +347,12 @@ class Parted(Replica):
         return squares.sum()
 
     @override
-    def replicated(self) -> Sequence[Tensor]:
+    def replicated_tensors(self) -> Sequence[Tensor]:
         return ()
 
     @override
-    def held(self) -> Sequence[Tensor]:
-        return [own_part(p) for p in self.model.parameters() if not p.is_meta]
+    def rank_local_tensors(self) -> Sequence[Tensor]:
+        return [to_local(p) for p in self.model.parameters() if not p.is_meta]
 
     def beside(self) -> Mapping[str, Mapping[str, Tensor]]:
         """More tensors that are cut as the model's are, by their key in the state and the model's names."""
@@ -416,4 +420,4 @@ def _gradient(parameter: nn.Parameter) -> Tensor:
     """What is here of it; zeros where a pass has left the parameter out."""
     if parameter.grad is None:
         parameter.grad = torch.zeros_like(parameter)
-    return own_part(parameter.grad)
+    return to_local(parameter.grad)

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from disttrain_runtime.errors import TaskError
 
 
-def require_tensors(model: nn.Module) -> None:
+def check_state_is_tensors(model: nn.Module) -> None:
     """Raises TaskError for a state that has something else in it."""
     for name, value in model.state_dict().items():
         if not isinstance(value, Tensor):

@@ -23,25 +23,25 @@ from typing_extensions import override
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, TENSOR, Mesh
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.blocks import blocks_of, chain_of, recompute
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks, get_layer_chain
 from disttrain_runtime.strategies.parallel.sequence import (
     COLUMN,
     ROW,
-    complete,
-    cut_sequences,
-    require_even,
-    require_own,
+    apply_sequence_parallel,
+    check_divisible,
+    check_untied,
+    reduce_partial_gradients,
 )
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.replica import lasting
-from disttrain_runtime.strategies.strategy import Seat
+from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.trainer.data import Batch
 
 _BETWEEN = (nn.ReLU, nn.GELU, nn.SiLU, nn.Tanh, nn.Sigmoid, nn.Dropout)
 """Element by element: they do not mind that they see a part of the features."""
 
 
-class TensorParallel(Parted):
+class TensorParallel(ShardedStrategy):
     """Tensor × data."""
 
     @override
@@ -51,13 +51,13 @@ class TensorParallel(Parted):
 
     @property
     @override
-    def seat(self) -> Seat:
+    def dp_info(self) -> DataParallelInfo:
         spot = self._mesh.spot
-        return Seat(spot.replica, spot.replicas, spot.replica, speaks=spot.shard == 0)
+        return DataParallelInfo(spot.replica, spot.replicas, spot.replica, owns_loss=spot.shard == 0)
 
     @property
     @override
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         return self.config.parallelism.tensor
 
     @override
@@ -65,7 +65,7 @@ class TensorParallel(Parted):
         cut_model(model, self.task.tensor_plan, self._mesh.axis(TENSOR), sequence=self.config.parallelism.sequence)
         _move_whole(model, self.device)
         if self.config.activation_checkpointing:
-            recompute(blocks_of(model))
+            apply_activation_checkpointing(find_blocks(model))
         return model
 
     @override
@@ -81,7 +81,7 @@ class TensorParallel(Parted):
         self.optimizer.zero_grad(set_to_none=True)
         loss = self.backward(batch, self.weight(batch, 1))
         if self.config.parallelism.sequence:
-            complete(self.model.parameters(), self._mesh.ranks(TENSOR))
+            reduce_partial_gradients(self.model.parameters(), self._mesh.ranks(TENSOR))
         self.over_replicas()
         self.update()
         return loss
@@ -89,7 +89,7 @@ class TensorParallel(Parted):
     @override
     def evaluation_model(self) -> nn.Module:
         """Ranks that share layers see the same samples. Buffers are each rank's own; rank 0's count."""
-        self.group.equalise(lasting(self.model))
+        self.group.broadcast_tensors(lasting(self.model))
         return self.model
 
 
@@ -97,7 +97,7 @@ def cut_model(model: nn.Module, plan: Mapping[str, str], mesh: DeviceMesh, *, se
     """In place, as the task says."""
     found = plan_of(model, plan)
     if sequence:
-        cut_sequences(chain_of(model), found, mesh)
+        apply_sequence_parallel(get_layer_chain(model), found, mesh)
     else:
         cut_layers(model, found, mesh)
 
@@ -157,8 +157,8 @@ def cut_layers(model: nn.Module, plan: Mapping[str, str], mesh: DeviceMesh, insi
     for name, way in plan.items():
         if not _within(name, inside):
             continue
-        require_even(name, layer := model.get_submodule(name), way, mesh.size())
-        require_own(model, name, layer)
+        check_divisible(name, layer := model.get_submodule(name), way, mesh.size())
+        check_untied(model, name, layer)
         if way == COLUMN:
             styles[name] = ColwiseParallel()
         else:  # an embedding that is cut by words gets all of them

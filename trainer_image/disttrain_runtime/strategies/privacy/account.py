@@ -10,10 +10,10 @@ from hashlib import blake2b
 
 import torch
 
-from disttrain_contract.messages import Ending
+from disttrain_contract.messages import EarlyTermination
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, Privacy
-from disttrain_runtime.checkpoint.fence import Holder
+from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError, StorageError
@@ -78,7 +78,7 @@ class Account:
         """For the report. An epsilon says nothing without its delta."""
         return {"epsilon": self.epsilon(released), "delta": self.delta}
 
-    def ending(self, step: int, total_steps: int) -> Ending:
+    def ending(self, step: int, total_steps: int) -> EarlyTermination:
         """Why training ends at this step, where the limit is. Raises EntrypointError where that is before the first."""
         if not step:
             raise EntrypointError(
@@ -88,7 +88,7 @@ class Account:
             f"epsilon {self.epsilon(self.limit):.3g} of {self.target or 0:g} (delta {self.delta:g}) is spent after step {step} of {total_steps}, "
             "and going on would spend more"
         )
-        return Ending(reason="TargetEpsilonReached", message=message)
+        return EarlyTermination(reason="TargetEpsilonReached", message=message)
 
 
 def opened(config: WorkerConfig, group: Group, trained: int) -> tuple[Ledger | None, Book]:
@@ -97,9 +97,9 @@ def opened(config: WorkerConfig, group: Group, trained: int) -> tuple[Ledger | N
         raise EntrypointError(
             "strategy.privacy needs a checkpoint volume: without it a restart would forget what was spent"
         )
-    holder = Holder(config.identity.job_uid, config.identity.incarnation)
-    ledger = Ledger(config.job_dir, holder) if group.leads else None
-    return ledger, decode(group.broadcast(ledger.open(trained).encode() if ledger is not None else None))
+    holder = FenceHolder(config.identity.job_uid, config.identity.incarnation)
+    ledger = Ledger(config.job_dir, holder) if group.is_rank_zero else None
+    return ledger, decode(group.broadcast_bytes(ledger.open(trained).encode() if ledger is not None else None))
 
 
 def usual_delta(among: int) -> float:

@@ -14,10 +14,10 @@ from disttrain_runtime.strategies.privacy.account import Account, opened
 from disttrain_runtime.strategies.privacy.accountant import Span, noise_key, poisson
 from disttrain_runtime.strategies.privacy.ledger_state import Spending
 from disttrain_runtime.strategies.privacy.lineage import completed, continued, name_of
-from disttrain_runtime.strategies.strategy import Limit
+from disttrain_runtime.strategies.strategy import StepLimit
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import SampleOrder, Share, share_of
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder, slice_batch
 
 
 class Accounted(Spending):
@@ -27,7 +27,7 @@ class Accounted(Spending):
     """Steps, with the one under way."""
 
     @override
-    def begin(self, config: WorkerConfig, step: int) -> Limit | None:
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         ledger, book = opened(config, self.group, step)
         book = replace(book, spans=completed(book.spans, self.lineage, step))
         run = self.run_name(config, book.opening)
@@ -46,17 +46,19 @@ class Accounted(Spending):
         )  # fmt: skip
         self.finished = step
         limit, total = self.account.limit, self.task.total_steps
-        return Limit(limit, self.account.ending(limit, total)) if limit < total else None
+        return StepLimit(limit, self.account.ending(limit, total)) if limit < total else None
 
     @override
-    def luck(self, seed: int) -> int:
+    def rng_seed(self, seed: int) -> int:
         """From the secret: with a seed that others know, one sample less would give each one behind it another mask, that they know, too, and so
         change the sum by more than is hidden. Step -1 is none, so no noise has this key."""
         return int.from_bytes(noise_key(self.account.secret, self.account.span, -1)[:8], "little")
 
     @override
-    def share(self, order: SampleOrder, step: int) -> Share:
-        return drawn_share(self.account.secret, self.account.span, order, step, self.seat.replica, self.seat.replicas)
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
+        return drawn_share(
+            self.account.secret, self.account.span, order, step, self.dp_info.dp_rank, self.dp_info.dp_size
+        )
 
     @override
     def metrics(self) -> Mapping[str, float]:
@@ -77,25 +79,25 @@ class AccountedToMeetings(Accounted):
     """Comes before a way to train that has a model at its meetings only."""
 
     @override
-    def begin(self, config: WorkerConfig, step: int) -> Limit | None:
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         """The end is a meeting, too: the last one that can be paid for."""
         limit = super().begin(config, step)
         if limit is None:
             return None
-        end = next((s for s in range(limit.step, step, -1) if self.meets(s)), step)
-        return Limit(end, self.account.ending(end, self.task.total_steps))
+        end = next((s for s in range(limit.step, step, -1) if self.is_sync_step(s)), step)
+        return StepLimit(end, self.account.ending(end, self.task.total_steps))
 
 
 class AccountedAlone(AccountedToMeetings):
     """Comes before a way to train alone and to meet: each replica has samples of its own, and adds all the noise by itself."""
 
     @override
-    def share(self, order: SampleOrder, step: int) -> Share:
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
         """Whose a sample is must not depend on which others were drawn."""
-        replica, replicas = self.seat.replica, self.seat.replicas
+        replica, replicas = self.dp_info.dp_rank, self.dp_info.dp_size
         drawn = poisson(self.account.secret, self.account.span, step, order.samples)
         own = tuple(index for index in drawn if index % replicas == replica)
-        return Share(step, replica, own or (0,), len(own), order.batch_size)
+        return BatchSlice(step, replica, own or (0,), len(own), order.batch_size)
 
 
 def privacy_of(task: Task, config: StrategyConfig) -> Privacy:
@@ -109,10 +111,10 @@ def privacy_of(task: Task, config: StrategyConfig) -> Privacy:
     return config.privacy
 
 
-def drawn_share(secret: bytes, span: Span, order: SampleOrder, step: int, replica: int, replicas: int) -> Share:
+def drawn_share(secret: bytes, span: Span, order: SampleOrder, step: int, replica: int, replicas: int) -> BatchSlice:
     """What a replica sees of a step whose samples are drawn by chance. Pure.
 
     How many there are is as secret as who they are: the speed that is reported counts what is expected.
     """
-    share = share_of(poisson(secret, span, step, order.samples), step, replica, replicas)
-    return replace(share, total=order.batch_size)
+    share = slice_batch(poisson(secret, span, step, order.samples), step, replica, replicas)
+    return replace(share, global_batch_size=order.batch_size)

@@ -28,7 +28,7 @@ from torch.utils.hooks import RemovableHandle
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.blocks import is_recomputing
-from disttrain_runtime.strategies.parallel.dtensor import is_cut, own_part
+from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
 from disttrain_runtime.strategies.parallel.sequence import NORMS
 
 Squares = tuple[Tensor, Tensor]
@@ -111,13 +111,13 @@ def _seen(layer: nn.Module, value: Tensor) -> Tensor:
     """What makes this rank's part of a sample's gradient. A norm's is the sum over all places of a sequence, wherever they are: a collective."""
     if isinstance(value, DTensor) and isinstance(layer, NORMS):
         return value.full_tensor()
-    return own_part(value)
+    return to_local(value)
 
 
 def _is_own(layer: nn.Module, parameter: nn.Parameter) -> bool:
     """This rank's gradient is a part of the sample's. An embedding that is cut by words hears all of them on each rank."""
-    by_words = isinstance(layer, nn.Embedding) and own_part(parameter).shape[0] != parameter.shape[0]
-    return is_cut(parameter, TENSOR) and not by_words
+    by_words = isinstance(layer, nn.Embedding) and to_local(parameter).shape[0] != parameter.shape[0]
+    return is_sharded(parameter, TENSOR) and not by_words
 
 
 def _norms(layer: nn.Module, inputs: list[Tensor], gradient: Tensor) -> dict[nn.Parameter, Tensor]:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from disttrain_contract.paths import PRIVACY
 from disttrain_runtime.checkpoint.durable import replace_file
-from disttrain_runtime.checkpoint.fence import Holder, locked, may_claim, overtaken
+from disttrain_runtime.checkpoint.fence import FenceHolder, file_lock, make_fenced_error, may_claim
 from disttrain_runtime.errors import EntrypointError, StorageError
 from disttrain_runtime.strategies.privacy.accountant import SECRET_BYTES, Span, merged, spans_from_json, spans_to_json
 
@@ -26,7 +26,7 @@ class Book:
 
     secret: bytes
     spans: tuple[Span, ...] = ()
-    holder: Holder | None = None
+    holder: FenceHolder | None = None
     """Who may add to it."""
     opening: int = 0
     """Another number for each group that has opened it, whoever started that, and also where the file was put back meanwhile."""
@@ -46,14 +46,14 @@ def decode(data: bytes) -> Book:
     secret = bytes.fromhex(raw["secret"])
     if len(secret) != SECRET_BYTES:
         raise ValueError("the secret has a wrong length")
-    holder = Holder(**raw["holder"]) if raw["holder"] is not None else None
+    holder = FenceHolder(**raw["holder"]) if raw["holder"] is not None else None
     return Book(secret, spans_from_json(raw["spans"]), holder, int(raw["opening"]))
 
 
 class Ledger:
     """Rank 0's hold of the file."""
 
-    def __init__(self, job_dir: Path, holder: Holder) -> None:
+    def __init__(self, job_dir: Path, holder: FenceHolder) -> None:
         self._path, self._lock, self._holder = job_dir / PRIVACY, job_dir / f"{PRIVACY}.lock", holder
 
     def open(self, step: int) -> Book:
@@ -64,7 +64,7 @@ class Ledger:
         with self._locked():
             book = self._read()
             if book is not None and not may_claim(book.holder, self._holder):
-                raise overtaken(self._holder, book.holder)
+                raise make_fenced_error(self._holder, book.holder)
             if book is None and step > 0:
                 raise EntrypointError(
                     f"the model was trained for {step} steps, and there is no {self._path} to say what they have spent: "
@@ -82,7 +82,7 @@ class Ledger:
             if book is None:
                 raise StorageError(f"{self._path} has vanished: without it nobody knows what was spent")
             if book.holder != self._holder:
-                raise overtaken(self._holder, book.holder)
+                raise make_fenced_error(self._holder, book.holder)
             self._write(replace(book, spans=merged([*book.spans, span])))
 
     def _read(self) -> Book | None:
@@ -99,7 +99,7 @@ class Ledger:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         try:
-            with locked(self._lock, mode=0o600):
+            with file_lock(self._lock, mode=0o600):
                 yield
         except OSError as error:
             raise StorageError(f"{self._path} cannot be used ({error.strerror or error}): check the volume") from error

@@ -11,8 +11,8 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import Privacy
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.strategies.parallel.dtensor import offsets_of
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.dtensor import get_local_offsets
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.privacy.account import Account, run_name
 from disttrain_runtime.strategies.privacy.lineage import KEY, Lineage
 from disttrain_runtime.strategies.privacy.noise import noisy
@@ -22,7 +22,7 @@ from disttrain_runtime.strategies.replica import Replica
 class Spending(Replica):
     """Comes before a way to train."""
 
-    tells_loss = False
+    reports_loss = False
     privacy: Privacy
     account: Account
     lineage: Lineage = ()
@@ -33,7 +33,7 @@ class Spending(Replica):
         return run_name(config, self.device, opening)
 
 
-class SpendingParts(Spending, Parted):
+class SpendingParts(Spending, ShardedStrategy):
     """Where ranks have parts of a model."""
 
     @override
@@ -46,17 +46,17 @@ class SpendingParts(Spending, Parted):
         return {**super()._state(told), KEY: self.lineage}
 
     @override
-    def load_stored(self, whole: Mapping[str, Any]) -> None:
+    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
         self.lineage = whole.get(KEY, ())
-        super().load_stored(whole)
+        super().load_checkpoint_state(whole)
 
     @override
-    def load_part(self, part: Mapping[str, Any]) -> None:
+    def load_shard_state_dict(self, part: Mapping[str, Any]) -> None:
         self.lineage = part.get(KEY, ())
-        super().load_part(part)
+        super().load_shard_state_dict(part)
 
 
 def hidden(values: Tensor, parameter: nn.Parameter, number: int, std: float, key: bytes) -> Tensor:
     """With noise. `values`: of this rank's part of the model's parameter of this number, whose place in the model decides which noise."""
-    (covered,) = noisy([values], std, key + f"/{number}/{offsets_of(parameter)}/".encode())
+    (covered,) = noisy([values], std, key + f"/{number}/{get_local_offsets(parameter)}/".encode())
     return covered

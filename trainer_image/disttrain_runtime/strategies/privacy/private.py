@@ -30,14 +30,14 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
-from disttrain_runtime.strategies.microbatch import Microbatch, microbatches
+from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.privacy.accountant import noise_key
 from disttrain_runtime.strategies.privacy.accounted_steps import Accounted, privacy_of
 from disttrain_runtime.strategies.privacy.constant_buffers import require_still
 from disttrain_runtime.strategies.privacy.ghost_clipping import is_rough
 from disttrain_runtime.strategies.privacy.lineage import KEY
 from disttrain_runtime.strategies.privacy.noise import noisy
-from disttrain_runtime.task import Task, call
+from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
 
 _NEAR = 0.02
@@ -66,13 +66,13 @@ class Private(Accounted):
         return samples
 
     @override
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         self._keep_buffers()
         torch.autograd.backward(self.loss(batch))
         _complete(self.model, len(batch.share.indices))
         _require_all(self.model)
         require_still(self.model, self._before)
-        self.undo()
+        self.rollback()
 
     @override
     def step(self, batch: Batch) -> Tensor:
@@ -83,29 +83,29 @@ class Private(Accounted):
         return loss
 
     @override
-    def undo(self) -> None:
-        super().undo()
+    def rollback(self) -> None:
+        super().rollback()
         self._private.zero_grad(set_to_none=True)
 
     @override
-    def state(self) -> Mapping[str, Any]:
-        return {**super().state(), KEY: self.lineage}
+    def state_dict(self) -> Mapping[str, Any]:
+        return {**super().state_dict(), KEY: self.lineage}
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
-        super().load(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
         self.lineage = state.get(KEY, ())
 
     def clipped_anew(self, batch: Batch) -> Tensor:
         """`clipped`, without what the step before has left. A rank to which no sample fell computes nothing."""
         self._private.zero_grad(set_to_none=True)
-        return self.clipped(batch) if batch.share.own else torch.zeros((), device=self.device)
+        return self.clipped(batch) if batch.share.num_samples else torch.zeros((), device=self.device)
 
     def clipped(self, batch: Batch) -> Tensor:
         """The sum of the clipped gradients of this rank's samples, in `summed_grad` of each parameter."""
         mean = torch.zeros((), device=self.device)
         self._keep_buffers()
-        for micro in microbatches(batch, self.config.accumulate):
+        for micro in split_batch(batch, self.config.accumulate):
             _forget_passes(self._samples)
             loss = self.loss(micro)
             require_finite(loss, batch.share.step, self.group.rank)
@@ -117,7 +117,7 @@ class Private(Accounted):
             self._private.clip_and_accumulate()
             for parameter in self._private.params:
                 parameter.grad_sample = None
-            mean += loss.detach() * micro.part
+            mean += loss.detach() * micro.loss_fraction
         require_still(self.model, self._before)
         return mean
 
@@ -127,7 +127,7 @@ class Private(Accounted):
 
     def covered(self, step: int) -> list[Tensor]:
         """This rank's part of a step's sum: rank 0's has all the noise."""
-        if not self.group.leads:
+        if not self.group.is_rank_zero:
             return self.sums()
         return noisy(self.sums(), self.noise, noise_key(self.account.secret, self.account.span, step))
 
@@ -135,7 +135,7 @@ class Private(Accounted):
         """`grad` of each parameter becomes that of the whole step, noise and all. One message: clipping needs the norm over
         all layers, so there is nothing that could travel earlier."""
         parameters, parts = self._private.params, self.covered(step)
-        self.enter(Phase.SYNCHRONISING)
+        self.enter(Phase.SYNCHRONIZING)
         flat = torch.cat([part.reshape(-1) for part in parts])
         dist.all_reduce(flat)
         flat /= self.task.batch_size
@@ -145,8 +145,8 @@ class Private(Accounted):
     @override
     def loss(self, batch: Batch | Microbatch) -> Tensor:
         self.enter(Phase.FORWARD)
-        with self.precision.forward():
-            loss = self.task.loss(call(self.forward_model, batch.inputs), batch.targets)
+        with self.precision.autocast():
+            loss = self.task.loss(call_model(self.forward_model, batch.inputs), batch.targets)
         if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.requires_grad:
             raise TaskError("Task: loss must give a scalar tensor that depends on the parameters")
         return loss

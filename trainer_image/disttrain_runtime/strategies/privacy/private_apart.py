@@ -17,7 +17,7 @@ from typing_extensions import override
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.buckets import weighted_sum
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.strategies.parallel.dtensor import own_part
+from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.privacy.accountant import noise_key
 from disttrain_runtime.strategies.privacy.constant_buffers import require_still
 from disttrain_runtime.strategies.privacy.ledger_state import SpendingParts, hidden
@@ -44,7 +44,7 @@ class PrivateApart(Releases, SpendingParts, Apart):
     @override
     def join(self, group: Group) -> None:
         super().join(group)
-        require_parts(self.task, self.seat.replicas)
+        require_parts(self.task, self.dp_info.dp_size)
 
     @override
     def _exchanged(self) -> Callable[[], None]:
@@ -55,7 +55,7 @@ class PrivateApart(Releases, SpendingParts, Apart):
         require_still(self.model, self._still)
         common: Mapping[str, Tensor] = self._met.held()["model"]
         named = [(n, p) for n, p in self.model.named_parameters()]
-        live = {name: own_part(p) for name, p in named if name in self._velocity}
+        live = {name: to_local(p) for name, p in named if name in self._velocity}
         with torch.no_grad():
             changes = {name: common[name] - value for name, value in live.items()}
             norm = float(self.squares([changes.get(name) for name, _ in named])) ** 0.5

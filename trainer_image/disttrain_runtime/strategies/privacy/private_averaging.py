@@ -47,7 +47,7 @@ _MARGIN = 1e-6
 class PrivateAveraging(Releases, DiLoCo):
     """diLoCo or modelAveraging, clipped and with noise."""
 
-    has_own = False
+    has_rank_local_state = False
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         assert config.privacy is not None
@@ -56,11 +56,11 @@ class PrivateAveraging(Releases, DiLoCo):
         self._still = {name: value.clone() for name, value in self.model.named_buffers()}
 
     @override
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         self._keep_buffers()
         torch.autograd.backward(self.loss(batch))
         require_still(self.model, self._still)
-        self.undo()
+        self.rollback()
 
     @override
     def join(self, group: Group) -> None:
@@ -91,9 +91,9 @@ class PrivateAveraging(Releases, DiLoCo):
         require_still(self.model, self._still)
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """Moments are nobody's: see above. There are none at a meeting."""
-        whole = dict(super().state())
+        whole = dict(super().state_dict())
         whole[GROUPS] = whole.pop("optimizer")["param_groups"]
         return {**whole, KEY: self.lineage}
 

@@ -31,13 +31,14 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
+from disttrain_runtime.recovery.rng import capture_rng_state
 from disttrain_runtime.strategies.microbatch import Microbatch
-from disttrain_runtime.strategies.parallel.dtensor import own_part
+from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.fsdp import FullyShard
-from disttrain_runtime.strategies.parallel.pipeline.pieces import Piece, outputs_of, pieces
+from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_and_pad, strip_padding
 from disttrain_runtime.strategies.parallel.pipeline.plan import Pipeline
-from disttrain_runtime.strategies.parallel.pipeline.stage import Chunk
-from disttrain_runtime.strategies.parallel.sequence import complete
+from disttrain_runtime.strategies.parallel.pipeline.stage import VirtualStage
+from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.tensor import TensorParallel
 from disttrain_runtime.strategies.privacy.accountant import noise_key
 from disttrain_runtime.strategies.privacy.accounted_steps import Accounted, privacy_of
@@ -45,12 +46,11 @@ from disttrain_runtime.strategies.privacy.constant_buffers import require_still
 from disttrain_runtime.strategies.privacy.ghost_clipping import SampleNorms, Squares, require_measurable
 from disttrain_runtime.strategies.privacy.ledger_state import SpendingParts, hidden
 from disttrain_runtime.strategies.privacy.private import require_single_samples
-from disttrain_runtime.strategies.strategy import Limit
+from disttrain_runtime.strategies.strategy import StepLimit
 from disttrain_runtime.strategies.sync.global_params import copy
-from disttrain_runtime.task import Task, call, nothing
+from disttrain_runtime.task import Task, call_model, zero_loss
 from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.generators import rewinding
-from disttrain_runtime.trainer.sampler import SampleOrder, Share
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
 _EPSILON = 1e-6
 """As opacus has it."""
@@ -73,9 +73,9 @@ class PrivateParts(Accounted, SpendingParts):
         self._measured = False
 
     @override
-    def begin(self, config: WorkerConfig, step: int) -> Limit | None:
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         limit = super().begin(config, step)
-        if not self.group.agree([self._measured])[0]:
+        if not self.group.all_reduce_max([self._measured])[0]:
             self._require_true_norms()
         self._measured = True
         return limit
@@ -83,10 +83,10 @@ class PrivateParts(Accounted, SpendingParts):
     def _require_true_norms(self) -> None:
         """One sample goes through on all ranks, and its gradient is made. Where a parameter is used by others than its layer, that is longer than
         the layers say, and noise would not hide it. With weights that are moved a little: behind zeros all gradients are zero."""
-        first = Share(0, 0, (0,), 1, 1)
+        first = BatchSlice(0, 0, (0,), 1, 1)
         order = SampleOrder(seed=0, samples=len(self.task.train_data), batch_size=1)
         (batch,) = training_batches(replace(self.task, num_loader_workers=0), order, [first], self.device)
-        parts = [own_part(p.detach()) for p in self.model.parameters() if not p.is_meta]
+        parts = [to_local(p.detach()) for p in self.model.parameters() if not p.is_meta]
         before = [part.clone() for part in parts]
         try:
             for part in parts:
@@ -97,8 +97,8 @@ class PrivateParts(Accounted, SpendingParts):
             self.model.train()
             copy(before, parts)
         if self.config.parallelism.sequence:
-            complete((p for p in self.model.parameters() if not p.is_meta), self.cut_axes()[TENSOR])
-        gradients = [None if p.grad is None else own_part(p.grad) for p in self.model.parameters()]
+            reduce_partial_gradients((p for p in self.model.parameters() if not p.is_meta), self.cut_axes()[TENSOR])
+        gradients = [None if p.grad is None else to_local(p.grad) for p in self.model.parameters()]
         true = float(self.squares(gradients)) ** 0.5
         self.optimizer.zero_grad(set_to_none=True)
         if not abs(heard - true) <= _NEAR * (true + _NEAR):
@@ -141,7 +141,7 @@ class PrivateParts(Accounted, SpendingParts):
                 continue
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-            gradient = own_part(parameter.grad)
+            gradient = to_local(parameter.grad)
             gradient.copy_(hidden(gradient, parameter, number, std, key))
 
     def factors(self, squares: Squares) -> Tensor:
@@ -175,8 +175,8 @@ class _InOneGo(PrivateParts):
         mean = torch.zeros((), device=self.device)
         self._keep_buffers()
         for micro in self.passes(batch):
-            with nullcontext() if micro.last else self.unsynchronised():
-                mean += self._clipped(micro, batch.share.step, micro.part * share_of) * micro.part
+            with nullcontext() if micro.is_last else self.unsynchronised():
+                mean += self._clipped(micro, batch.share.step, micro.loss_fraction * share_of) * micro.loss_fraction
         return mean
 
     def _clipped(self, micro: Microbatch, step: int, share_of: float) -> Tensor:
@@ -188,9 +188,9 @@ class _InOneGo(PrivateParts):
 
     def _listened(self, inputs: Any, targets: Any) -> tuple[Tensor, Tensor, Tensor, Squares]:
         """Mean loss, outputs with their graph, the loss's gradient there, and what the layers tell."""
-        self.enter(Phase.SYNCHRONISING)
+        self.enter(Phase.SYNCHRONIZING)
         with self._norms.listening(samples_in(targets)):
-            outputs = call(self.forward_model, inputs)
+            outputs = call_model(self.forward_model, inputs)
         loss, gradient = loss_of(self.task, outputs, targets)
         self.enter(Phase.BACKWARD)
         samples = len(gradient)
@@ -237,17 +237,22 @@ class PrivatePipeline(PrivateParts, Pipeline):
             self._norms.follow(chunk, partial(_microbatch, chunk))
 
     @override
-    def through(self, cut: Sequence[Piece], *, halves: bool = True) -> None:
-        rewind = rewinding()
+    def through(self, cut: Sequence[PaddedMicrobatch], *, allow_split_backward: bool = True) -> None:
+        rewind = capture_rng_state()
         counts = self.factors(self._listened(cut))
         self.optimizer.zero_grad(set_to_none=True)
         rewind()  # both times the same dropout
-        super().through([replace(piece, counts=each) for piece, each in zip(cut, counts, strict=True)], halves=halves)
+        super().through(
+            [replace(piece, sample_weights=each) for piece, each in zip(cut, counts, strict=True)],
+            allow_split_backward=allow_split_backward,
+        )
 
-    def _listened(self, cut: Sequence[Piece]) -> Squares:
+    def _listened(self, cut: Sequence[PaddedMicrobatch]) -> Squares:
         """What the layers that are here tell: (microbatches, samples). Leaves the sum of all samples' gradients behind."""
         with self._norms.listening(cut[0].size):
-            super().through([replace(piece, weight=1.0) for piece in cut], halves=False)  # each half would be heard
+            super().through(
+                [replace(piece, weight=1.0) for piece in cut], allow_split_backward=False
+            )  # each half would be heard
         like = torch.zeros(cut[0].size, dtype=torch.float64, device=self.device)
         parts, wholes = zip(*(self._norms.squares(number, like) for number in range(len(cut))), strict=True)
         self._norms.forget()
@@ -255,25 +260,25 @@ class PrivatePipeline(PrivateParts, Pipeline):
 
     @override
     def hear(self, batch: Batch) -> Tensor:
-        return self.over_parts(self._listened(pieces(batch, self._count, 1.0))).sum()
+        return self.over_parts(self._listened(split_and_pad(batch, self._count, 1.0))).sum()
 
     @override
-    def _loss(self, outputs: Any, piece: Piece) -> Tensor:
+    def _loss(self, outputs: Any, piece: PaddedMicrobatch) -> Tensor:
         """A number whose gradient is that of the samples' losses, each as many times as it counts; once, as long as layers are listened to."""
-        if not piece.counted:
-            return nothing(outputs)
-        own = outputs_of(piece, outputs)
+        if not piece.valid_samples:
+            return zero_loss(outputs)
+        own = strip_padding(piece, outputs)
         loss, gradient = loss_of(self.task, own, piece.targets)
         self._losses.append((loss, piece.weight))
-        counts = torch.full((piece.counted,), float(piece.counted), device=self.device)
-        if piece.counts is not None:
-            counts = piece.counts[: piece.counted]
+        counts = torch.full((piece.valid_samples,), float(piece.valid_samples), device=self.device)
+        if piece.sample_weights is not None:
+            counts = piece.sample_weights[: piece.valid_samples]
         surrogate: Tensor = (own * gradient * rows(counts, gradient)).sum()
         return surrogate
 
 
-def _microbatch(chunk: Chunk) -> int:
-    return chunk.turn.microbatch
+def _microbatch(chunk: VirtualStage) -> int:
+    return chunk.step_state.microbatch
 
 
 def loss_of(task: Task, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:

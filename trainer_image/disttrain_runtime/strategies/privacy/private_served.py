@@ -32,8 +32,8 @@ class PrivateServed(AccountedToMeetings, Private, ParameterServer):
         return loss
 
     @override
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """The servers' copy of the last meeting knows nothing of who has trained the model."""
         lineage = self.lineage
-        super().undo()
+        super().rollback()
         self.lineage = lineage

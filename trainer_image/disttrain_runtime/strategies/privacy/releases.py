@@ -18,9 +18,9 @@ from disttrain_runtime.strategies.privacy.account import Account, opened, requir
 from disttrain_runtime.strategies.privacy.accountant import Span
 from disttrain_runtime.strategies.privacy.ledger_state import Spending
 from disttrain_runtime.strategies.privacy.lineage import completed, continued, name_of
-from disttrain_runtime.strategies.strategy import Limit
+from disttrain_runtime.strategies.strategy import StepLimit
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.sampler import SampleOrder, Share, split
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder, split_range
 
 
 class Releases(Spending):
@@ -34,14 +34,14 @@ class Releases(Spending):
     @cached_property
     def meetings(self) -> Sequence[int]:
         """Steps behind which all exchange."""
-        return [step for step in range(1, self.task.total_steps + 1) if self.meets(step)]
+        return [step for step in range(1, self.task.total_steps + 1) if self.is_sync_step(step)]
 
     def released(self, finished: int) -> int:
         """So many exchanges there were in the first steps."""
         return bisect_right(self.meetings, finished)
 
     @override
-    def begin(self, config: WorkerConfig, step: int) -> Limit | None:
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         meetings, done = self.meetings, self.released(step)
         ledger, book = opened(config, self.group, step)
         run = self.run_name(config, book.opening)
@@ -65,18 +65,18 @@ class Releases(Spending):
         if limit >= last:
             return None
         end = step if limit <= done else meetings[limit - 1]
-        return Limit(end, self.account.ending(end, self.task.total_steps))
+        return StepLimit(end, self.account.ending(end, self.task.total_steps))
 
     @override
-    def share(self, order: SampleOrder, step: int) -> Share:
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
         """From a part of the data that no other worker ever sees, in an order of its own."""
-        return own_share(order, step, self.seat.replica, self.seat.replicas)
+        return own_share(order, step, self.dp_info.dp_rank, self.dp_info.dp_size)
 
     def require_alike(self) -> None:
         """A collective. The optimizer's numbers are saved: they may follow from the step, not from the data."""
         groups: Any = self.optimizer.state_dict()["param_groups"]
         digest = zlib.crc32(repr(groups).encode())
-        largest, negative_smallest = self.group.agree([digest, -digest])
+        largest, negative_smallest = self.group.all_reduce_max([digest, -digest])
         if largest != -negative_smallest:
             raise TaskError(
                 "Task: with strategy.privacy.unit worker the optimizer's groups hold other numbers on this rank than on another, so they follow from "
@@ -84,13 +84,13 @@ class Releases(Spending):
             )
 
 
-def own_share(order: SampleOrder, step: int, replica: int, replicas: int) -> Share:
+def own_share(order: SampleOrder, step: int, replica: int, replicas: int) -> BatchSlice:
     """What one that has a part of the data to itself sees in a step. Pure."""
-    first, end = split(order.samples, replica, replicas)
-    begin, finish = split(order.batch_size, replica, replicas)
+    first, end = split_range(order.samples, replica, replicas)
+    begin, finish = split_range(order.batch_size, replica, replicas)
     mine = SampleOrder(seed=order.seed, samples=end - first, batch_size=finish - begin)
     batch = tuple(first + index for index in mine.global_batch(step))
-    return Share(step, replica, batch, len(batch), order.batch_size)
+    return BatchSlice(step, replica, batch, len(batch), order.batch_size)
 
 
 def require_parts(task: Task, replicas: int) -> None:

@@ -35,7 +35,7 @@ class AllReduce(Replica):
     order of the gradients outlives a failure, and a replacement learns it before it is needed.
     """
 
-    quiet_until_update = frozenset({"optimizer"})
+    keys_stable_until_update = frozenset({"optimizer"})
     tells_buffers = True
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
@@ -44,7 +44,7 @@ class AllReduce(Replica):
         self._searches = False
         """Not every pass uses all parameters: DDP has to look in each which it did."""
         self.compressor = make_compressor(config.compression, names_of(self.model))
-        self.has_own = self.compressor is not None and self.compressor.feedback
+        self.has_rank_local_state = self.compressor is not None and self.compressor.feedback
         for parameter in self.model.parameters():
             if parameter.requires_grad and parameter.numel() >= _WORTH_A_LOOK and device.type == "cpu":
                 parameter.register_post_accumulate_grad_hook(self._give_up_if_cut_off)  # type: ignore[no-untyped-call]
@@ -55,7 +55,7 @@ class AllReduce(Replica):
             raise PeerGoneError("the group was over in the middle of a backward pass")
 
     @override
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         """Let DDP see the order of the gradients before the first step that counts.
 
         DDP lays its buckets out anew after its first backward pass, and the order in which three or more ranks' values
@@ -96,7 +96,7 @@ class AllReduce(Replica):
             self._search()  # the order stays the model's then
         else:
             self.replica.reducer._rebuild_buckets()
-        self.undo()
+        self.rollback()
 
     def _search(self) -> None:
         """From now on, in each pass."""
@@ -119,7 +119,9 @@ class AllReduce(Replica):
     def join(self, group: Group) -> None:
         super().join(group)
         self.optimizer.zero_grad(set_to_none=True)
-        if group.agree([self._searches])[0] and not self._searches:  # a layer is left out by chance, and was not here
+        if (
+            group.all_reduce_max([self._searches])[0] and not self._searches
+        ):  # a layer is left out by chance, and was not here
             self._search()
         self.replica._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
 
@@ -134,7 +136,7 @@ class AllReduce(Replica):
         taken = self.update()
         if self.compressor is not None:
             self.compressor.unheard(self._left_out())
-            self.compressor.taken() if taken else self.compressor.undo()
+            self.compressor.taken() if taken else self.compressor.rollback()
         return loss
 
     def _require_all_gradients(self) -> None:
@@ -150,31 +152,31 @@ class AllReduce(Replica):
             ) from None
 
     @override
-    def undo(self) -> None:
-        super().undo()
+    def rollback(self) -> None:
+        super().rollback()
         if self.compressor is not None:
-            self.compressor.undo()
+            self.compressor.rollback()
 
     @override
-    def state(self) -> Mapping[str, Any]:
-        return {**super().state(), **(self.compressor.state() if self.compressor is not None else {})}
+    def state_dict(self) -> Mapping[str, Any]:
+        return {**super().state_dict(), **(self.compressor.state_dict() if self.compressor is not None else {})}
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
-        super().load(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
         if self.compressor is not None:
             if self.precision.scale < self.compressor.scale:  # its peers have left out the step that it was in
-                self.compressor.undo()
-            self.compressor.load(state)
+                self.compressor.rollback()
+            self.compressor.load_state_dict(state)
 
     @override
-    def own(self) -> Mapping[str, Any]:
-        return self.compressor.own() if self.compressor is not None else {}
+    def rank_local_state(self) -> Mapping[str, Any]:
+        return self.compressor.rank_local_state() if self.compressor is not None else {}
 
     @override
-    def load_own(self, parts: Sequence[Mapping[str, Any]]) -> None:
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
         if self.compressor is not None:
-            self.compressor.load_own(parts, self.group.rank, self.group.world_size)
+            self.compressor.load_rank_local_state(parts, self.group.rank, self.group.world_size)
 
     @property
     def replica(self) -> DistributedDataParallel:

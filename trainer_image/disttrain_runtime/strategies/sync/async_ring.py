@@ -29,7 +29,7 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_contract.strategy import MEET_EVERY, NONE, StrategyConfig, Synchronization
+from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS, NONE, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.buckets import Samples, Sum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.compression import names_of
@@ -155,8 +155,8 @@ class Rounds:
 
     def metrics(self, group: Group) -> Mapping[str, float]:
         """How old progress was when it arrived, in steps, over all ranks; and which share of the rounds was waited for."""
-        rounds, ages, waits = group.total([len(self._ages), sum(self._ages), self._waits])
-        (oldest,) = group.agree([max(self._ages, default=0)])
+        rounds, ages, waits = group.sum_floats([len(self._ages), sum(self._ages), self._waits])
+        (oldest,) = group.all_reduce_max([max(self._ages, default=0)])
         self._ages, self._waits = [], 0
         if not rounds:
             return {}
@@ -171,7 +171,7 @@ class AsyncRing(CommonModel):
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         super().__init__(task, config, device)
-        self.meet_every = config.synchronization.meet_every_steps or MEET_EVERY
+        self.meet_every = config.synchronization.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
         self._narrow = narrowing(config, progress=True)
         self._letters = None if self._narrow else Letters.of(config.compression, names_of(self.model))
         self._goes_on = config.compression.method != NONE and config.compression.error_feedback

@@ -97,7 +97,7 @@ class DiLoCo(CommonModel):
         ]
 
     @override
-    def meets(self, finished: int) -> bool:
+    def is_sync_step(self, finished: int) -> bool:
         """Once in H steps, so that no fragment is exchanged twice before the next copy is kept: what it was lies in the spare memory
         until then. The last step exchanges all once more, so each of the turns just before it is a meeting."""
         late = self.task.total_steps - finished < self.every
@@ -164,28 +164,28 @@ class DiLoCo(CommonModel):
         self.compressed.taken()
 
     @override
-    def undo(self) -> None:
-        self.compressed.undo()
-        super().undo()
+    def rollback(self) -> None:
+        self.compressed.rollback()
+        super().rollback()
 
     @override
-    def load(self, state: Mapping[str, Any]) -> None:
-        self.compressed.load(state)
-        super().load(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.compressed.load_state_dict(state)
+        super().load_state_dict(state)
 
     @override
-    def own(self) -> Mapping[str, Any]:
-        return {**super().own(), **self.compressed.own()}
+    def rank_local_state(self) -> Mapping[str, Any]:
+        return {**super().rank_local_state(), **self.compressed.rank_local_state()}
 
     @override
-    def load_own(self, parts: Sequence[Mapping[str, Any]]) -> None:
-        self.compressed.load_own(parts, self.group.rank, self.group.world_size)
-        super().load_own(parts)
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
+        self.compressed.load_rank_local_state(parts, self.group.rank, self.group.world_size)
+        super().load_rank_local_state(parts)
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         outer = {str(i): v for i, v in enumerate(self.velocity)}
-        return {**super().state(), **self.compressed.state(), OUTER: outer}
+        return {**super().state_dict(), **self.compressed.state_dict(), OUTER: outer}
 
     @override
     def become(self, state: Mapping[str, Any]) -> None:

@@ -25,7 +25,7 @@ STEPS, REPLICA, UNTOLD = "steps", "replica", "untold"
 class CommonModel(Local):
     """`live` trains, `common` is what all agree on."""
 
-    has_own = True
+    has_rank_local_state = True
     drifts = False
     """Whether a replica may differ from the common model at a meeting. Alike on all ranks."""
 
@@ -37,25 +37,25 @@ class CommonModel(Local):
 
     @override
     @torch.no_grad()
-    def equalise(self) -> None:
-        self.group.equalise(t for t in self.model.state_dict().values() if isinstance(t, Tensor))
+    def broadcast_initial_state(self) -> None:
+        self.group.broadcast_tensors(t for t in self.model.state_dict().values() if isinstance(t, Tensor))
         copy(self.live, self.common)
         self._keep()
 
     @override
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         places = {id(p): i for i, p in enumerate(self.live)}
         whole = bare(self.model).state_dict(keep_vars=True)
         model = {name: self.common[places[id(t)]] if id(t) in places else t for name, t in whole.items()}
-        return {**super().state(), "model": model, STEPS: self.finished}
+        return {**super().state_dict(), "model": model, STEPS: self.finished}
 
     @override
     @torch.no_grad()
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """A rank that made the same steps and missed only the end of the exchange keeps its own progress; another has none."""
         if not (self.drifts and self._kept and state[STEPS] == self.finished):
             self.untold = [Samples() for _ in self.untold]
-            super().load(state)
+            super().load_state_dict(state)
             return
         live, common = [p.detach().clone() for p in self.live], [c.clone() for c in self.common]
         self.become(state)
@@ -74,18 +74,18 @@ class CommonModel(Local):
         self.finished = state[STEPS]
 
     @override
-    def own(self) -> Mapping[str, Any]:
+    def rank_local_state(self) -> Mapping[str, Any]:
         if not self.drifts:
-            return super().own()
+            return super().rank_local_state()
         replica = {str(i): p for i, p in enumerate(self.live)}
-        return {**super().own(), REPLICA: replica, UNTOLD: [[s.own, s.total] for s in self.untold]}
+        return {**super().rank_local_state(), REPLICA: replica, UNTOLD: [[s.own, s.total] for s in self.untold]}
 
     @override
-    def load_own(self, parts: Sequence[Mapping[str, Any]]) -> None:
+    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
         """In a group of another size all replicas begin at the common model: somebody else's progress would count twice."""
         if self.drifts and parts and len(parts) != self.group.world_size:
             parts = [{k: v for k, v in part.items() if k not in (REPLICA, UNTOLD)} for part in parts]
-        super().load_own(parts)
+        super().load_rank_local_state(parts)
 
     @override
     @torch.no_grad()
@@ -99,11 +99,11 @@ class CommonModel(Local):
             self.untold = [Samples() for _ in self.untold]
 
     @override
-    def replicated(self) -> Sequence[Tensor]:
+    def replicated_tensors(self) -> Sequence[Tensor]:
         return self.common
 
     @override
-    def held(self) -> Sequence[Tensor]:
+    def rank_local_tensors(self) -> Sequence[Tensor]:
         """A replica that is elsewhere is saved, too, and would spoil every run that goes on from there."""
         return self.live if self.drifts else ()
 

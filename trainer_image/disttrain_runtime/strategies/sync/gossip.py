@@ -34,9 +34,10 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_contract.strategy import MEET_EVERY, StrategyConfig
+from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS, StrategyConfig
 from disttrain_runtime.distributed.buckets import Room, laid_out, pack, unpack, weighted_sum
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.strategies.compression import names_of
 from disttrain_runtime.strategies.compression.payload import Letters
 from disttrain_runtime.strategies.snapshot import Place
@@ -44,8 +45,7 @@ from disttrain_runtime.strategies.sync.global_params import copy
 from disttrain_runtime.strategies.sync.local_sgd import Local
 from disttrain_runtime.strategies.sync.synchronizer import Part, Talk
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.rng import permutation
-from disttrain_runtime.trainer.sampler import Share
+from disttrain_runtime.trainer.sampler import BatchSlice
 
 _SEED = 0x60551
 """Pairs need to be alike on all ranks and otherwise unlike each other; that they are alike in all runs does no harm."""
@@ -54,12 +54,12 @@ _SEED = 0x60551
 class Gossip(Local):
     """Every rank with one other."""
 
-    has_own = mixes = True
+    has_rank_local_state = mixes = True
     default_every = 1
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         super().__init__(task, config, device)
-        self.meet_every = config.synchronization.meet_every_steps or MEET_EVERY
+        self.meet_every = config.synchronization.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
         self._distance = 0.0
         self._post = Post(self.live, names_of(self.model), config, self.room)
 
@@ -74,12 +74,12 @@ class Gossip(Local):
         self._post.begin()
 
     @override
-    def undo(self) -> None:
-        super().undo()
+    def rollback(self) -> None:
+        super().rollback()
         self._post.begin()
 
     @override
-    def move(self, share: Share) -> None:
+    def move(self, share: BatchSlice) -> None:
         moved(self.live, self.update, share.weight(self.group.world_size))
 
     @override
@@ -98,7 +98,7 @@ class Gossip(Local):
     @override
     def metrics(self) -> Mapping[str, float]:
         """How far replicas were from their mean when they last met."""
-        (squares,) = self.group.total([self._distance])
+        (squares,) = self.group.sum_floats([self._distance])
         return _distance(
             squares / self.group.world_size, float(sum(p.detach().double().square().sum() for p in self.live))
         )
@@ -139,7 +139,7 @@ class Pairs(Talk):
 
     @override
     def metrics(self, group: Group) -> Mapping[str, float]:
-        (squares,) = group.total([self._squares])  # the ranks of a replica all have its sum
+        (squares,) = group.sum_floats([self._squares])  # the ranks of a replica all have its sum
         return _distance(squares / group.world_size, self._norm)
 
 

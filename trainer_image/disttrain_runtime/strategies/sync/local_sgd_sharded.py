@@ -5,7 +5,7 @@ The ranks of a replica exchange in each step what their cut asks for. At a meeti
 `async_ring` and `round_robin` do, part by part. A replica weighs as much as the samples that it trained on.
 
 A meeting happens on all ranks or on none: each finds out what its part becomes, then all agree, and only then does anybody change
-(see `Parted.complete`). A group that breaks goes back to the last meeting, of which each rank keeps a copy of its part.
+(see `ShardedStrategy.commit_update`). A group that breaks goes back to the last meeting, of which each rank keeps a copy of its part.
 
 Moments stay with each replica, but for modelAveraging. A checkpoint has those of the first one, and all go on from there with them.
 """
@@ -28,10 +28,10 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.buckets import Room, weighted_sum
 from disttrain_runtime.distributed.mesh import CUT, TENSOR
 from disttrain_runtime.strategies.compression.half import Narrow, narrowing
-from disttrain_runtime.strategies.parallel.dtensor import is_cut, own_part
+from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
 from disttrain_runtime.strategies.parallel.fsdp import FullyShard, let_go
 from disttrain_runtime.strategies.parallel.pipeline.plan import Pipeline
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.parallel.tensor import TensorParallel
 from disttrain_runtime.strategies.replica import lasting
 from disttrain_runtime.strategies.snapshot import Kept
@@ -52,12 +52,12 @@ TALKS: Mapping[str, type[Talk]] = {"gossip": Pairs, "asyncRing": Ring, "roundRob
 """Methods with which replicas exchange something between two meetings."""
 
 
-class Apart(Parted):
+class Apart(ShardedStrategy):
     """Comes before one of the ways to cut a model, and makes its steps those of one replica."""
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         chosen = config.synchronization
-        self._outer = Outer.of(chosen) if config.steps_outside else None
+        self._outer = Outer.of(chosen) if config.uses_outer_optimizer else None
         self.every = chosen.every_steps or (DiLoCo if chosen.method == "diLoCo" else ModelAveraging).default_every
         self._talks = TALKS.get(chosen.method)
         self._talk: Talk | None = None
@@ -81,7 +81,7 @@ class Apart(Parted):
         return None
 
     @override
-    def meets(self, finished: int) -> bool:
+    def is_sync_step(self, finished: int) -> bool:
         every = self.every
         if self._talks is not None:
             every = self._talks.meets_every(self.config.synchronization, self.twins().size())
@@ -94,7 +94,7 @@ class Apart(Parted):
     @override
     def cut_anew(self) -> None:
         super().cut_anew()
-        self.quiet_until_update = frozenset()
+        self.keys_stable_until_update = frozenset()
         self._rooms, self._moments_of_all = defaultdict[int, Room](Room), Moments(self.twins(), self.device)
         fragments = names_by_fragment(self.model, self.config.synchronization)
         self._untold = Untold(fragments, json.dumps([self._layout, self.group.rank, self.group.world_size]))
@@ -115,7 +115,7 @@ class Apart(Parted):
         here = {name: p for name, p in self.model.named_parameters() if p.requires_grad and not p.is_meta}
         alone = self._unshared()
         ordered = {name: here[name] for name in [*alone, *(name for name in here if name not in alone)]}
-        live = {name: own_part(p.detach()) for name, p in ordered.items()}
+        live = {name: to_local(p.detach()) for name, p in ordered.items()}
 
         def squares(values: Sequence[Tensor]) -> Tensor:
             held = dict(zip(map(id, ordered.values()), values, strict=True))
@@ -129,50 +129,50 @@ class Apart(Parted):
         return {OUTER: self._velocity} if self._outer is not None else {}
 
     @override
-    def equalise(self) -> None:
-        super().equalise()
+    def broadcast_initial_state(self) -> None:
+        super().broadcast_initial_state()
         self._keep()
 
     @override
-    def load_stored(self, whole: Mapping[str, Any]) -> None:
-        super().load_stored(whole)
+    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
+        super().load_checkpoint_state(whole)
         self._take_untold(whole.get(f"{OWN}{self.group.rank}", {}))
         self._keep()
 
     @override
-    def load_part(self, part: Mapping[str, Any]) -> None:
-        before = self.part_held
-        super().load_part(part)
-        new, self.part_held = (
-            self.part_held,
+    def load_shard_state_dict(self, part: Mapping[str, Any]) -> None:
+        before = self.shard_index
+        super().load_shard_state_dict(part)
+        new, self.shard_index = (
+            self.shard_index,
             before,
         )  # if a peer dies before all is here, what was kept is still of the old one
         self._share_moments()
         self._take_untold(part)
         self._keep()
-        self.part_held = new
+        self.shard_index = new
 
     def _take_untold(self, state: Mapping[str, Any]) -> None:
         """Go on with what this replica has not told, if all of its ranks have it. A collective."""
         told = state.get(UNTOLD, {})
         if self._untold and not self.anywhere(not self._untold.fits(told)):
-            self._untold.load(told)
+            self._untold.load_state_dict(told)
 
     @property
     @override
-    def savers(self) -> int:
-        return self.group.world_size if self._untold else super().savers
+    def num_checkpoint_writers(self) -> int:
+        return self.group.world_size if self._untold else super().num_checkpoint_writers
 
     @override
-    def stored(self) -> Mapping[str, Any]:
-        found, key = super().stored(), f"{OWN}{self.group.rank}"
-        return {**found, key: {**found.get(key, {}), UNTOLD: self._untold.state()}} if self._untold else found
+    def checkpoint_state(self) -> Mapping[str, Any]:
+        found, key = super().checkpoint_state(), f"{OWN}{self.group.rank}"
+        return {**found, key: {**found.get(key, {}), UNTOLD: self._untold.state_dict()}} if self._untold else found
 
     def _share_moments(self) -> None:
         """A collective. Ranks of a replica may have them from several replicas; of what they hold alike they must be alike, or it would part."""
         if (ranks := self.cut_axes().get(TENSOR)) is None:
             return
-        held = [(p, self.optimizer.state) for p in self._parameters().values() if not is_cut(p, TENSOR)]
+        held = [(p, self.optimizer.state) for p in self._parameters().values() if not is_sharded(p, TENSOR)]
         there = torch.tensor([p in state for p, state in held], dtype=torch.int64, device=self.device)
         dist.all_reduce(there, op=dist.ReduceOp.MIN, group=ranks)
         for (parameter, state), known in zip(held, there.tolist(), strict=True):
@@ -180,23 +180,23 @@ class Apart(Parted):
                 state.pop(parameter, None)
                 continue
             for value in (v for _, v in sorted(state[parameter].items()) if isinstance(v, Tensor)):
-                told = own_part(value).to(self.device)  # steps are counted on the CPU
+                told = to_local(value).to(self.device)  # steps are counted on the CPU
                 dist.broadcast(told, group=ranks, group_src=0)
-                own_part(value).copy_(told)
+                to_local(value).copy_(told)
 
     @override
-    def follow_arguments(self, finished: int) -> None:
-        super().follow_arguments(finished)
+    def reapply_hyperparameters(self, finished: int) -> None:
+        super().reapply_hyperparameters(finished)
         self._keep()
 
     @override
-    def part_state(self) -> dict[str, Any]:
+    def shard_state_dict(self) -> dict[str, Any]:
         """As it was at the last meeting: what came after it is this replica's own."""
         return self._met.held()
 
     @override
-    def undo(self) -> None:
-        super().undo()
+    def rollback(self) -> None:
+        super().rollback()
         self._become = _nothing
 
     @override
@@ -205,11 +205,11 @@ class Apart(Parted):
         if self._untold:
             let_go(self.model)
             self._untold.go_on(self._live())
-        found = [float(batch.own), batch.share.own]
+        found = [float(batch.loss_weight), batch.share.num_samples]
         if (partners := self.partners()) is not None:
-            self.enter(Phase.SYNCHRONISING)
+            self.enter(Phase.SYNCHRONIZING)
             found = total(found, partners, self.device)
-        self.count(batch.share.step, found[0], found[1] / batch.share.total)
+        self.count(batch.share.step, found[0], found[1] / batch.share.global_batch_size)
         return found[0]
 
     def count(self, step: int, own: float, share: float) -> None:
@@ -236,21 +236,21 @@ class Apart(Parted):
 
     @override
     def take(self) -> None:
-        meets = self.meets(self._finished)
+        is_sync_step = self.is_sync_step(self._finished)
         if self._talk is None:
-            super().complete()
+            super().commit_update()
         else:
-            self._talk.move(super().complete, self._share)
-            self.enter(Phase.SYNCHRONISING)
-            if not meets:
+            self._talk.move(super().commit_update, self._share)
+            self.enter(Phase.SYNCHRONIZING)
+            if not is_sync_step:
                 self._talk.exchange(self._finished, self._newest)
-        if meets:
+        if is_sync_step:
             self.enter(Phase.EXCHANGING)
             self._become = self._exchanged()
             super().take()
 
     @override
-    def complete(self) -> None:
+    def commit_update(self) -> None:
         """Become what the exchange has said. Asks nobody."""
         self._ready = False
         self._become()
@@ -266,12 +266,12 @@ class Apart(Parted):
         (counted,) = total([self._counted], twins, self.device)
         weight = self._counted / counted if counted else 1 / twins.size()
         self.share_scale()
-        buffers = [own_part(b) for b in lasting(self.model) if b.is_floating_point() and not b.is_meta]
+        buffers = [to_local(b) for b in lasting(self.model) if b.is_floating_point() and not b.is_meta]
         live = self._live()
         if self._outer is None and self._talk is None:
             if self.config.precision == "fp16" and total([float(not self.optimizer.state)], twins, self.device)[0]:
                 self.optimizer.state.clear()  # as modelAveraging does: a replica has had nothing but overflows so far
-            moments = self._moments_of_all.alike(super().part_state()["optimizer"]["state"])
+            moments = self._moments_of_all.alike(super().shard_state_dict()["optimizer"]["state"])
             tensors = [*buffers, *live.values(), *moments]
             return partial(copy, weighted_sum(tensors, weight, self._rooms[0], over=twins), tensors)
         means = weighted_sum(buffers, weight, over=twins)
@@ -293,7 +293,7 @@ class Apart(Parted):
 
     def _live(self) -> dict[str, Tensor]:
         """What is here of the parameters that train."""
-        return {n: own_part(p) for n, p in self.model.named_parameters() if p.requires_grad and not p.is_meta}
+        return {n: to_local(p) for n, p in self.model.named_parameters() if p.requires_grad and not p.is_meta}
 
     def _changes(self, fragment: int, live: Mapping[str, Tensor], common: Mapping[str, Tensor]) -> list[Tensor]:
         """The outer gradients of all replicas together."""
@@ -314,10 +314,10 @@ class Apart(Parted):
         assert self._outer is not None, "diLoCo has one"
         for (name, value), delta in zip(live.items(), deltas, strict=True):
             value.copy_(common[name])
-            self._outer.step(value, own_part(self._velocity[name]), delta)
+            self._outer.step(value, to_local(self._velocity[name]), delta)
 
     def _keep(self) -> None:
-        self._met.keep({**super().part_state(), UNTOLD: self._untold.state()})
+        self._met.keep({**super().shard_state_dict(), UNTOLD: self._untold.state_dict()})
         self._counted = 0.0
         if self._talk is not None:
             self._talk.begin()

@@ -52,12 +52,12 @@ class ModelAveraging(Local):
         self._moments = Moments()
 
     @override
-    def meets(self, finished: int) -> bool:
-        return finished <= self.synchronous_steps or super().meets(finished)
+    def is_sync_step(self, finished: int) -> bool:
+        return finished <= self.synchronous_steps or super().is_sync_step(finished)
 
     @override
     def come_together(self) -> None:
-        if self.config.precision == "fp16" and self.group.agree([not self.optimizer.state])[0]:
+        if self.config.precision == "fp16" and self.group.all_reduce_max([not self.optimizer.state])[0]:
             self.optimizer.state.clear()  # all steps of some rank have overflowed so far: the moments of all begin anew
         tensors = [*self.live, *self._moments.alike(self.optimizer.state_dict()["state"])]
         means = average_(tensors, self.samples.weight, self.room)

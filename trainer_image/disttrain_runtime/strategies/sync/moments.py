@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import take_apart
+from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.errors import TaskError
 
 _CPU = torch.device("cpu")
@@ -31,7 +31,7 @@ class Moments:
 
         One exchange, as long as nothing changes: its length is what all ranks agreed on before.
         """
-        _, groups = take_apart({"optimizer": state})
+        _, groups = flatten_state({"optimizer": state})
         tensors = groups.get("optimizer", {})
         floating = {name: t for name, t in tensors.items() if t.is_floating_point()}
         counting = _counting(floating)

@@ -83,7 +83,7 @@ class RoundRobin(CommonModel):
         else:
             self._mine = self.turn(self.finished) == self.group.rank
             told = self._tell()
-        self.group.arrived()  # what was broken off would be in what `catch_up` goes on from
+        self.group.wait_for_device()  # what was broken off would be in what `catch_up` goes on from
         for c, new, u in zip(self.common, self._spare, told, strict=True):
             torch.add(c, u, out=new)
         self.common, self._spare = self._spare, self.common
@@ -106,7 +106,7 @@ class RoundRobin(CommonModel):
     def _tell(self) -> list[Tensor]:
         """One rank's progress times its weight, on all ranks."""
         buckets = _packed(self.live, self.common, self.untold[0].weight if self._mine else None, self.room)
-        all_are_here = self.group.start_agree([0])
+        all_are_here = self.group.all_reduce_max_async([0])
         _spread(buckets, self.turn(self.finished), self._letters)
         all_are_here()  # nobody has the new model before everybody has made the step
         return unpack(buckets, self.live)
@@ -119,7 +119,7 @@ class RoundRobin(CommonModel):
     @override
     def own_to_keep(self) -> Mapping[str, Any]:
         """Behind its own turn a replica is the common model, and needs no copy."""
-        own = dict(self.own())
+        own = dict(self.rank_local_state())
         if not (self._goes_on or self.untold[0].total):
             del own[REPLICA]
         return own

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_contract.strategy import MEET_EVERY, StrategyConfig, Synchronization
+from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
 
 
@@ -49,7 +49,7 @@ class Talk(ABC):
     @classmethod
     def meets_every(cls, chosen: Synchronization, replicas: int) -> int:
         """Steps between two meetings of so many replicas."""
-        return chosen.meet_every_steps or MEET_EVERY
+        return chosen.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
 
     def begin(self) -> None:  # noqa: B027 - some remember nothing
         """All replicas are alike: they have just met, or loaded the same."""

@@ -56,7 +56,7 @@ class Untold:
             live[name].copy_(value)
         self._values = {}
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """At a meeting."""
         counted = [[s.own, s.total] for s in self.samples]
         return {_WHOSE: self._whose, _COUNTED: counted, _VALUES: self._values} if self else {}
@@ -65,6 +65,6 @@ class Untold:
         """Whether it is of this very part."""
         return state.get(_WHOSE) == self._whose
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from there."""
         self.samples, self._values = [Samples(*counts) for counts in state[_COUNTED]], state[_VALUES]

@@ -17,10 +17,10 @@ from opacus.accountants import RDPAccountant
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Privacy
-from disttrain_runtime.checkpoint.fence import Holder
+from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.config import from_command_line
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.rendezvous import alone
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import EntrypointError, FencedError, StorageError
 from disttrain_runtime.strategies.privacy import account as privacy_account
 from disttrain_runtime.strategies.privacy.account import Account, doubt, opened, run_name
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.torch
 SPAN = Span(run="a", world_size=2, noise_multiplier=1.0, sample_rate=0.05)
 SECRET = b"x" * 32
 PRIVACY = Privacy(noise_multiplier=1.0, max_grad_norm=1.0)
-FIRST, SECOND = Holder("u", 1), Holder("u", 2)
+FIRST, SECOND = FenceHolder("u", 1), FenceHolder("u", 2)
 
 
 def span(first: int, end: int, run: str = "a", world: int = 2) -> Span:
@@ -166,7 +166,7 @@ def test_what_another_group_runs_on_an_accelerator_is_another_run(tmp_path: Path
     by_hand = from_command_line(["--entrypoint", "a:b", "--checkpoints", str(tmp_path)], {})
 
     def names(device: str) -> set[str]:
-        with alone():
+        with single_rank_group():
             books = [opened(by_hand, Group(0, 1, torch.device("cpu")), 0)[1] for _ in range(2)]
         return {run_name(by_hand, torch.device(device), book.opening) for book in books}
 

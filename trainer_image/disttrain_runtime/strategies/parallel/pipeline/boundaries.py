@@ -15,31 +15,31 @@ from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.pipeline.stage import Values, as_tuple
-from disttrain_runtime.task import call
+from disttrain_runtime.task import call_model
 
 Boundary = tuple[Tensor, ...]
 """Tensors without memory, of the right shape, dtype and need for a gradient."""
 _NOWHERE = torch.device("meta")
 
 
-def without_memory(layers: Sequence[nn.Module]) -> list[nn.Module]:
+def copy_to_meta(layers: Sequence[nn.Module]) -> list[nn.Module]:
     """Copies that know their shapes, and nothing else."""
     return [copy.deepcopy(layer).to(_NOWHERE).eval() for layer in layers]  # a single sample has a shape, too
 
 
-def boundaries(runs: Sequence[Sequence[nn.Module]], inputs: Any) -> list[Boundary]:
+def infer_boundaries(runs: Sequence[Sequence[nn.Module]], inputs: Any) -> list[Boundary]:
     """After each run of layers without memory, for inputs like these. The dtypes are those without autocast: nothing is lost."""
     found: list[Boundary] = []
     with _NOWHERE:
         value: Any = _imagined(inputs)
         for number, run in enumerate(runs):
             for layer in run:
-                value = call(layer, value)
+                value = call_model(layer, value)
             found.append(tuple(_told(t, number) for t in as_tuple(value)))
     return found
 
 
-def without_values(layer: nn.Module) -> None:
+def move_to_meta_(layer: nn.Module) -> None:
     """Free its memory, in place. What is shared inside stays shared, which `nn.Module.to` forgets."""
     known: dict[int, nn.Parameter] = {}
     for module in layer.modules():
@@ -53,13 +53,13 @@ def without_values(layer: nn.Module) -> None:
             module._buffers[name] = buffer if buffer is None else torch.empty_like(buffer, device=_NOWHERE)
 
 
-def signature(value: Any) -> Values:
+def get_shape_signature(value: Any) -> Values:
     """Equal for inputs that lead to equal boundaries."""
     if isinstance(value, Tensor):
         return (tuple(value.shape), value.dtype)
     if isinstance(value, Mapping):
-        return tuple((k, signature(v)) for k, v in sorted(value.items()))
-    return tuple(map(signature, value)) if isinstance(value, (list, tuple)) else (type(value),)
+        return tuple((k, get_shape_signature(v)) for k, v in sorted(value.items()))
+    return tuple(map(get_shape_signature, value)) if isinstance(value, (list, tuple)) else (type(value),)
 
 
 def _imagined(value: Any) -> Any:

@@ -10,14 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain_runtime.task import call
+from disttrain_runtime.task import call_model
 from disttrain_runtime.trainer.data import to_device
 
 _REPEATS = 3
 """The least of three: what disturbs a measurement only makes it longer."""
 
 
-def measure(layers: Sequence[nn.Module], inputs: Any, device: torch.device) -> list[float]:
+def measure_layer_costs(layers: Sequence[nn.Module], inputs: Any, device: torch.device) -> list[float]:
     """Seconds for each layer. One layer at a time is on the device, as a copy: nothing changes the model."""
     costs: list[float] = []
     value = inputs
@@ -25,14 +25,14 @@ def measure(layers: Sequence[nn.Module], inputs: Any, device: torch.device) -> l
         trial = copy.deepcopy(layer).to(device).train()
         costs.append(min(_seconds(trial, value, device) for _ in range(_REPEATS)))
         with torch.no_grad():
-            value = to_device(call(trial, value), device)
+            value = to_device(call_model(trial, value), device)
     return costs
 
 
 def _seconds(layer: nn.Module, value: Any, device: torch.device) -> float:
     given = _with_gradient(value)
     began = _now(device)
-    outputs = [t for t in _tensors(call(layer, given)) if t.requires_grad]
+    outputs = [t for t in _tensors(call_model(layer, given)) if t.requires_grad]
     if outputs:
         torch.autograd.backward(outputs, [torch.ones_like(t) for t in outputs])
     return _now(device) - began

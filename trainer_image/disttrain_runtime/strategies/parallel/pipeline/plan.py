@@ -29,34 +29,41 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import CUT, DATA, STAGE, TENSOR, Mesh, spot_of
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
-from disttrain_runtime.strategies.blocks import chain_of, recompute
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, get_layer_chain
 from disttrain_runtime.strategies.parallel.fsdp import policy_of, ranks_of_worker, spread
-from disttrain_runtime.strategies.parallel.pipeline.balance import CHUNKS, Run, balanced, explicit, home, require_layers
 from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
     Boundary,
-    boundaries,
-    signature,
-    without_memory,
-    without_values,
+    copy_to_meta,
+    get_shape_signature,
+    infer_boundaries,
+    move_to_meta_,
 )
-from disttrain_runtime.strategies.parallel.pipeline.cost import measure
-from disttrain_runtime.strategies.parallel.pipeline.pieces import Piece, outputs_of, pieces
-from disttrain_runtime.strategies.parallel.pipeline.relay import Relay
+from disttrain_runtime.strategies.parallel.pipeline.cost import measure_layer_costs
+from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
+from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_and_pad, strip_padding
+from disttrain_runtime.strategies.parallel.pipeline.partition import (
+    VIRTUAL_STAGES_PER_RANK,
+    LayerRange,
+    check_layer_count,
+    get_stage_rank,
+    partition_by_cost,
+    partition_by_names,
+)
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
-from disttrain_runtime.strategies.parallel.pipeline.stage import Chunk, EarlyStage, Stage, Turn
-from disttrain_runtime.strategies.parallel.sequence import complete, cut_sequences
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
+from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel, reduce_partial_gradients
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.parallel.tensor import begins_of, cut_layers, plan_of
-from disttrain_runtime.strategies.strategy import Seat
-from disttrain_runtime.task import Task, nothing
+from disttrain_runtime.strategies.strategy import DataParallelInfo
+from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import split
+from disttrain_runtime.trainer.sampler import split_range
 
 _PER_STAGE = 4
 """Microbatches for each stage, if the job does not say: a bubble of a fifth at most (see schedules)."""
 
 
-class Pipeline(Parted):
+class Pipeline(ShardedStrategy):
     """Pipeline × data × tensor."""
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
@@ -65,20 +72,22 @@ class Pipeline(Parted):
         self._over: tuple[str, ...] = ()
         """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""
         self._count = self._plan.microbatches or _PER_STAGE * self._plan.stages
-        self._whole = [layer for _, layer in chain_of(task.model)]
-        self._shapes = without_memory(self._whole)
-        self._names = [name for name, _ in chain_of(task.model)]
-        self._runs = CHUNKS[self._plan.schedule] * self._plan.stages
+        self._whole = [layer for _, layer in get_layer_chain(task.model)]
+        self._shapes = copy_to_meta(self._whole)
+        self._names = [name for name, _ in get_layer_chain(task.model)]
+        self._runs = VIRTUAL_STAGES_PER_RANK[self._plan.schedule] * self._plan.stages
         self._begins = list(range(len(self._names)))
         """Of layers with which a run may begin."""
         if self._plan.tensor > 1:
             self._begins = begins_of(task.model, task.tensor_plan, self._names)
-        self._bounds: list[Run] = explicit(self._names, self._plan.split, self._runs) if self._plan.split else []
-        require_layers(len(self._names), self._runs)
+        self._bounds: list[LayerRange] = (
+            partition_by_names(self._names, self._plan.split, self._runs) if self._plan.split else []
+        )
+        check_layer_count(len(self._names), self._runs)
         self._require_pairs()
-        self._chunks: dict[int, Chunk] = {}
+        self._chunks: dict[int, VirtualStage] = {}
         self._costs: list[float] = []
-        self._told: list[Run] = []
+        self._told: list[LayerRange] = []
         """Where the layers were cut in the group that this one goes on from."""
         self._schedules: dict[Any, Schedule] = {}
         self._losses: list[tuple[Tensor, float]] = []
@@ -90,15 +99,15 @@ class Pipeline(Parted):
         return self._count
 
     @override
-    def rehearsed(self, batch_size: int) -> int:
+    def warm_up_batch_size(self, batch_size: int) -> int:
         """A microbatch, as large as it may be."""
         return -(-batch_size // self._count)
 
     @override
-    def rehearse(self, batch: Batch) -> None:
+    def warm_up(self, batch: Batch) -> None:
         """What do the layers cost? Nobody needs to know who has said already where to cut."""
         if not self._plan.split:
-            self._costs = measure(self._whole, batch.inputs, self.device)
+            self._costs = measure_layer_costs(self._whole, batch.inputs, self.device)
 
     @override
     def join(self, group: Group) -> None:
@@ -111,7 +120,7 @@ class Pipeline(Parted):
         self._over = {NONE: (), "full": (DATA,), "hybrid": (CUT,) if self.inside else (DATA, CUT)}[shard]
         self._told = []
         # Without replicas a death sends all back to copies anyway; and late stages update while early ones are still on the way back.
-        self.lockstep = group.world_size > self.parts
+        self.lockstep = group.world_size > self.num_shards
 
     @property
     def inside(self) -> bool:
@@ -120,7 +129,7 @@ class Pipeline(Parted):
 
     @property
     @override
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         held = self._mesh.ranks(self._over[-1]).size() if self._over else 1
         return held * self._plan.stages * self._plan.tensor
 
@@ -129,15 +138,15 @@ class Pipeline(Parted):
         return {"bounds": self._bounds}
 
     @override
-    def follow(self, layout: Mapping[str, Any]) -> None:
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         self._told = [(first, end) for first, end in layout["bounds"]]
 
     @property
     @override
-    def seat(self) -> Seat:
+    def dp_info(self) -> DataParallelInfo:
         spot = self._mesh.spot
         last = spot.stage == self._home(self._runs - 1)
-        return Seat(spot.replica, spot.replicas, spot.replica, speaks=last and spot.shard == 0)
+        return DataParallelInfo(spot.replica, spot.replicas, spot.replica, owns_loss=last and spot.shard == 0)
 
     @property
     @override
@@ -161,24 +170,24 @@ class Pipeline(Parted):
     def part(self, model: nn.Module) -> nn.Module:
         self._bounds = self._agree_on_bounds()
         self._chunks, self._schedules = {}, {}
-        layers = [layer for _, layer in chain_of(model)]
+        layers = [layer for _, layer in get_layer_chain(model)]
         for number, (first, end) in enumerate(self._bounds):
             run = layers[first:end]
             if self._home(number) != self._mesh.spot.stage:
                 for layer in run:
-                    without_values(layer)
+                    move_to_meta_(layer)
                 continue
             for layer in run:
                 layer.to(self.device)
             if self._plan.tensor > 1:
                 plan, axis = plan_of(self.task.model, self.task.tensor_plan), self._mesh.axis(TENSOR)
                 if self._plan.sequence:
-                    cut_sequences(chain_of(model)[first:end], plan, axis)
+                    apply_sequence_parallel(get_layer_chain(model)[first:end], plan, axis)
                 else:
                     cut_layers(model, plan, axis, self._names[first:end])
             if self.config.activation_checkpointing:
-                recompute(run)
-            chunk = self._chunks[number] = Chunk(run, first, self.precision)
+                apply_activation_checkpointing(run)
+            chunk = self._chunks[number] = VirtualStage(run, first, self.precision)
             if self._over:
                 policy, narrow = policy_of(chunk, self.precision.dtype), self.narrow if DATA in self._over else None
                 spread(chunk, self._mesh.axis(*self._over), policy, keep=True, narrow=narrow)
@@ -187,16 +196,19 @@ class Pipeline(Parted):
     @override
     def find_remote_modules(self) -> Collection[nn.Module]:
         local = {module for chunk in self._chunks.values() for module in chunk.modules()}
-        return {module for _, layer in chain_of(self.model) for module in layer.modules()} - local
+        return {module for _, layer in get_layer_chain(self.model) for module in layer.modules()} - local
 
-    def _agree_on_bounds(self) -> list[Run]:
+    def _agree_on_bounds(self) -> list[LayerRange]:
         """What rank 0 measured counts: clocks differ."""
         if self._plan.split or self._told:
             return self._told or self._bounds
-        said = self.group.broadcast(json.dumps(self._costs).encode() if self.group.leads else None)
+        said = self.group.broadcast_bytes(json.dumps(self._costs).encode() if self.group.is_rank_zero else None)
         costs, ends = json.loads(said), [*self._begins, len(self._names)]
         together = [sum(costs[first:end]) for first, end in pairwise(ends)]
-        return [(ends[first], ends[end]) for first, end in balanced(together, self._plan.stages, self._plan.schedule)]
+        return [
+            (ends[first], ends[end])
+            for first, end in partition_by_cost(together, self._plan.stages, self._plan.schedule)
+        ]
 
     def _require_pairs(self) -> None:
         if self._runs > len(self._begins):
@@ -215,27 +227,30 @@ class Pipeline(Parted):
         self.optimizer.zero_grad(set_to_none=True)
         self._keep_buffers()
         counted = self.total(batch)
-        self.enter(Phase.SYNCHRONISING)  # most stages wait for the first microbatch
+        self.enter(Phase.SYNCHRONIZING)  # most stages wait for the first microbatch
         counted /= math.prod(self._mesh.ranks(axis).size() for axis in self._over)  # FSDP gives the mean, not the sum
-        self.through(pieces(batch, self._count, counted))
+        self.through(split_and_pad(batch, self._count, counted))
         total = _weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(total, batch.share.step, self.group.rank)  # once for all microbatches: nothing has changed yet
         if self._plan.sequence:
-            complete((p for p in self.model.parameters() if not p.is_meta), self._mesh.ranks(TENSOR))
+            reduce_partial_gradients((p for p in self.model.parameters() if not p.is_meta), self._mesh.ranks(TENSOR))
         if DATA not in self._over:
             self.over_replicas()
         self.update()
-        return total * (counted / batch.own) if batch.own else total
+        return total * (counted / batch.loss_weight) if batch.loss_weight else total
 
-    def through(self, cut: Sequence[Piece], *, halves: bool = True) -> None:
-        """All microbatches, forward and backward: adds up their gradients, and lists their losses. `halves`: see `Turn`."""
+    def through(self, cut: Sequence[PaddedMicrobatch], *, allow_split_backward: bool = True) -> None:
+        """All microbatches, forward and backward: adds up their gradients, and lists their losses. `allow_split_backward`: see `StepState`."""
         schedule = self._schedule(cut)
         # Behind that: where a schedule is new, torch moves its layers, and FSDP lets go of what was gathered.
         if self._over:
             self._gather()
         for chunk in self._chunks.values():
-            chunk.turn = Turn(
-                [piece.inputs for piece in cut], torch.initial_seed(), [piece.weight for piece in cut], halves
+            chunk.step_state = StepState(
+                [piece.inputs for piece in cut],
+                torch.initial_seed(),
+                [piece.weight for piece in cut],
+                allow_split_backward,
             )
         self._losses = []
         schedule.step(arg_mbs=[()] * self._count, target_mbs=cut, return_outputs=False)
@@ -246,24 +261,24 @@ class Pipeline(Parted):
             if isinstance(module, FSDPModule):
                 module.unshard()
 
-    def _loss(self, outputs: Any, piece: Piece) -> Tensor:
+    def _loss(self, outputs: Any, piece: PaddedMicrobatch) -> Tensor:
         """On the last run of layers, of one microbatch."""
-        if not piece.counted:
-            return nothing(outputs)
-        with self.precision.forward():
-            loss = self.task.loss(outputs_of(piece, outputs), piece.targets)
+        if not piece.valid_samples:
+            return zero_loss(outputs)
+        with self.precision.autocast():
+            loss = self.task.loss(strip_padding(piece, outputs), piece.targets)
         if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.requires_grad:
             raise TaskError("Task: loss must give a scalar tensor that depends on the parameters")
         self._losses.append((loss.detach(), piece.weight))
-        return self.precision.scaled(loss)
+        return self.precision.scale_loss(loss)
 
-    def _schedule(self, cut: Sequence[Piece]) -> Schedule:
+    def _schedule(self, cut: Sequence[PaddedMicrobatch]) -> Schedule:
         """One for each shape of microbatch: buffers are made once."""
-        key = signature(cut[0].inputs)
+        key = get_shape_signature(cut[0].inputs)
         if key not in self._schedules:
             between = self._between({}, cut[0].inputs)
             group, shared = self._mesh.ranks(STAGE), TENSOR in self.cut_axes()
-            kind = EarlyStage if self.device.type == "cpu" else Stage
+            kind = PrefetchingStage if self.device.type == "cpu" else Stage
             stages = [
                 kind(
                     chunk, n, self._runs, between[n - 1] if n else (), between[n], self.device, group, self.enter, shared=shared
@@ -279,8 +294,8 @@ class Pipeline(Parted):
         Results are kept in `cache` by the shape of the inputs. Finding them runs the whole model on the meta device,
         where torch's operators are written in Python and take longer than a real forward pass of a small batch.
         """
-        if (key := signature(inputs)) not in cache:
-            cache[key] = boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
+        if (key := get_shape_signature(inputs)) not in cache:
+            cache[key] = infer_boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
         found = cache[key]
         for number, chunk in self._chunks.items():
             chunk.dtypes = [t.dtype for t in found[number]]
@@ -288,12 +303,14 @@ class Pipeline(Parted):
 
     @override
     def evaluation_model(self) -> nn.Module:
-        """Outputs come out of the last run of layers only; `seat` says who has it."""
+        """Outputs come out of the last run of layers only; `dp_info` says who has it."""
         homes = [self._home(number) for number in range(self._runs)]
-        return Relay(self.model, self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {}))
+        return PipelineEvaluator(
+            self.model, self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {})
+        )
 
     def _home(self, number: int) -> int:
-        return home(number, self._plan.stages, self._plan.schedule)
+        return get_stage_rank(number, self._plan.stages, self._plan.schedule)
 
 
 def _weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
@@ -306,7 +323,7 @@ def _check_batch_norm(task: Task, replicas: int, count: int) -> None:
     if not any(isinstance(m, _BatchNorm) for m in task.model.modules()):
         return
     sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
-    shares = {end - first for size in sizes for first, end in (split(size, r, replicas) for r in range(replicas))}
+    shares = {end - first for size in sizes for first, end in (split_range(size, r, replicas) for r in range(replicas))}
     if any(share % count or share < 2 * count for share in shares):
         raise TaskError(
             f"Task: batch normalisation in a pipeline needs {count} equal microbatches of 2 samples or more in every step, but replicas get "

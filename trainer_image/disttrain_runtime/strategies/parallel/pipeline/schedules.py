@@ -23,7 +23,7 @@ from torch.distributed.pipelining import (
 from torch.distributed.pipelining.schedules import PipelineScheduleMulti, PipelineScheduleSingle
 
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.strategies.parallel.pipeline.stage import EarlyStage
+from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage
 
 _SINGLE: dict[str, type[ScheduleGPipe | Schedule1F1B]] = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
 _SEVERAL: dict[str, type[ScheduleInterleaved1F1B | ScheduleZBVZeroBubble]] = {
@@ -38,8 +38,10 @@ def make_schedule(
 ) -> Schedule:
     """Gradients are the sums over the microbatches: their losses are weighted already."""
     for stage in stages:
-        if isinstance(stage, EarlyStage):  # for no more microbatches than the schedule holds activations of anyway
-            stage.look_ahead(microbatches if name == "gpipe" else stage.num_stages - 1, microbatches)
+        if isinstance(
+            stage, PrefetchingStage
+        ):  # for no more microbatches than the schedule holds activations of anyway
+            stage.enable_prefetch(microbatches if name == "gpipe" else stage.num_stages - 1, microbatches)
     try:
         if name in _SINGLE:
             return _SINGLE[name](stages[0], microbatches, loss_fn=loss, scale_grads=False)

@@ -13,11 +13,10 @@ from torch.distributed.pipelining import PipelineStage
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.strategies.parallel.pipeline.inbox import Inbox, Messages, addressed, tag_of
+from disttrain_runtime.recovery.rng import derive_key, extend_key, reseed_torch
+from disttrain_runtime.strategies.parallel.pipeline.prefetch import Messages, RecvPrefetcher, get_tag, set_tag
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.task import call
-from disttrain_runtime.trainer.generators import reseed_torch
-from disttrain_runtime.trainer.rng import further, key
+from disttrain_runtime.task import call_model
 
 Values = tuple[Any, ...]
 
@@ -28,59 +27,67 @@ def as_tuple(value: Any) -> Values:
 
 
 @dataclass(slots=True)
-class Turn:
+class StepState:
     """What a run of layers goes through next. Apart from the module, which looks at each thing that is set in it."""
 
-    feed: Sequence[Any] = ()
+    inputs: Sequence[Any] = ()
     """Of the first run of a model, by microbatch."""
     luck: int = 0
-    weights: Sequence[float] = ()
+    loss_weights: Sequence[float] = ()
     """Of the last run: by which each microbatch's loss counts."""
-    halves: bool = True
+    allow_split_backward: bool = True
     """Whether a schedule may go backward to the inputs first, and to the weights later."""
     microbatch: int = 0
     inputs_require_grad: dict[int, bool] = field(default_factory=dict)
     """By microbatch. torch records this too, but under a private name that differs between versions."""
 
 
-class Chunk(nn.ModuleList):
+class VirtualStage(nn.ModuleList):
     """The layers. The first run of a model is given nothing, and takes its inputs, of whatever make, from its turn."""
 
     def __init__(self, layers: Sequence[nn.Module], first_layer: int, precision: Precision) -> None:
         super().__init__(layers)
         self.first_layer, self.precision = first_layer, precision
-        self.turn = Turn()
+        self.step_state = StepState()
         self.dtypes: Sequence[torch.dtype] = ()
         """Of what comes out, as its reader expects it."""
 
     @override
     def forward(self, *values: Tensor) -> Any:
-        turn = self.turn
-        turn.inputs_require_grad[turn.microbatch] = any(isinstance(v, Tensor) and v.requires_grad for v in values)
-        value: Any = turn.feed[turn.microbatch] if not self.first_layer else values[0] if len(values) == 1 else values
-        luck = key(turn.luck, turn.microbatch)
-        with self.precision.forward():
+        step_state = self.step_state
+        step_state.inputs_require_grad[step_state.microbatch] = any(
+            isinstance(v, Tensor) and v.requires_grad for v in values
+        )
+        value: Any = (
+            step_state.inputs[step_state.microbatch]
+            if not self.first_layer
+            else values[0]
+            if len(values) == 1
+            else values
+        )
+        luck = derive_key(step_state.luck, step_state.microbatch)
+        with self.precision.autocast():
             for number, layer in enumerate(self, self.first_layer):
                 if self.training:
                     # Each draws its own numbers: the same ones wherever the model is cut, in whatever order.
-                    reseed_torch(further(luck, number))
-                value = call(layer, value)
+                    reseed_torch(extend_key(luck, number))
+                value = call_model(layer, value)
         if isinstance(value, tuple):
             return tuple(t.to(d) for t, d in zip(value, self.dtypes, strict=True))
         return value if value.dtype is self.dtypes[0] else value.to(self.dtypes[0])
 
 
-def forward_phase(device: torch.device, *, shared: bool) -> Phase:
+def get_forward_phase(device: torch.device, *, shared: bool) -> Phase:
     """Whether a stage may wait for others while its layers run. On a GPU it always may: what a neighbour sends is waited for by the device, and the
     processor runs ahead until it has to stop."""
-    return Phase.SYNCHRONISING if shared or device.type == "cuda" else Phase.FORWARD
+    return Phase.SYNCHRONIZING if shared or device.type == "cuda" else Phase.FORWARD
 
 
 class Stage(PipelineStage):
     """Says in which part of the step the rank is: what is not forward or backward is waiting for a neighbour."""
 
     def __init__(
-        self, chunk: Chunk, number: int, of: int, before: Sequence[Tensor], after: Sequence[Tensor],
+        self, chunk: VirtualStage, number: int, of: int, before: Sequence[Tensor], after: Sequence[Tensor],
         device: torch.device, group: dist.ProcessGroup, enter: Callable[[Phase], None], *, shared: bool,
     ) -> None:  # fmt: skip
         """`shared`: other ranks compute these layers, too, and each waits for the others on the way."""
@@ -88,7 +95,7 @@ class Stage(PipelineStage):
             chunk, number, of, device, input_args=tuple(before), output_args=tuple(after), group=group
         )  # fmt: skip
         self._chunk, self._enter = chunk, enter
-        self._forward = forward_phase(device, shared=shared)
+        self._forward = get_forward_phase(device, shared=shared)
         self._peers: dict[int, int] = {}
         self._in_one_go = set[int]()
 
@@ -106,15 +113,19 @@ class Stage(PipelineStage):
 
     @override
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        self._chunk.turn.microbatch = fwd_chunk_id
+        self._chunk.step_state.microbatch = fwd_chunk_id
         return self._within(self._forward, super().forward_one_chunk, (fwd_chunk_id, *args), kwargs)
 
     @override
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, full_backward: bool = True, **kwargs: Any) -> Any:
         """torch finds the second half of a backward pass on the way to the inputs: where none of them needs a gradient, there is only one half."""
-        turn = self._chunk.turn
-        turn.microbatch = bwd_chunk_id
-        if not (full_backward or self.is_first or (turn.inputs_require_grad[bwd_chunk_id] and turn.halves)):
+        step_state = self._chunk.step_state
+        step_state.microbatch = bwd_chunk_id
+        if not (
+            full_backward
+            or self.is_first
+            or (step_state.inputs_require_grad[bwd_chunk_id] and step_state.allow_split_backward)
+        ):
             self._in_one_go.add(bwd_chunk_id)
             full_backward = True
         return self._within(
@@ -128,8 +139,8 @@ class Stage(PipelineStage):
     def backward_maybe_with_nosync(self, backward_type: str, bwd_kwargs: Any, last_backward: bool = False) -> Any:
         """A backward pass begins with the loss's weight where torch would begin with 1: a product would be two operations more."""
         if self.is_last and backward_type != "weight":
-            loss, turn = bwd_kwargs["stage_output"], self._chunk.turn
-            weight = torch.full_like(as_tuple(loss)[0], turn.weights[turn.microbatch])
+            loss, step_state = bwd_kwargs["stage_output"], self._chunk.step_state
+            weight = torch.full_like(as_tuple(loss)[0], step_state.loss_weights[step_state.microbatch])
             bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
         return super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
 
@@ -146,18 +157,18 @@ class Stage(PipelineStage):
             done = work(*args, **kwargs)
         except RuntimeError as error:  # torch wraps what a layer raises: it is the layer's error that people must read
             raise error.__cause__ or error from None
-        self._enter(Phase.SYNCHRONISING)
+        self._enter(Phase.SYNCHRONIZING)
         return done
 
 
-class EarlyStage(Stage):
+class PrefetchingStage(Stage):
     """On a CPU. Its receives are under way before the schedule wants them (see `inbox`), so the schedule is given none."""
 
-    def look_ahead(self, ahead: int, microbatches: int) -> None:
+    def enable_prefetch(self, ahead: int, microbatches: int) -> None:
         """Before the first step. Each microbatch that is asked for early takes the memory of what passes between two runs."""
         run = self.stage_index
-        self._inputs = Inbox(super().get_fwd_recv_ops, tag_of(run, backward=False), ahead, microbatches)
-        self._gradients = Inbox(super().get_bwd_recv_ops, tag_of(run, backward=True), ahead, microbatches)
+        self._inputs = RecvPrefetcher(super().get_fwd_recv_ops, get_tag(run, backward=False), ahead, microbatches)
+        self._gradients = RecvPrefetcher(super().get_bwd_recv_ops, get_tag(run, backward=True), ahead, microbatches)
 
     @override
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Messages:
@@ -171,11 +182,11 @@ class EarlyStage(Stage):
 
     @override
     def get_fwd_send_ops(self, fwd_chunk_id: int) -> Messages:
-        return addressed(super().get_fwd_send_ops(fwd_chunk_id), tag_of(self.stage_index + 1, backward=False))
+        return set_tag(super().get_fwd_send_ops(fwd_chunk_id), get_tag(self.stage_index + 1, backward=False))
 
     @override
     def get_bwd_send_ops(self, bwd_chunk_id: int) -> Messages:
-        return addressed(super().get_bwd_send_ops(bwd_chunk_id), tag_of(self.stage_index - 1, backward=True))
+        return set_tag(super().get_bwd_send_ops(bwd_chunk_id), get_tag(self.stage_index - 1, backward=True))
 
     @override
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:

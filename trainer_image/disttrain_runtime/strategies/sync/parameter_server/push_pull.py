@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from disttrain_runtime.distributed.buffer_pool import Pool, Row
-from disttrain_runtime.distributed.group import begun
+from disttrain_runtime.distributed.group import require_work
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.strategies.compression.payload import Letters
 from disttrain_runtime.strategies.sync.parameter_server.server import ShardServer, common_dtype, cut, flat
@@ -71,7 +71,7 @@ class Peers:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class ServerTopology:
     """What stays the same from leg to leg."""
 
     peers: Peers
@@ -87,10 +87,10 @@ class Route:
     pool: Pool = field(default_factory=Pool)
 
 
-class Leg:
+class SyncInterval:
     """From one meeting to the next."""
 
-    def __init__(self, route: Route, length: int) -> None:
+    def __init__(self, route: ServerTopology, length: int) -> None:
         """`length`: steps."""
         self._route, self._length, self._staleness = route, length, route.staleness
         self._peers, self._pool, self._letters = route.peers, route.pool, route.letters
@@ -154,7 +154,7 @@ class Leg:
                 self._pushes.append((row, self._send(row.values, self._peers.ranks[to], _GRADIENT)))
         self._pushed += 1
         if self._letters is not None:
-            self._letters.taken() if sound else self._letters.undo()
+            self._letters.taken() if sound else self._letters.rollback()
 
     def _write(self, gradients: Sequence[Tensor], to: int, row: Tensor) -> None:
         """A message."""
@@ -216,7 +216,7 @@ class Leg:
     def _expect(self, rank: int, count: int) -> deque[_Coming]:
         """This rank's next gradients."""
         rows = [self._pool.take(*self._gradients[self._place]) for _ in range(min(count, self._length))]
-        return deque((row, begun(dist.irecv(row.values, rank, self._peers.channel, _GRADIENT))) for row in rows)
+        return deque((row, require_work(dist.irecv(row.values, rank, self._peers.channel, _GRADIENT))) for row in rows)
 
     def _own_gradient(self) -> Row:
         row = self._own.get()
@@ -252,7 +252,7 @@ class Leg:
         return float(sum(value.item() for value in values.values()))
 
     def _send(self, row: Tensor, to: int, tag: int) -> dist.Work:
-        return begun(dist.isend(row, to, self._peers.channel, tag))
+        return require_work(dist.isend(row, to, self._peers.channel, tag))
 
     def _wait(self, sends: list[_Coming]) -> None:
         while sends:

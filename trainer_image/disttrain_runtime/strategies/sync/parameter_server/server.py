@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from disttrain_runtime.strategies.optimizers import optimizer_of
-from disttrain_runtime.strategies.parallel.dtensor import own_part
+from disttrain_runtime.strategies.optimizers import build_optimizer
+from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.stale_model import ServerUpdateGuard
 from disttrain_runtime.task import Task
 
@@ -46,7 +46,7 @@ class ShardServer:
         mine = {id(parameter) for parameter in own}
         # The optimizer may treat parameters by their shape or place, so it sees all; those of others have no memory.
         held = {id(p): _like(p, "cpu" if id(p) in mine else "meta") for p in model.parameters()}
-        self._optimizer, self._schedule = optimizer_of(task, list(held.values()))
+        self._optimizer, self._schedule = build_optimizer(task, list(held.values()))
         self._guard = ServerUpdateGuard(task.model)
         self._own = [held[id(parameter)] for parameter in own]
         self._names = {name: held[id(p)] for name, p in model.named_parameters() if id(p) in mine}
@@ -81,12 +81,12 @@ class ShardServer:
             parameter.grad = None
         flat(self._own, into)
 
-    def state(self) -> Mapping[str, Any]:
+    def state_dict(self) -> Mapping[str, Any]:
         """Of the optimizer, and of the schedule, which all servers have alike."""
         state: dict[str, Any] = {"optimizer": self._optimizer.state_dict()}
         return state | ({"schedule": self._schedule.state_dict()} if self._schedule is not None else {})
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """This part of a whole state, whose tensors stay the caller's."""
         for name, parameter in self._names.items():
             parameter.data.copy_(state["model"][name])
@@ -129,4 +129,4 @@ def _taken(value: Tensor) -> Tensor:
 
 
 def _like(parameter: nn.Parameter, device: str) -> nn.Parameter:
-    return nn.Parameter(torch.empty_like(own_part(parameter), device=device), requires_grad=parameter.requires_grad)
+    return nn.Parameter(torch.empty_like(to_local(parameter), device=device), requires_grad=parameter.requires_grad)

@@ -23,23 +23,23 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import NONE, StrategyConfig
-from disttrain_runtime.distributed.group import Group, make_channel
+from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.state_transfer import give, take
+from disttrain_runtime.recovery.state_transfer import recv_state, send_state
 from disttrain_runtime.strategies.compression.half import Narrow, remembers
 from disttrain_runtime.strategies.compression.payload import Letters
-from disttrain_runtime.strategies.parallel.dtensor import is_cut, own_part
+from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
 from disttrain_runtime.strategies.parallel.fsdp import FullyShard, let_go
 from disttrain_runtime.strategies.parallel.pipeline.plan import Pipeline
-from disttrain_runtime.strategies.parallel.shard import Parted
+from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.parallel.tensor import TensorParallel
 from disttrain_runtime.strategies.replica import bare
 from disttrain_runtime.strategies.snapshot import Kept
 from disttrain_runtime.strategies.strategy import OWN
-from disttrain_runtime.strategies.sync.parameter_server.push_pull import Leg, Parts, Peers, Route
+from disttrain_runtime.strategies.sync.parameter_server.push_pull import Parts, Peers, ServerTopology, SyncInterval
 from disttrain_runtime.strategies.sync.parameter_server.server import ShardServer, joined
-from disttrain_runtime.strategies.sync.parameter_server.synchronizer import ages_of, leg_length, meets
+from disttrain_runtime.strategies.sync.parameter_server.synchronizer import ages_of, is_sync_step, leg_length
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
 
@@ -48,15 +48,15 @@ _OF_WHOLE_TENSORS = (torch.optim.Adafactor, torch.optim.Muon)
 """torch's optimizers that make of a piece of a matrix something else than of the matrix."""
 
 
-class Served(Parted):
+class Served(ShardedStrategy):
     """Comes before one of the ways to cut a model, and gives its gradients to servers."""
 
     def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
         self._met, self._rest = Kept(), Kept()
         """At the last meeting: this rank's part, and what it had left to send."""
-        self._route: Route | None = None
+        self._route: ServerTopology | None = None
         """None: the next step lays it out, from what was kept."""
-        self._leg: Leg | None = None
+        self._leg: SyncInterval | None = None
         self._finished = 0
         """Steps, with the one under way."""
         self._ages: list[int] = []
@@ -69,20 +69,20 @@ class Served(Parted):
             )
 
     @override
-    def meets(self, finished: int) -> bool:
-        return meets(finished, self.task.total_steps)
+    def is_sync_step(self, finished: int) -> bool:
+        return is_sync_step(finished, self.task.total_steps)
 
     @override
     def join(self, group: Group) -> None:
         super().join(group)
         if self._leg is not None:
             self._leg.forsake()
-        self._leg, self._channel = None, make_channel()
+        self._leg, self._channel = None, new_p2p_group()
 
     @override
     def cut_anew(self) -> None:
         super().cut_anew()
-        self.quiet_until_update, self._route = frozenset(), None
+        self.keys_stable_until_update, self._route = frozenset(), None
 
     @property
     @override
@@ -107,10 +107,10 @@ class Served(Parted):
 
     @override
     def step(self, batch: Batch) -> Tensor:
-        self.enter(Phase.SYNCHRONISING)
+        self.enter(Phase.SYNCHRONIZING)
         if self._leg is None:
             self._route = self._route or self._laid_out()
-            self._leg = Leg(self._route, leg_length(batch.share.step, self.task.total_steps))
+            self._leg = SyncInterval(self._route, leg_length(batch.share.step, self.task.total_steps))
         self._finished = batch.share.step + 1
         self._ages.append(self._leg.pull())
         return super().step(batch)  # type: ignore[safe-super]  # that of the way to cut
@@ -119,12 +119,12 @@ class Served(Parted):
     def update(self) -> bool:
         assert self._leg is not None and self._route is not None, "a step has begun"
         self._overflowed = self._overflows()
-        self.enter(Phase.SYNCHRONISING)
+        self.enter(Phase.SYNCHRONIZING)
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._trained().values()]
-        self._leg.push([own_part(gradient) for gradient in gradients], sound=not self._overflowed)
+        self._leg.push([to_local(gradient) for gradient in gradients], sound=not self._overflowed)
         self.optimizer.zero_grad(set_to_none=True)
-        super().complete()  # scale and schedule go on; without gradients the optimizer does nothing
-        if self.meets(self._finished):
+        super().commit_update()  # scale and schedule go on; without gradients the optimizer does nothing
+        if self.is_sync_step(self._finished):
             self.enter(Phase.EXCHANGING)
             self._leg.end()
             self._leg = None
@@ -132,56 +132,56 @@ class Served(Parted):
             self.take()
         return not self._overflowed
 
-    def _hear_servers(self, route: Route) -> None:
+    def _hear_servers(self, route: ServerTopology) -> None:
         """Their moments become this rank's, as their parameters have. A collective."""
         states: list[Mapping[str, Any]] = []
         for giver in route.peers.ranks[: route.parts.count]:
             if giver != self.group.rank:
-                states.append(take(self.group, giver))
+                states.append(recv_state(self.group, giver))
                 continue
             assert route.server is not None, "it is one of them"
-            states.append(route.server.state())
+            states.append(route.server.state_dict())
             for other in (rank for rank in route.peers.ranks if rank != giver):
-                give(states[-1], self.group, other)
+                send_state(states[-1], self.group, other)
         if states:  # a stage may have nothing to train
             self.load_moments(joined(states)["optimizer"])
 
     @override
-    def complete(self) -> None:
+    def commit_update(self) -> None:
         """All have come to the meeting. Asks nobody."""
         self._ready = False
-        self._met.keep(super().part_state())
+        self._met.keep(super().shard_state_dict())
         if self._route is not None and self._route.letters is not None:
             whose = self._whose(self._route.peers.own)
-            self._rest.keep({_WHOSE: whose, _STEP: self._finished, **self._route.letters.own()})
+            self._rest.keep({_WHOSE: whose, _STEP: self._finished, **self._route.letters.rank_local_state()})
 
     def _trained(self) -> dict[str, torch.nn.Parameter]:
         """Those of which something is here."""
         named = bare(self.model).named_parameters()
-        return {name: p for name, p in named if p.requires_grad and not p.is_meta and own_part(p).numel()}
+        return {name: p for name, p in named if p.requires_grad and not p.is_meta and to_local(p).numel()}
 
-    def _laid_out(self) -> Route:
+    def _laid_out(self) -> ServerTopology:
         """Who serves what. A collective."""
         let_go(self.model)
         chosen, named = self.config.synchronization, self._trained()
         trained, twins = list(named.values()), dist.get_process_group_ranks(self.twins())
-        values = [own_part(p.detach()) for p in trained]
-        replicas = -(-(chosen.servers or self.group.world_size) // self.parts)
+        values = [to_local(p.detach()) for p in trained]
+        replicas = -(-(chosen.servers or self.group.world_size) // self.num_shards)
         parts = Parts.of([v.numel() for v in values], min(replicas, len(twins)))
         place = twins.index(self.group.rank)
-        serving = self.group.gather(int(place < parts.count))
+        serving = self.group.all_gather_int(int(place < parts.count))
         peers = Peers(self.group.rank, twins, [rank for rank, serves in enumerate(serving) if serves], self._channel)
         server = self._server([trained[i] for i in parts.indices[place]]) if place < parts.count else None
         letters = self._letters(dict(zip(values, named, strict=True)), parts)
-        return Route(peers, parts, values, server, letters, chosen.max_staleness or 0, punctual=True)
+        return ServerTopology(peers, parts, values, server, letters, chosen.max_staleness or 0, punctual=True)
 
     def _server(self, own: list[torch.nn.Parameter]) -> ShardServer:
         shards = self.config.parallelism.tensor
         server = ShardServer(
             self.task, bare(self.model), own, self.config.max_grad_norm,
-            scaled=self.config.precision == "fp16", copies=[1 if is_cut(p, TENSOR) else shards for p in own],
+            scaled=self.config.precision == "fp16", copies=[1 if is_sharded(p, TENSOR) else shards for p in own],
         )  # fmt: skip
-        server.load(self._met.held())
+        server.load_state_dict(self._met.held())
         return server
 
     def _letters(self, names: Mapping[Tensor, str], parts: Parts) -> Letters | None:
@@ -196,7 +196,7 @@ class Served(Parted):
         bounds = torch.tensor([step, -step], device=self.device)
         if neighbours is not None:
             dist.all_reduce(bounds, op=dist.ReduceOp.MAX, group=neighbours)
-        letters.load_own([left] if step and not bounds.sum() else [], 0, 1)
+        letters.load_rank_local_state([left] if step and not bounds.sum() else [], 0, 1)
         return letters
 
     def _whose(self, rank: int) -> str:
@@ -204,42 +204,42 @@ class Served(Parted):
         return json.dumps([self._layout, rank])
 
     @override
-    def part_state(self) -> dict[str, Any]:
+    def shard_state_dict(self) -> dict[str, Any]:
         """As it was at the last meeting."""
         return self._met.held()
 
     @property
     @override
-    def savers(self) -> int:
-        return self.group.world_size if remembers(self.config.compression) else super().savers
+    def num_checkpoint_writers(self) -> int:
+        return self.group.world_size if remembers(self.config.compression) else super().num_checkpoint_writers
 
     @override
-    def stored(self) -> Mapping[str, Any]:
+    def checkpoint_state(self) -> Mapping[str, Any]:
         own = {f"{OWN}{self.group.rank}": self._rest.held()} if remembers(self.config.compression) else {}
-        return {**super().stored(), **own}
+        return {**super().checkpoint_state(), **own}
 
     @override
-    def equalise(self) -> None:
-        super().equalise()
+    def broadcast_initial_state(self) -> None:
+        super().broadcast_initial_state()
         self._rest.keep({})
-        self.complete()
+        self.commit_update()
 
     @override
-    def load_stored(self, whole: Mapping[str, Any]) -> None:
-        super().load_stored(whole)
+    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
+        super().load_checkpoint_state(whole)
         self._rest.keep(whole.get(f"{OWN}{self.group.rank}", {}))
-        self.complete()
+        self.commit_update()
 
     @override
-    def load_part(self, part: Mapping[str, Any]) -> None:
-        super().load_part(part)
-        self.complete()
+    def load_shard_state_dict(self, part: Mapping[str, Any]) -> None:
+        super().load_shard_state_dict(part)
+        self.commit_update()
 
     @override
-    def follow_arguments(self, finished: int) -> None:
-        super().follow_arguments(finished)
+    def reapply_hyperparameters(self, finished: int) -> None:
+        super().reapply_hyperparameters(finished)
         self._route = None
-        self.complete()
+        self.commit_update()
 
     @override
     def metrics(self) -> Mapping[str, float]:

@@ -17,7 +17,7 @@ _ARG_START = 48 - 3
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def die_with_parent(parent: int) -> None:
+def kill_on_parent_exit(parent: int) -> None:
     """Called in a new child of the agent: the kernel kills it when the agent dies, however the agent dies."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:  # it died in between
@@ -70,12 +70,12 @@ def own_bytes(pid: int) -> int:
     return (resident - of_files) * os.sysconf("SC_PAGE_SIZE")
 
 
-def name_self(name: str) -> None:
+def set_process_name(name: str) -> None:
     """What /proc/PID/comm says: who is who in a pod. Called on the main thread; the kernel keeps 15 characters."""
     _libc.prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
-def call_self(argv: Sequence[str]) -> None:
+def set_command_line(argv: Sequence[str]) -> None:
     """Let `ps` show this command line instead of the one that was executed, cut to the room that one left."""
     try:
         fields = stat_fields(Path("/proc/self/stat"))

@@ -13,7 +13,7 @@ import torch.distributed as dist
 Messages = list[dist.P2POp]
 
 
-class Inbox:
+class RecvPrefetcher:
     """What comes to one run of layers from one side, by microbatch."""
 
     def __init__(self, receives: Callable[[int], Messages], tag: int, ahead: int, microbatches: int) -> None:
@@ -35,12 +35,12 @@ class Inbox:
             work.wait()
 
 
-def tag_of(run: int, *, backward: bool) -> int:
+def get_tag(run: int, *, backward: bool) -> int:
     """Of an inbox. Two ranks may have several runs each, which ask in another order than their neighbours send. 0 is everybody else's."""
     return 1 + 2 * run + backward
 
 
-def addressed(messages: Messages, tag: int) -> Messages:
+def set_tag(messages: Messages, tag: int) -> Messages:
     """Sends, to the inbox of this tag."""
     for message in messages:
         message.tag = tag

@@ -11,14 +11,14 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from disttrain_runtime.strategies.parallel.pipeline.boundaries import Boundary
-from disttrain_runtime.strategies.parallel.pipeline.stage import Chunk, Turn, as_tuple
+from disttrain_runtime.strategies.parallel.pipeline.stage import StepState, VirtualStage, as_tuple
 
 
-class Relay(nn.Module):
+class PipelineEvaluator(nn.Module):
     """All ranks of a replica call it with the same inputs; who has the last run gets the outputs, the others None."""
 
     def __init__(
-        self, model: nn.Module, chunks: Mapping[int, Chunk], homes: Sequence[int], group: dist.ProcessGroup,
+        self, model: nn.Module, chunks: Mapping[int, VirtualStage], homes: Sequence[int], group: dist.ProcessGroup,
         device: torch.device, between: Callable[[Any], list[Boundary]],
     ) -> None:  # fmt: skip
         super().__init__()
@@ -33,9 +33,9 @@ class Relay(nn.Module):
         between = self._between(given)
         made: dict[int, Any] = {}
         for number, chunk in zip(self._numbers, self.chunks, strict=True):
-            assert isinstance(chunk, Chunk)
+            assert isinstance(chunk, VirtualStage)
             if number == 0:
-                chunk.turn = Turn([given])
+                chunk.step_state = StepState([given])
                 arrived: tuple[Any, ...] = ()
             elif self._homes[number - 1] == self._homes[number]:
                 arrived = made.pop(number - 1)

@@ -10,7 +10,7 @@ _DEVICE = re.compile(r"nvidia\d+$")
 _ALL = frozenset({"", "all", "none", "void"})
 
 
-def visible_gpus(environment: Mapping[str, str], dev: Path = Path("/dev")) -> int:
+def count_visible_gpus(environment: Mapping[str, str], dev: Path = Path("/dev")) -> int:
     """GPUs that a rank could use: device nodes, narrowed by the variables that CUDA and the container runtime obey."""
     try:
         nodes = sum(1 for entry in dev.iterdir() if _DEVICE.match(entry.name))

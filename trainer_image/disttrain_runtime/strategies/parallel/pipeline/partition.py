@@ -7,20 +7,20 @@ from itertools import combinations, pairwise
 
 from disttrain_runtime.errors import EntrypointError
 
-CHUNKS = {"gpipe": 1, "1f1b": 1, "interleaved1f1b": 2, "zeroBubble": 2}
+VIRTUAL_STAGES_PER_RANK = {"gpipe": 1, "1f1b": 1, "interleaved1f1b": 2, "zeroBubble": 2}
 """By schedule: how many runs of layers a rank has. Two are what interleaving needs least; ZB-V is made for two."""
 
-Run = tuple[int, int]
+LayerRange = tuple[int, int]
 """Layers from the first number up to the second, which is the next run's."""
 
 
-def home(chunk: int, stages: int, schedule: str) -> int:
+def get_stage_rank(chunk: int, stages: int, schedule: str) -> int:
     """Which stage of the grid has a run: one after the other, round and round; in a V for the zero-bubble schedule."""
     lap, place = divmod(chunk, stages)
     return stages - 1 - place if schedule == "zeroBubble" and lap % 2 else place
 
 
-def require_layers(count: int, parts: int) -> None:
+def check_layer_count(count: int, parts: int) -> None:
     """Raises EntrypointError when there are fewer layers than runs of them."""
     if parts > count:
         raise EntrypointError(
@@ -29,17 +29,17 @@ def require_layers(count: int, parts: int) -> None:
         )
 
 
-def balanced(costs: Sequence[float], stages: int, schedule: str) -> list[Run]:
+def partition_by_cost(costs: Sequence[float], stages: int, schedule: str) -> list[LayerRange]:
     """The cut in which the dearest rank is as cheap as can be, with all its runs.
 
     With two runs a rank it begins with runs that are even, and passes single layers on for as long as that makes the dearest rank cheaper, or
     the next one. That is the best cut of equal blocks, whatever the first and the last layer cost; where all layers differ a better one may exist.
     """
-    parts = CHUNKS[schedule] * stages
-    require_layers(len(costs), parts)
+    parts = VIRTUAL_STAGES_PER_RANK[schedule] * stages
+    check_layer_count(len(costs), parts)
     ends = _even_runs(costs, parts)
     price = _by_rank(costs, ends, stages, schedule)
-    while CHUNKS[schedule] > 1:
+    while VIRTUAL_STAGES_PER_RANK[schedule] > 1:
         cheapest, there = min((_by_rank(costs, near, stages, schedule), near) for near in _neighbours(ends))
         if cheapest >= price:
             break
@@ -51,7 +51,7 @@ def _by_rank(costs: Sequence[float], ends: Sequence[int], stages: int, schedule:
     """What ranks cost, the dearest first."""
     ranks = [0.0] * stages
     for chunk, (first, end) in enumerate(pairwise(ends)):
-        ranks[home(chunk, stages, schedule)] += sum(costs[first:end])
+        ranks[get_stage_rank(chunk, stages, schedule)] += sum(costs[first:end])
     return sorted(ranks, reverse=True)
 
 
@@ -89,7 +89,7 @@ def _even_runs(costs: Sequence[float], parts: int) -> list[int]:
     return ends[::-1]
 
 
-def explicit(names: Sequence[str], begins: Sequence[str], parts: int) -> list[Run]:
+def partition_by_names(names: Sequence[str], begins: Sequence[str], parts: int) -> list[LayerRange]:
     """The cut that the job says: names of the layers that begin a run, all but the first."""
     unknown = [name for name in begins if name not in names]
     if unknown:

@@ -11,14 +11,13 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.trainer.generators import reseed
-from disttrain_runtime.trainer.rng import Stream
+from disttrain_runtime.recovery.rng import RngStream, reseed
 
 pytestmark = pytest.mark.torch
 
 
 def draw(*where: int) -> tuple[float, float, float]:
-    reseed(0, Stream.MODEL, *where)
+    reseed(0, RngStream.MODEL, *where)
     return float(torch.rand(())), float(np.random.rand()), random.random()
 
 

@@ -13,47 +13,47 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.strategies.microbatch import cut, part_of
+from disttrain_runtime.strategies.microbatch import compute_loss_fraction, slice_samples
 from disttrain_runtime.trainer.data import Batch
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class PaddedMicrobatch:
     """One microbatch."""
 
     inputs: Any
     targets: Any
     """Of the samples that count; None if there are none."""
-    counted: int
+    valid_samples: int
     size: int
     """Samples that go in."""
     weight: float
     """Of its mean loss in the mean over the global batch."""
-    counts: Tensor | None = None
+    sample_weights: Tensor | None = None
     """How many times each sample counts, where they do not all count once."""
 
 
-def pieces(batch: Batch, count: int, total: float) -> list[Piece]:
-    """So many. `total` is to the global batch what `batch.own` is to this one; 0 if nothing counts."""
+def split_and_pad(batch: Batch, count: int, total: float) -> list[PaddedMicrobatch]:
+    """So many. `total` is to the global batch what `batch.loss_weight` is to this one; 0 if nothing counts."""
     samples = len(batch.share.indices)
     size = -(-samples // count)
     return [_piece(batch, number * size, size, samples, total) for number in range(count)]
 
 
-def outputs_of(piece: Piece, outputs: Any) -> Any:
+def strip_padding(piece: PaddedMicrobatch, outputs: Any) -> Any:
     """Those that count."""
-    return outputs if piece.counted == piece.size else cut(outputs, 0, piece.counted, piece.size)
+    return outputs if piece.valid_samples == piece.size else slice_samples(outputs, 0, piece.valid_samples, piece.size)
 
 
-def _piece(batch: Batch, first: int, size: int, samples: int, total: float) -> Piece:
+def _piece(batch: Batch, first: int, size: int, samples: int, total: float) -> PaddedMicrobatch:
     end = min(first + size, samples)
     if first >= samples:
-        return Piece(cut(batch.inputs, 0, size, samples), None, 0, size, 0.0)
-    inputs = _filled(cut(batch.inputs, first, end, samples), end - first, size)
-    if not (part := part_of(batch, first, end)):
-        return Piece(inputs, None, 0, size, 0.0)
-    targets = cut(batch.targets, first, end, samples)
-    return Piece(inputs, targets, end - first, size, part * batch.own / total if total else 0.0)
+        return PaddedMicrobatch(slice_samples(batch.inputs, 0, size, samples), None, 0, size, 0.0)
+    inputs = _filled(slice_samples(batch.inputs, first, end, samples), end - first, size)
+    if not (part := compute_loss_fraction(batch, first, end)):
+        return PaddedMicrobatch(inputs, None, 0, size, 0.0)
+    targets = slice_samples(batch.targets, first, end, samples)
+    return PaddedMicrobatch(inputs, targets, end - first, size, part * batch.loss_weight / total if total else 0.0)
 
 
 def _filled(value: Any, have: int, want: int) -> Any:

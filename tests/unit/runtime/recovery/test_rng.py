@@ -6,29 +6,29 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.trainer.rng import Stream, further, key, permutation
+from disttrain_runtime.recovery.rng import RngStream, derive_key, extend_key, permutation
 
 
 def test_keys_are_fixed_by_definition() -> None:
     """A change here would silently change every resumed run: raise SCHEME if it is meant."""
-    assert key(0) == 0xE220A8397B1DCDAF, "the first number of splitmix64 from seed 0, as published"
-    assert key(0, Stream.MODEL, 7, 2) == 0xFA516F7F18E7A92F
+    assert derive_key(0) == 0xE220A8397B1DCDAF, "the first number of splitmix64 from seed 0, as published"
+    assert derive_key(0, RngStream.MODEL, 7, 2) == 0xFA516F7F18E7A92F
     assert permutation(0, 0, 12).tolist() == [10, 6, 1, 2, 3, 8, 4, 7, 9, 5, 0, 11]
 
 
 def test_keys_that_begin_alike_share_their_beginning() -> None:
-    assert further(key(3, Stream.MODEL, 7), 2) == key(3, Stream.MODEL, 7, 2)
+    assert extend_key(derive_key(3, RngStream.MODEL, 7), 2) == derive_key(3, RngStream.MODEL, 7, 2)
 
 
 def test_neighbours_have_nothing_in_common() -> None:
     keys = {
-        key(seed, stream, step, rank)
+        derive_key(seed, stream, step, rank)
         for seed in range(3)
-        for stream in Stream
+        for stream in RngStream
         for step in range(50)
         for rank in range(8)
     }
-    assert len(keys) == 3 * len(Stream) * 50 * 8
+    assert len(keys) == 3 * len(RngStream) * 50 * 8
     ones = np.mean([bin(k).count("1") for k in keys])
     assert 31 < ones < 33, "half of the bits, on average"
 

@@ -9,8 +9,8 @@ from typing import Any
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Checkpoint, Failure, Progress, Report
 from disttrain_operator.core.actions import Assign, CreatePod, Plan
-from disttrain_operator.core.conditions import Condition, Type, find
-from disttrain_operator.core.model import AgentView, Exit, Job, Pod, Spec, Status, World
+from disttrain_operator.core.conditions import Condition, ConditionType, find
+from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.plan import plan
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -20,7 +20,7 @@ def later(seconds: float) -> datetime:
     return NOW + timedelta(seconds=seconds)
 
 
-def a_job(
+def make_job(
     *, workers: int = 3, status: Status | None = None, deleting: bool = False, invalid: str | None = None, **spec: Any
 ) -> Job:
     return Job(
@@ -31,8 +31,10 @@ def a_job(
 
 def running(incarnation: int = 1, **more: Any) -> Status:
     """A status in which the group of the incarnation has formed."""
-    up = Condition(type=Type.RUNNING, status="True", reason="Running", message="", since=NOW, observed_generation=1)
-    admitted = replace(up, type=Type.ADMITTED, reason="Accepted")
+    up = Condition(
+        type=ConditionType.RUNNING, status="True", reason="Running", message="", since=NOW, observed_generation=1
+    )
+    admitted = replace(up, type=ConditionType.ADMITTED, reason="Accepted")
     return Status(incarnation=incarnation, start_time=NOW, conditions=(admitted, up), **more)
 
 
@@ -66,7 +68,9 @@ def a_report(
     )
 
 
-def a_pod(index: int, report: Report | None = None, *, connected: bool = True, silent: float = 0.0, **more: Any) -> Pod:
+def make_pod(
+    index: int, report: Report | None = None, *, connected: bool = True, silent: float = 0.0, **more: Any
+) -> Pod:
     agent = AgentView(report=report, connected=connected, silent_seconds=silent) if report is not None else None
     known: dict[str, Any] = dict(
         name=f"mnist-{index}", uid=f"uid-{index}", index=index, incarnation=1, ip=f"198.18.0.{index + 1}", node="node-1"
@@ -75,25 +79,25 @@ def a_pod(index: int, report: Report | None = None, *, connected: bool = True, s
 
 
 def idle(index: int, incarnation: int = 0, **more: Any) -> Pod:
-    return a_pod(index, a_report(incarnation, AgentState.IDLE), **more)
+    return make_pod(index, a_report(incarnation, AgentState.IDLE), **more)
 
 
 def at_work(index: int, incarnation: int = 1, step: int | None = None, **more: Any) -> Pod:
     waiting = more.pop("waiting", False)
-    return a_pod(index, a_report(incarnation, AgentState.RUNNING, step, waiting=waiting), **more)
+    return make_pod(index, a_report(incarnation, AgentState.RUNNING, step, waiting=waiting), **more)
 
 
 def crashed(index: int, incarnation: int = 1, failure: Failure | None = None, **more: Any) -> Pod:
-    return a_pod(index, a_report(incarnation, AgentState.FAILED, failure=failure or failed(rank=index)), **more)
+    return make_pod(index, a_report(incarnation, AgentState.FAILED, failure=failure or failed(rank=index)), **more)
 
 
 def done(index: int, incarnation: int = 1, **more: Any) -> Pod:
     words = a_report(incarnation, AgentState.FINISHED)
-    return a_pod(index, exit=Exit(exit_code=0, reason="Completed", report=words), **more)
+    return make_pod(index, exit=ContainerExit(exit_code=0, reason="Completed", report=words), **more)
 
 
 def dead(index: int, code: int = 137, reason: str = "Error", report: Report | None = None, **more: Any) -> Pod:
-    return a_pod(index, exit=Exit(exit_code=code, reason=reason, report=report), **more)
+    return make_pod(index, exit=ContainerExit(exit_code=code, reason=reason, report=report), **more)
 
 
 def a_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:
@@ -107,12 +111,12 @@ def a_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:
     )
 
 
-def ask(job: Job, *pods: Pod, now: datetime = NOW, **more: Any) -> Plan:
+def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **more: Any) -> Plan:
     more.setdefault("service_exists", True)
-    return plan(World(job=job, pods=pods, **more), now)
+    return plan(JobSnapshot(job=job, pods=pods, **more), now)
 
 
-def condition(answer: Plan, kind: Type) -> Condition:
+def condition(answer: Plan, kind: ConditionType) -> Condition:
     found = find(answer.status.conditions, kind)
     assert found is not None, f"no {kind} among {[c.type for c in answer.status.conditions]}"
     return found
