@@ -1,1 +1,25 @@
-"""The worker runtime: a light agent per pod, worker processes with torch under it."""
+"""The part of disttrain that runs in the training pods.
+
+There are two ways to use it. `TrainingContext` adds recovery and checkpoints to a training loop that you write.
+`Task` describes a model and its data, and leaves the loop and the parallelism to disttrain.
+
+Both are imported on first use, because the agent shares this package and must start without torch.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from disttrain_runtime.recovery.context import TrainingContext
+    from disttrain_runtime.task import Task
+
+__all__ = ["Task", "TrainingContext"]
+_MODULES = {"Task": "task", "TrainingContext": "recovery.context"}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

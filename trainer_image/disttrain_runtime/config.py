@@ -1,13 +1,18 @@
-"""What one rank is told: who it is, what to run, where to keep state. Read once at the rim, checked when made."""
+"""The configuration of one rank: its position in the group, what it runs and where it keeps checkpoints.
+
+It is read once per incarnation, from the environment that the agent sets or from a command line, and is validated when
+it is constructed.
+"""
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from disttrain_contract import env as contract
@@ -16,25 +21,27 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePol
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
-from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.errors import EntrypointError, UsageError
 
-ALONE = "local"
-"""Job name and uid of a run that no operator started."""
+LOCAL_JOB = "local"
+"""The job name and UID of a run that no operator started."""
+DEFAULT_CHECKPOINT_SECONDS = 60.0
+"""The checkpoint interval of a script that runs outside a job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankInfo:
-    """Where this process stands in its group, as torchrun says it."""
+    """The position of this process in its group, as in torchrun's environment variables."""
 
     rank: int = 0
     world_size: int = 1
     local_rank: int = 0
     local_world_size: int = 1
-    """Ranks in this pod."""
+    """The number of ranks in this pod."""
 
     @classmethod
     def from_env(cls, env: Mapping[str, str]) -> RankInfo:
-        """Without RANK: a group of one."""
+        """Read torchrun's variables. Without them, the process is a group of one."""
         rank = int(env.get("RANK", "0"))
         return cls(
             rank=rank,
@@ -46,47 +53,42 @@ class RankInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobIdentity:
-    """On whose behalf checkpoints are written. An incarnation with a lower number is fenced off."""
+    """The job and incarnation that write checkpoints. Incarnations with a lower number are fenced."""
 
-    job: str = ALONE
-    job_uid: str = ALONE
+    job: str = LOCAL_JOB
+    job_uid: str = LOCAL_JOB
     incarnation: int = 1
     record: RunRecord | None = field(default=None, compare=False)
-    """What the job runs. It is here because a spare rank learns the image digest only when it joins a group."""
+    """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerConfig:
-    """One rank's whole configuration."""
+    """The complete configuration of one rank."""
 
     rank_info: RankInfo
     identity: JobIdentity
     run: RunConfig
     job_dir: Path | None = None
-    """None: no volume, no checkpoints."""
+    """The directory for checkpoints, or None if there is no volume."""
     report_fd: int | None = None
-    """None: nobody listens; progress is printed."""
+    """The descriptor for messages to the agent, or None if there is no agent."""
     spare: bool = False
-    """Its place comes later, with an order."""
+    """Whether the process was started ahead of need and will receive its rank in a `Reconfigure` message."""
 
     def __post_init__(self) -> None:
-        for complaint in _complaints(self):
-            raise EntrypointError(f"the run's configuration: {complaint}")
-
-    @property
-    def entrypoint(self) -> str:
-        """Never empty: checked when made."""
-        return self.run.entrypoint or ""
+        for message in _find_errors(self):
+            raise EntrypointError(f"invalid configuration: {message}")
 
 
 def from_env(env: Mapping[str, str]) -> WorkerConfig:
-    """The configuration that the agent hands to a rank."""
+    """Read the configuration that the agent passes to a rank."""
     job_dir, report_fd = env.get(contract.JOB_DIR), env.get(contract.REPORT_FD)
-    job_uid, run = env.get(contract.PREFIX + "JOB_UID", ALONE), run_from_json(env[contract.RUN])
+    job_uid, run = env.get(contract.PREFIX + "JOB_UID", LOCAL_JOB), run_from_json(env[contract.RUN])
     return WorkerConfig(
         rank_info=RankInfo.from_env(env),
         identity=JobIdentity(
-            job=env.get(contract.PREFIX + "JOB", ALONE),
+            job=env.get(contract.PREFIX + "JOB", LOCAL_JOB),
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
             record=build_record(job_uid, run, env),
@@ -98,51 +100,95 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
     )
 
 
-def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConfig:
-    """The same for a person: `torchrun -m disttrain_runtime.worker --entrypoint digits.task:build -- --steps 50`."""
-    given = _parser().parse_args(list(argv))
-    arguments = tuple(given.arguments[1:] if given.arguments[:1] == ["--"] else given.arguments)
-    place, restarts = RankInfo.from_env(env), int(env.get("TORCHELASTIC_RESTART_COUNT", "0"))
-    strategy = _strategy(given.strategy)
-    if not restarts and (
-        wrong := world_size_errors(strategy, place.world_size)
-    ):  # later there may be fewer than were asked for
-        raise EntrypointError(f"strategy: {'; '.join(wrong)}")
+def reload_config(config: WorkerConfig, env: Mapping[str, str]) -> WorkerConfig:
+    """Return `config` with the rank and the incarnation that a `Reconfigure` message has put into `env`."""
+    current = from_env(env)
+    return replace(config, rank_info=current.rank_info, identity=current.identity, spare=current.spare)
+
+
+def from_script(
+    argv: Sequence[str],
+    env: Mapping[str, str],
+    checkpoint_dir: str | os.PathLike[str] | None,
+    every_steps: int | None,
+    resume: str | None,
+) -> WorkerConfig:
+    """Return the configuration of a script that uses `TrainingContext`. In a job, the spec overrides the arguments."""
+    if contract.RUN not in env:
+        if resume not in (None, ResumePolicy.IF_UNCHANGED, ResumePolicy.ALWAYS):
+            raise UsageError(f'resume must be "IfUnchanged" or "Always", but it is {resume!r}')
+        checkpoint = CheckpointConfig(
+            every_steps=every_steps,
+            every_seconds=DEFAULT_CHECKPOINT_SECONDS if checkpoint_dir and every_steps is None else None,
+            resume=resume or ResumePolicy.IF_UNCHANGED,
+        )
+        script, arguments = Path(argv[0]).name, tuple(argv[1:])
+        return WorkerConfig(
+            rank_info=RankInfo.from_env(env),
+            identity=_build_local_identity(script, arguments, env),
+            run=RunConfig(command=(script,), args=arguments, checkpoint=checkpoint),
+            job_dir=Path(checkpoint_dir).absolute() if checkpoint_dir else None,
+        )
+    config = from_env(env)
+    # torchrun sets this variable. Its children do not inherit the descriptor that connects to the agent.
+    is_under_torchrun = "TORCHELASTIC_USE_AGENT_STORE" in env
+    if is_under_torchrun or not config.run.recovers_in_process:
+        raise UsageError(
+            "a job that uses TrainingContext must set spec.recovery.inProcess to true and start the script directly, "
+            "as in `command: [python, train.py]`. The agent takes the place of torchrun"
+        )
+    return config
+
+
+def _build_local_identity(entrypoint: str, arguments: tuple[str, ...], env: Mapping[str, str]) -> JobIdentity:
     # torchrun may reuse its run ID, so the record gets a UID of its own and every start is checked.
-    record = RunRecord(job_uid=str(uuid.uuid4()), entrypoint=given.entrypoint, args=arguments)
+    record = RunRecord(job_uid=str(uuid.uuid4()), entrypoint=entrypoint, args=arguments)
+    incarnation = int(env.get("TORCHELASTIC_RESTART_COUNT", "0")) + 1
+    return JobIdentity(job_uid=env.get("TORCHELASTIC_RUN_ID", LOCAL_JOB), incarnation=incarnation, record=record)
+
+
+def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConfig:
+    """Read the configuration from the arguments of `python -m disttrain_runtime.worker`."""
+    options = _build_parser().parse_args(list(argv))
+    arguments = tuple(options.arguments[1:] if options.arguments[:1] == ["--"] else options.arguments)
+    rank_info, identity = RankInfo.from_env(env), _build_local_identity(options.entrypoint, arguments, env)
+    strategy = _parse_strategy(options.strategy)
+    # After a restart, an elastic group may have fewer ranks than were asked for.
+    if identity.incarnation == 1 and (errors := world_size_errors(strategy, rank_info.world_size)):
+        raise EntrypointError(f"strategy: {'; '.join(errors)}")
     return WorkerConfig(
-        rank_info=place,
-        identity=JobIdentity(job_uid=env.get("TORCHELASTIC_RUN_ID", ALONE), incarnation=restarts + 1, record=record),
+        rank_info=rank_info,
+        identity=identity,
         run=RunConfig(
-            entrypoint=given.entrypoint,
+            entrypoint=options.entrypoint,
             args=arguments,
-            seed=given.seed,
+            seed=options.seed,
             strategy=strategy,
             checkpoint=CheckpointConfig(
-                every_steps=given.every_steps,
-                every_seconds=given.every_seconds,
-                keep=given.keep,
-                asynchronous=not given.sync,
-                remote=given.remote,
-                resume=given.resume,
+                every_steps=options.every_steps,
+                every_seconds=options.every_seconds,
+                keep=options.keep,
+                asynchronous=not options.sync,
+                remote=options.remote,
+                resume=options.resume,
             ),
-            evaluation=EvaluationConfig(every_steps=given.evaluate_every),
+            evaluation=EvaluationConfig(every_steps=options.evaluate_every),
         ),
-        job_dir=given.checkpoints,
+        job_dir=options.checkpoints,
     )
 
 
-def _strategy(text: str) -> StrategyConfig:
+def _parse_strategy(text: str) -> StrategyConfig:
     try:
         return strategy_from_json(json.loads(text))
     except (ValueError, TypeError, AttributeError) as error:
         raise EntrypointError(
-            f"--strategy {text}: {error}; it takes JSON in the words of disttrain_contract.strategy, "
+            f"--strategy {text}: {error}. It takes JSON with the field names of disttrain_contract.strategy, "
             f'for example \'{{"accumulate": 2, "synchronization": {{"method": "allReduce"}}}}\''
         ) from error
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m disttrain_runtime.worker", description="Train a task, alone or under torchrun."
     )
@@ -159,23 +205,21 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--every-seconds", type=float, help="seconds between checkpoints")
     parser.add_argument("--keep", type=int, default=3, help="checkpoints to keep")
     parser.add_argument(
-        "--remote", help="a second tier for checkpoints: a folder of its own, such as s3://bucket/run-7"
+        "--remote", help="remote storage for checkpoints, used by this run only, such as s3://bucket/run-7"
     )
     parser.add_argument(
         "--sync", action="store_true", help="wait for each checkpoint instead of writing it in the background"
     )
-    parser.add_argument("--strategy", default="{}", help='how to train together: JSON, e.g. {"precision": "bf16"}')
+    parser.add_argument("--strategy", default="{}", help='the training strategy as JSON, e.g. {"precision": "bf16"}')
     parser.add_argument("--evaluate-every", type=int, help="steps between evaluations")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="after --: the task's own arguments")
     return parser
 
 
-def _complaints(config: WorkerConfig) -> Iterable[str]:
-    place, checkpoint = config.rank_info, config.run.checkpoint
-    if not config.run.entrypoint:
-        yield "no entrypoint; a job with a command of its own does not use this worker"
-    if not 0 <= place.rank < place.world_size:
-        yield f"RANK={place.rank} does not fit WORLD_SIZE={place.world_size}"
+def _find_errors(config: WorkerConfig) -> Iterable[str]:
+    rank_info, checkpoint = config.rank_info, config.run.checkpoint
+    if not 0 <= rank_info.rank < rank_info.world_size:
+        yield f"RANK={rank_info.rank} does not fit WORLD_SIZE={rank_info.world_size}"
     if config.identity.incarnation < 1:
         yield f"incarnation must be at least 1, got {config.identity.incarnation}"
     if checkpoint.every_steps is not None and checkpoint.every_seconds is not None:
@@ -191,6 +235,6 @@ def _complaints(config: WorkerConfig) -> Iterable[str]:
     if checkpoint.remote is not None and not re.match(URL_PATTERN, checkpoint.remote):
         yield f"checkpoint.remote is not a plain URL of {', '.join(SCHEMES)}: {checkpoint.remote!r}"
     if checkpoint.remote is not None and config.run.strategy.privacy is not None:
-        yield "checkpoint.remote and strategy.privacy exclude each other: the secret behind the noise never leaves the volume"
+        yield "checkpoint.remote and strategy.privacy exclude each other, because the noise key must stay on the volume"
     if config.job_dir is None and (checkpoint.every_steps or checkpoint.every_seconds or checkpoint.remote):
-        yield "checkpoints are asked for, but there is no volume to keep them on"
+        yield "checkpoints are requested, but there is no volume or checkpoint directory to keep them in"

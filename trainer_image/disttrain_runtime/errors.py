@@ -1,4 +1,9 @@
-"""What a rank can die of, and who is to blame. Standard library only: the rule is a function of the exception."""
+"""The errors that end a rank, and the rules that classify any exception for the agent.
+
+The class of a failure decides whether the operator retries the job and which rank it blames. A rank that fails only
+because a peer died reports a `Network` failure, so that it is never taken for the cause. The agent imports this module,
+so it must not import torch.
+"""
 
 from __future__ import annotations
 
@@ -12,29 +17,33 @@ from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.recovery.outages import classify_external_error
 
 FAILED = 1
-"""What Python itself exits with after an uncaught exception."""
+"""Python's exit code after an uncaught exception."""
 
 
 class WorkerError(Exception):
-    """A failure that we recognise. Its message says what is wrong, where, and how to mend it."""
+    """A failure that the runtime recognizes. Its message names the problem and the fix."""
 
     failure_class: ClassVar[FailureClass] = FailureClass.CODE
     exit_code: ClassVar[int] = FAILED
 
 
 class EntrypointError(WorkerError):
-    """The job cannot run as written: the user must change it, a restart cannot help."""
+    """The job cannot run as written. The user must change it, and a restart cannot help."""
 
     failure_class = FailureClass.ENTRYPOINT
     exit_code = ExitCode.USER_ERROR
 
 
 class TaskError(EntrypointError):
-    """`build` made a task that contradicts itself."""
+    """The entrypoint built an invalid `Task`."""
+
+
+class UsageError(EntrypointError):
+    """A script uses `TrainingContext` in a way that would not recover correctly."""
 
 
 class ForeignCheckpointError(EntrypointError):
-    """The volume holds intact checkpoints, but of another task: going on would overwrite somebody's work."""
+    """The volume holds intact checkpoints of another task, which continuing would overwrite."""
 
 
 class RunChangedError(EntrypointError):
@@ -51,70 +60,83 @@ class StorageError(WorkerError):
 
 
 class SharedMemoryError(WorkerError):
-    """/dev/shm is full, which by itself reads like a full disk."""
+    """/dev/shm is full. The original error would read like a full disk."""
 
 
 class NoGpuError(WorkerError):
-    """The pod has GPUs, and torch cannot use them: a driver that is not found or too old, or a device that is gone."""
+    """The pod has GPUs that torch cannot use, because the driver is missing or too old, or a device is gone."""
 
 
 class LoaderGoneError(WorkerError):
-    """A process that loads data for this rank has died."""
+    """A data loader process of this rank has died."""
 
 
 class FencedError(WorkerError):
-    """A newer incarnation owns the job: this process is a leftover and must end. Nobody's fault."""
+    """A newer incarnation owns the job, so this stale process must exit."""
 
     failure_class = FailureClass.NETWORK
 
     def __init__(self, message: str, fenced_by: int | None = None) -> None:
         super().__init__(message)
         self.fenced_by = fenced_by
-        """The number of that incarnation, if it is one of the same job."""
+        """The number of that incarnation, if it belongs to the same job."""
 
 
 class PeerGoneError(WorkerError):
-    """The group cannot form: somebody who belongs to it is not there."""
+    """The process group cannot form or continue, because a rank is missing or the group was replaced."""
 
     failure_class = FailureClass.NETWORK
 
 
 class TransferError(WorkerError):
-    """State from another rank did not arrive whole. The group forms anew and tries again."""
+    """State from another rank arrived corrupted. The next group tries again."""
+
+    failure_class = FailureClass.NETWORK
+
+
+class StateLostError(WorkerError):
+    """A peer's failure left this process with state that it can neither keep nor replace, so it must restart."""
 
     failure_class = FailureClass.NETWORK
 
 
 class PeerStoppedError(WorkerError):
-    """Another rank was told to stop; the group ended together with it, after a checkpoint."""
+    """Another rank was asked to stop, and the group stopped with it after a checkpoint."""
 
     failure_class = FailureClass.NETWORK
     exit_code = ExitCode.STOPPED
 
 
+class TrainingStopped(SystemExit):
+    """SIGTERM stopped training before its end. Unless it is caught, the process exits with `ExitCode.STOPPED`."""
+
+    def __init__(self) -> None:
+        super().__init__(int(ExitCode.STOPPED))
+
+
 class NonFiniteError(WorkerError):
-    """NaN or infinity where a number should be: nothing that follows from it is worth anything."""
+    """The loss or the parameters are NaN or infinite."""
 
     failure_class = FailureClass.NON_FINITE
 
 
 class DivergedError(WorkerError):
-    """This replica is not what the others are."""
+    """This rank's replica differs from those of the other ranks."""
 
     failure_class = FailureClass.DIVERGENCE
 
 
 @dataclass(frozen=True, slots=True)
 class ClassifiedFailure:
-    """An exception, judged: what goes into the failure message, and the code to exit with."""
+    """The contents of the failure report for an exception, and the exit code."""
 
     failure_class: FailureClass
     exit_code: int
     message: str
     traceback: str
-    """Empty when it would only show our own code: the message says it all."""
+    """Empty if it would show only the runtime's own code."""
     fenced_by: int | None = None
-    """Of a `FencedError`."""
+    """The newer incarnation, for a `FencedError`."""
 
 
 PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistStoreError"})
@@ -123,7 +145,7 @@ PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistSto
 NCCL_PEER_FAILURE_TEXTS = (
     "ncclRemoteError", "NCCL communicator was aborted", "NCCL Async Error", "NCCL operation failed", "remote process exited",
 )  # fmt: skip
-"""What NCCL, and torch around it, say in a rank that has lost another one."""
+"""What NCCL and torch report in a rank that has lost a peer."""
 
 GLOO_CLOSED_AFTER_TIMEOUT = "Application timeout caused pair closure"
 """What gloo raises, without its source path, for every other operation on a group in which one has timed out."""
@@ -132,20 +154,22 @@ PEER_FAILURE_TEXTS = (
     "/gloo/transport/", "gloo::", "Gloo connectFullMesh failed", GLOO_CLOSED_AFTER_TIMEOUT, "[c10d]", "NCCL error",
     *NCCL_PEER_FAILURE_TEXTS,
 )  # fmt: skip
-"""How the same thing reads when it arrives as a bare RuntimeError: gloo prints its source path. Not all that NCCL says at the start, which may
-be about its configuration."""
+"""How a peer failure reads as a plain RuntimeError. gloo includes its source path.
+
+NCCL's other initialization errors are left out, because they may be about its configuration.
+"""
 
 OUT_OF_MEMORY = frozenset({"MemoryError", "OutOfMemoryError"})
 
 
 def classify_failure(error: BaseException) -> ClassifiedFailure:
-    """Whose fault it is. A rank that fails only because a peer died is a victim (`Network`), never the culprit."""
-    failure_class, exit_code = _blame(error)
-    if isinstance(error, WorkerError) and not _in_users_code(error):
+    """Return the failure class, the exit code and the message for an exception."""
+    failure_class, exit_code = _get_class_and_exit_code(error)
+    if isinstance(error, WorkerError) and not _needs_traceback(error):
         fenced_by = error.fenced_by if isinstance(error, FencedError) else None
         return ClassifiedFailure(failure_class, exit_code, str(error), "", fenced_by)
-    message = str(error) if isinstance(error, WorkerError) else _last_line(error)
-    # In a loader process, whose traceback comes first.
+    message = str(error) if isinstance(error, WorkerError) else _format_last_line(error)
+    # An error from a loader process has that process's traceback before its message.
     if isinstance(error, WorkerError) and message.startswith("Caught "):
         message = message.rpartition(f"{type(error).__name__}: ")[2].strip()
     return ClassifiedFailure(
@@ -154,7 +178,7 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
 
 
 def is_peer_failure(error: BaseException) -> bool:
-    """True when the group broke under this rank: some peer is the culprit. torch's pipelines wrap what they stumble over."""
+    """Return whether a peer or the network caused the error. Causes are followed, because torch wraps errors."""
     if not isinstance(error, WorkerError) and error.__cause__ is not None and is_peer_failure(error.__cause__):
         return True
     if isinstance(error, (PeerGoneError, TransferError, PeerStoppedError)):
@@ -165,26 +189,26 @@ def is_peer_failure(error: BaseException) -> bool:
     )
 
 
-def _in_users_code(error: WorkerError) -> bool:
-    return isinstance(error, TaskError) or error.__cause__ is not None
+def _needs_traceback(error: WorkerError) -> bool:
+    return isinstance(error, TaskError | UsageError) or error.__cause__ is not None
 
 
-def _blame(error: BaseException) -> tuple[FailureClass, int]:
+def _get_class_and_exit_code(error: BaseException) -> tuple[FailureClass, int]:
     if isinstance(error, WorkerError):
         return error.failure_class, int(error.exit_code)
     if isinstance(error, SystemExit):
         return FailureClass.CODE, error.code if isinstance(error.code, int) else FAILED
     if {kind.__name__ for kind in type(error).__mro__} & OUT_OF_MEMORY:
         return FailureClass.OOM, FAILED
-    return (FailureClass.NETWORK if is_peer_failure(error) else _outside(error) or FailureClass.CODE), FAILED
+    return (FailureClass.NETWORK if is_peer_failure(error) else _classify_external(error) or FailureClass.CODE), FAILED
 
 
-def _outside(error: BaseException) -> FailureClass | None:
-    """Libraries wrap what they stumble over."""
-    return classify_external_error(_last_line(error)) or (
-        _outside(error.__cause__) if error.__cause__ is not None else None
+def _classify_external(error: BaseException) -> FailureClass | None:
+    """Classify an outage of an external service, following causes because libraries wrap errors."""
+    return classify_external_error(_format_last_line(error)) or (
+        _classify_external(error.__cause__) if error.__cause__ is not None else None
     )
 
 
-def _last_line(error: BaseException) -> str:
+def _format_last_line(error: BaseException) -> str:
     return "".join(traceback.format_exception_only(error)).strip().splitlines()[-1]

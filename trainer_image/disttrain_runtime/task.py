@@ -1,6 +1,7 @@
-"""A task: what a user writes. The runtime brings the loop, the sharding, the synchronisation and the checkpoints.
+"""`Task`, the description of a model, its data and its optimizer that a job's entrypoint returns.
 
-A task is made by a function whose typed arguments are the job's arguments:
+The runtime supplies the loop, the parallelism, the synchronization and the checkpoints. The entrypoint is a function
+whose typed parameters are the job's arguments:
 
     def build(lr: float = 0.1, epochs: int = 3) -> Task: ...
 """
@@ -21,108 +22,124 @@ from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
 
 Loss = Callable[[Any, Any], Tensor]
-"""(outputs, targets) → the *mean* over the samples of a batch, as in torch.nn.functional.cross_entropy. A mean over something
-else, such as the tokens that are not padding (`ignore_index`), needs `Task.weight`."""
+"""Maps (outputs, targets) to the mean loss over the samples of a batch, like `F.cross_entropy`.
+
+A mean over anything else, such as the tokens that are not padding (`ignore_index`), also needs `Task.weight`.
+"""
 
 Weight = Callable[[Any], Tensor]
-"""targets → how much each sample, or each token, counts in the loss's mean: a tensor whose first dimension is the samples."""
+"""Maps targets to the weight of each sample or token in the mean loss, as a tensor of shape (samples, ...)."""
 
 LOSS = EVAL_LOSS
-"""The metric that every task has."""
+"""The name of the metric that every task has."""
 Metric = Callable[[Any, Any], Tensor]
-"""(outputs, targets) → one value per sample or token that counts, not their mean: the runtime adds them up over all ranks."""
+"""Maps (outputs, targets) to one value per sample or token. The runtime averages them over all ranks."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Counted:
-    """A metric that is no mean over samples, such as F1: what it follows from is counted on all ranks, and then it is taken once."""
+    """A metric that is not a mean over samples, such as F1. It is computed once from counts summed over all ranks."""
 
     counts: Callable[[Any, Any], Tensor]
-    """(outputs, targets) → a row of numbers that can be added up, of the same length for every batch."""
+    """Maps (outputs, targets) to a tensor of shape (n,), with the same n for every batch."""
     value: Callable[[Tensor], Tensor | float]
-    """The row of all samples, in double precision → the metric."""
+    """Maps the float64 sum of all counts to the metric."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """Everything that is particular to one training; checked when made."""
+    """Everything that is specific to one training run. Invalid fields raise `TaskError` at construction."""
 
     model: nn.Module
-    """On the CPU; the runtime moves it, and calls its `train()`: a layer that shall stay in evaluation mode overrides that. All ranks build
-    the same one: the generators are seeded alike."""
+    """The model, on the CPU. All ranks build the same one, because their generators are seeded alike.
+
+    The runtime moves it to the device and calls `train()`. A layer that must stay in evaluation mode overrides that
+    method.
+    """
     train_data: Any
-    """A map-style torch Dataset: `len(data)` and `data[i]`, which gives a pair (inputs, targets). As in a DataLoader,
-    `__getitems__` is asked for a whole batch if there is one."""
+    """A map-style dataset whose items are pairs (inputs, targets). `__getitems__` is used if it exists."""
     loss: Loss
-    """A mean over the samples, or over what `weight` says."""
+    """Returns the mean over the samples, or the mean weighted by `weight`."""
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
-    """Makes the optimizer, e.g. `partial(torch.optim.SGD, lr=0.1)`."""
+    """Creates the optimizer from the parameters, for example `partial(torch.optim.SGD, lr=0.1)`."""
     batch_size: int
-    """Over all ranks together: more workers make a step faster, not different."""
+    """The global batch size. More workers make a step faster but do not change it."""
     steps: int | None = None
     epochs: int | None = None
     weight: Weight | None = None
-    """What the loss averages over, if not the samples: `lambda targets: targets != PADDING`. Without it a batch of sequences of unequal
-    length trains another gradient for each number of ranks. Called on the CPU. Of nn.CrossEntropyLoss and nn.NLLLoss with class weights
-    it is known: they average over these. A function with such weights needs it."""
+    """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
+
+    Without it, sequences of unequal length give a different gradient for each number of ranks. It is called on the CPU.
+    It is derived automatically for `nn.CrossEntropyLoss` and `nn.NLLLoss` with class weights, but not for a function
+    that uses such weights.
+    """
     schedule: Callable[[Optimizer], LRScheduler] | None = None
-    """Stepped once per training step."""
+    """Creates the learning rate scheduler, which is stepped once per training step."""
     eval_data: Any = None
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
     collate: Callable[[list[Any]], Any] | None = None
-    """Samples → (inputs, targets). None: torch's default_collate."""
+    """Maps a list of samples to (inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
-    """Processes per rank that fetch ahead. 0: fetch in the training process."""
+    """The number of loader processes per rank. With 0, the training process loads the data."""
     tensor_plan: Mapping[str, str] = field(default_factory=dict)
-    """For tensor parallelism: names of linear layers, `*` for any part of one → `column` or `row`."""
+    """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
 
     def __post_init__(self) -> None:
-        for complaint in _complaints(self):
-            raise TaskError(f"Task: {complaint}")
-        if self.weight is None and (found := _class_weights(self.loss)) is not None:
-            object.__setattr__(self, "weight", found)
+        for message in _find_errors(self):
+            raise TaskError(f"Task: {message}")
+        if self.weight is None and (weight := _derive_class_weights(self.loss)) is not None:
+            object.__setattr__(self, "weight", weight)
 
     @property
     def total_steps(self) -> int:
-        """Where training ends."""
+        """The number of steps to train."""
         if self.steps is not None:
             return self.steps
         return (self.epochs or 0) * -(-len(self.train_data) // self.batch_size)
 
 
-def _class_weights(loss: Loss) -> Weight | None:
-    """What torch's losses divide by when they have weights. With one sample in a batch these would have no effect at all."""
+def _derive_class_weights(loss: Loss) -> Weight | None:
+    """Return the weights by whose sum a torch loss with class weights divides, or None for any other loss.
+
+    Without them, class weights would have no effect on a batch of one sample.
+    """
     if not isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or loss.weight is None or loss.reduction != "mean":
         return None
-    of_class, ignored = loss.weight.detach().cpu().clone(), loss.ignore_index  # the loss itself moves to the device
+    class_weights, ignored = (
+        loss.weight.detach().cpu().clone(),
+        loss.ignore_index,
+    )  # The loss itself moves to the device.
 
     def weight(targets: Tensor) -> Tensor:
         if targets.is_floating_point():
-            return torch.ones(len(targets))  # probabilities: each sample counts the same
-        # The loss takes bytes, too, which would be a mask here, and a data set may lie on the GPU.
+            return torch.ones(len(targets))  # With class probabilities, all samples weigh the same.
+        # Targets may be on the GPU, or be bytes, which would index as a mask.
         targets = targets.cpu().long()
         counted = targets != ignored
-        return of_class[torch.where(counted, targets, 0)] * counted
+        return class_weights[torch.where(counted, targets, 0)] * counted
 
     return weight
 
 
 def call_model(model: nn.Module, inputs: Any) -> Any:
-    """Apply a model to a batch's inputs: a mapping becomes keyword arguments."""
-    if isinstance(inputs, Tensor):  # the next question takes longer, and a pipeline asks it for each layer
+    """Call the model on a batch's inputs. A mapping is passed as keyword arguments."""
+    if isinstance(inputs, Tensor):  # The Mapping check is slower, and a pipeline calls this for each layer.
         return model(inputs)
     return model(**inputs) if isinstance(inputs, Mapping) else model(inputs)
 
 
 def dataclass_to_dict(outputs: Any) -> Any:
-    """A dataclass as a dict of its fields: torch's trees end at one that nobody has registered."""
+    """Convert a dataclass to a dict of its fields, because torch's pytree treats an unregistered one as a leaf."""
     if not is_dataclass(outputs) or isinstance(outputs, Mapping):
         return outputs
     return {f.name: getattr(outputs, f.name) for f in fields(outputs)}
 
 
 def zero_loss(outputs: Any) -> Tensor:
-    """The loss where nothing counts, whose mean would be no number: zero, and gradients of zero for whoever waits for them."""
+    """Return a zero loss that depends on all outputs, for a batch whose weights are all zero.
+
+    The mean would be NaN, but other ranks still wait for this rank's gradients.
+    """
     tensors = [
         leaf
         for leaf in tree_leaves(dataclass_to_dict(outputs))
@@ -130,60 +147,64 @@ def zero_loss(outputs: Any) -> Tensor:
     ]
     if not tensors:
         raise TaskError(
-            f"Task: with weight the model must give tensors, or tuples, lists, dicts or a dataclass of them, not {_kind(outputs)}"
+            "Task: with weight, the model must return tensors, or tuples, lists, dicts or a dataclass of them, "
+            f"not {_get_type_name(outputs)}"
         )
     return torch.stack([tensor.flatten()[:0].sum() for tensor in tensors]).sum()
 
 
-def _complaints(task: Task) -> Iterable[str]:
+def _find_errors(task: Task) -> Iterable[str]:
     if not isinstance(task.model, nn.Module):
-        yield f"model must be a torch.nn.Module, not {_kind(task.model)}"
+        yield f"model must be a torch.nn.Module, not {_get_type_name(task.model)}"
     elif not any(p.requires_grad for p in task.model.parameters()):
         yield "model has no parameter that requires a gradient, so there is nothing to train"
-    yield from _data_complaints("train_data", task.train_data)
-    yield from _metric_complaints(task)
-    yield from _number_complaints(task)
-    for name, way in task.tensor_plan.items():
-        if way not in ("column", "row"):
-            yield f"tensor_plan[{name!r}] must be 'column' or 'row', got {way!r}"
+    yield from _find_data_errors("train_data", task.train_data)
+    yield from _find_metric_errors(task)
+    yield from _find_number_errors(task)
+    for name, style in task.tensor_plan.items():
+        if style not in ("column", "row"):
+            yield f"tensor_plan[{name!r}] must be 'column' or 'row', got {style!r}"
     for name in ("loss", "optimizer", "weight", "schedule", "collate"):
         value = getattr(task, name)
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):
-            yield f"{name} must be callable, not {_kind(value)}"
+            yield f"{name} must be callable, not {_get_type_name(value)}"
     if isinstance(task.optimizer, Optimizer):
-        yield "optimizer must be a function that makes one from parameters (use functools.partial), not an optimizer"
+        yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
 
 
-def _metric_complaints(task: Task) -> Iterable[str]:
+def _find_metric_errors(task: Task) -> Iterable[str]:
     if task.eval_data is not None:
-        yield from _data_complaints("eval_data", task.eval_data)
+        yield from _find_data_errors("eval_data", task.eval_data)
     elif task.metrics:
-        yield "metrics are given but eval_data is not: there is nothing to measure them on"
+        yield "metrics are given but eval_data is not. Add eval_data, or remove the metrics"
     if LOSS in task.metrics:
-        yield f"a metric cannot be called {LOSS}: that is the mean loss, which every task has"
+        yield f"a metric cannot be called {LOSS}, which is the name of the mean loss"
 
 
-def _data_complaints(name: str, data: Any) -> Iterable[str]:
+def _find_data_errors(name: str, data: Any) -> Iterable[str]:
     if isinstance(data, torch.utils.data.DataLoader):
-        yield f"{name} must be the Dataset itself, not a DataLoader: the runtime decides who loads which sample"
+        yield f"{name} must be the Dataset itself, not a DataLoader, because the runtime assigns samples to ranks"
     elif isinstance(data, torch.utils.data.IterableDataset) or not (
         isinstance(data, Sized) and hasattr(data, "__getitem__")
     ):
-        yield f"{name} must be a map-style dataset with len() and [i] (a stream cannot be resumed exactly), not {_kind(data)}"
+        yield (
+            f"{name} must be a map-style dataset with len() and [i] (a stream cannot be resumed exactly), "
+            f"not {_get_type_name(data)}"
+        )
     elif len(data) == 0:
         yield f"{name} is empty"
 
 
-def _number_complaints(task: Task) -> Iterable[str]:
+def _find_number_errors(task: Task) -> Iterable[str]:
     if (task.steps is None) == (task.epochs is None):
         yield f"give either steps or epochs; got steps={task.steps}, epochs={task.epochs}"
-    for name, least in (("batch_size", 1), ("steps", 1), ("epochs", 1), ("num_loader_workers", 0)):
+    for name, minimum in (("batch_size", 1), ("steps", 1), ("epochs", 1), ("num_loader_workers", 0)):
         value = getattr(task, name)
         if value is None and name in ("steps", "epochs"):
             continue
-        if not isinstance(value, int) or isinstance(value, bool) or value < least:
-            yield f"{name} must be a whole number of at least {least}, got {value!r}"
+        if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
+            yield f"{name} must be a whole number of at least {minimum}, got {value!r}"
 
 
-def _kind(value: Any) -> str:
+def _get_type_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"

@@ -92,7 +92,7 @@ def broken_off_before_its_update(
         half.group = group
         half.strategy.join(group)
         half.buddies.join(group)
-    went_on = half.buddies.recall(met, 0)
+    went_on = half.buddies.restore(met, 0)
     return went_on, half.train(range(BROKEN + 1, STEPS)).weights, expected
 
 
@@ -111,14 +111,14 @@ def best_while_a_part_is_written(join_group: JoinGroup, folder: str) -> tuple[bo
     checkpoints = Checkpointer(config, run.order, run.strategy, Reporter(None, lambda _: None, time.monotonic))
     checkpoints.join(run.group, config.identity)
     checkpoints.restore(0.0)
-    run.strategy.before_update = checkpoints.settle_copy
+    run.strategy.before_update = checkpoints.wait_for_copy
     run.train(range(1))
     checkpoints.save(1, 0.0)
     run.train(range(1, 2))
-    checkpoints.spare([2], 2)
+    checkpoints.protect_best([2], 2)
     checkpoints.save_best(2, 0.0)
-    held = checkpoints.holds(2)
-    checkpoints.settle(2, 0.0)
+    held = checkpoints.has_checkpoint(2)
+    checkpoints.save_and_wait(2, 0.0)
     run.done()
     return held, Volume(Path(folder)).steps()
 
@@ -144,4 +144,4 @@ def some_copy(join_group: JoinGroup) -> bool:
     buddies = BuddyReplication(run.strategy, run.group.rank and None, time.monotonic)
     buddies.join(run.group)
     run.done()
-    return buddies.due(1, 0.0)
+    return buddies.is_due(1, 0.0)

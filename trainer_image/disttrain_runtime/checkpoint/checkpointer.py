@@ -1,7 +1,13 @@
-"""Checkpoints as the training loop sees them: restore at the start, save when due, know how it went."""
+"""`Checkpointer`, through which the recovery engine restores, schedules and saves checkpoints.
+
+Rank zero owns the volume: it finds the checkpoint to restore and commits new ones. If the state is fully replicated, it
+also writes them alone. Otherwise saving is collective: each rank writes its shard into a shared draft, and rank zero
+commits the draft once the control flags show that no rank is still writing.
+"""
 
 from __future__ import annotations
 
+import logging
 import math
 import secrets
 import time
@@ -12,14 +18,15 @@ from pathlib import Path
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint import emergency as heir
+from disttrain_runtime.checkpoint import emergency
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint, Sampling
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
 from disttrain_runtime.checkpoint.opening import Restored, inherit_volume, open_run, record_run, restore
 from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
 from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
+from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.checkpoint.tensor_file import save
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, describe_os_error, make_checkpoint_event
@@ -27,336 +34,352 @@ from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.rng import RNG_SCHEME
-from disttrain_runtime.recovery.state_transfer import NO_STATE
-from disttrain_runtime.strategies.strategy import Strategy
+from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
-from disttrain_runtime.trainer.sampler import SampleOrder
 
-MAX_SAVE_SHARE = 0.1
-"""Of the time, that training may wait for saves which go by the clock: where each takes long they come less often."""
-BEST_SECONDS, MOMENT_SECONDS = 60.0, 0.5
-"""The longest wait for the best evaluation's checkpoint; and the usual one of a small state, on a disk that is well."""
+logger = logging.getLogger(__name__)
+
+MAX_SAVE_FRACTION = 0.1
+"""The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
+BEST_LONG_WAIT_SECONDS, BEST_SHORT_WAIT_SECONDS = 60.0, 0.5
+"""How long the best evaluation waits for the previous save: at most, and when it has recently waited long."""
 
 
 class Checkpointer:
-    """Rank 0 commits; the other ranks take part in the restore, and write what only they have."""
+    """The checkpoints of one rank, across process groups. Without a volume it saves nothing."""
 
-    def __init__(self, config: WorkerConfig, order: SampleOrder, strategy: Strategy, reporter: Reporter) -> None:
-        self._config, self._order, self._strategy, self._reporter = config, order, strategy, reporter
+    def __init__(
+        self, config: WorkerConfig, state: CheckpointableState, reporter: Reporter, heartbeat: Heartbeat
+    ) -> None:
+        """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist."""
+        self._config, self._state, self._reporter, self._heartbeat = config, state, reporter, heartbeat
         checkpoint = config.run.checkpoint
-        self._cadence = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
-        self._mark = StepTime(0, 0.0)
-        self._saved = 0
+        self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
+        self._last_save = StepTime(0, 0.0)
+        self._saved_step = 0
         self._save_seconds = 0.0
-        """What training has waited for the last save."""
-        self._sampling = Sampling(
-            seed=order.seed, randomness=RNG_SCHEME, samples=order.samples, batch_size=order.batch_size
-        )
-        self._fingerprint = strategy.fingerprint()
+        """How long training waited for the last save."""
+        self._sampling, self._fingerprint = state.sampling(), state.fingerprint()
         self._saver: Saver | None = None
-        self._patient_from = 0.0
-        """Before that nobody waits again for the best evaluation's sake."""
-        self._there: set[int] | None = set()
-        """Steps that were on the volume. Of the best ones all still are (see `spare`). None: it has not said yet."""
-        self._tier = RemoteUploader(config, reporter)
-        """Lives and dies with the saver."""
+        self._next_long_wait = 0.0
+        """Before this time, the best evaluation gets only the short wait."""
+        self._known_steps: set[int] | None = set()
+        """The steps known to have been on the volume, or None if it has not answered yet. The best is still there."""
+        self._uploader = RemoteUploader(config, reporter)
         self._prepared = False
-        self._own: Saver | None = None
-        """For this rank's part, where several ranks have something to save: it writes, and never commits."""
-        self._parts: ShardedSave | None = None
-        """The checkpoint that all are writing."""
-
-    def rehearsed(self) -> None:
-        """The model has seen a batch: some make buffers only then."""
-        self._fingerprint = self._strategy.fingerprint()
+        self._shard_saver: Saver | None = None
+        """Writes this rank's shard in a collective save, and never commits."""
+        self._sharded_save: ShardedSave | None = None
+        """The collective save in progress."""
 
     def join(self, group: Group, identity: JobIdentity) -> None:
-        """Belong to this group from now on: either `restore` or `resume` follows."""
-        self.settle_copy()  # what is copied now may be overwritten soon
+        """Attach to a new process group. Either `restore` or `resume` must follow."""
+        self.wait_for_copy()  # A rollback or a load may overwrite what is being copied.
         self._group, self._identity = group, identity
         if not group.is_rank_zero:
             self._drop_saver()
-            self._parts = None
+            self._sharded_save = None
 
     @property
-    def saved(self) -> int:
-        """The step of a checkpoint that is on the volume, the newest that this rank knows."""
-        return max(self._saved, self._saver.committed_step or 0) if self._saver is not None else self._saved
+    def last_saved_step(self) -> int:
+        """The latest step that this rank knows to be on the volume."""
+        return max(self._saved_step, self._saver.committed_step or 0) if self._saver is not None else self._saved_step
 
-    def resume(self, step: int, now: float, source: str) -> None:
-        """The state is there, from ranks that lived on. Rank 0 takes the volume over, and older incarnations lose it."""
+    def resume(self, step: int, source: str) -> None:
+        """Continue with state from surviving ranks. Rank zero claims the volume, which fences older incarnations."""
         if not self._group.is_rank_zero:
             return
         if self._saver is None and self._config.job_dir is not None:
             self._make_saver(*inherit_volume(self._config.job_dir, self._holder), committed=None, rejected=frozenset())
-            # Who led before may have died in the very step that was to be saved, and what it was saving is shut out now.
-            self._mark = StepTime(max(step - 1, 0), -math.inf)
+            # The previous rank zero may have died while saving, and its save is now fenced. So one is due at once.
+            self._last_save = StepTime(max(step - 1, 0), -math.inf)
         if self._saver is not None:
-            if self._saver.claim(self._holder) and self._there is None:
-                self._there = self._saver.steps()
-            self._tier.offer(self._saver.fence, self._saver.committed_step)
-        self._reporter.restored(Restore(step=step, source=source))
+            if self._saver.claim(self._holder) and self._known_steps is None:
+                self._known_steps = self._saver.steps()
+            self._uploader.offer(self._saver.fence, self._saver.committed_step)
+        self._reporter.report_restore(Restore(step=step, source=source))
 
     def restore(self, now: float) -> int:
-        """A collective. Load the newest good checkpoint, if any, and give its step."""
-        self._complete()  # ranks that lived on may still be writing the very one that is looked for
-        restored = self._open()
+        """Load the latest valid checkpoint, or else the initial state, and return its step. Collective."""
+        self._finish_save()  # Surviving ranks may still be writing the very checkpoint that is needed.
+        restored = self._open_and_restore()
         if restored.state is not None:
-            self._strategy.load_checkpoint_state(restored.state)
+            self._state.load_checkpoint_state(restored.state)
         else:
-            self._strategy.broadcast_initial_state()
-        self._mark, self._saved = StepTime(restored.message.step, now), restored.message.step
+            self._state.broadcast_initial_state()
+        self._last_save, self._saved_step = StepTime(restored.message.step, now), restored.message.step
         if self._group.is_rank_zero:
-            self._reporter.restored(restored.message)
+            self._reporter.report_restore(restored.message)
         return restored.message.step
 
     @property
     def fence(self) -> Fence | None:
-        """Rank 0's hold of the job's directory; None elsewhere, and without a volume."""
+        """Rank zero's claim on the job directory. It is None on other ranks and without a volume."""
         return self._saver.fence if self._saver is not None else None
 
-    def spare(self, best: Sequence[int] | None, step: int) -> None:
-        """Of these steps, the best first, the first that is on the volume stays there. None: nobody knows which they are, and all stay."""
-        if self._saver is not None:  # the present one may not come to be there: then the one before it stays
-            self._saver.best_steps = None if best is None else tuple(s for s in best if s == step or self.holds(s))
+    def protect_best(self, best: Sequence[int] | None, step: int) -> None:
+        """Keep retention from deleting the checkpoint with the best evaluation.
 
-    def save_best(self, step: int, now: float, over: Callable[[], bool] = lambda: False) -> None:
-        """The present evaluation is the best: save it, unless the disk is too slow. A collective. `over`: no group is left that could."""
-        missing = self._saver is not None and self._newest != step
-        if self._together:
-            missing = bool(self._group.all_reduce_max([missing])[0])
-        if missing and self._is_free(step, now, over):
+        Args:
+            best: Steps from best to worst. The first one that is on the volume is kept. If None, the ranking is not
+                known yet and every checkpoint is kept.
+            step: The current step, which may be about to be saved.
+        """
+        if self._saver is not None:  # If the current step fails to save, the next best stays.
+            self._saver.best_steps = (
+                None if best is None else tuple(s for s in best if s == step or self.has_checkpoint(s))
+            )
+
+    def save_best(self, step: int, now: float, is_cancelled: Callable[[], bool] = lambda: False) -> None:
+        """Save the step with the best evaluation, unless the volume stays busy or `is_cancelled`. Collective."""
+        is_missing = self._saver is not None and self._latest_step != step
+        if self.is_collective:
+            is_missing = bool(self._group.all_reduce_max([is_missing])[0])
+        if is_missing and self._wait_until_idle(step, now, is_cancelled):
             self.save(step, now)
 
-    def holds(self, step: int) -> bool:
-        """Whether this step is on the volume, or being written. Without a volume nobody looks for it there."""
-        return self._saver is None or self._there is None or step in self._there or step == self._newest
+    def has_checkpoint(self, step: int) -> bool:
+        """Return whether `step` is on the volume or being written. Without a volume, every step counts."""
+        return (
+            self._saver is None or self._known_steps is None or step in self._known_steps or step == self._latest_step
+        )
 
     @property
-    def _newest(self) -> int | None:
-        """The step that was saved last, written already or not yet."""
-        if self._parts is not None:
-            return self._parts.metadata.step
+    def _latest_step(self) -> int | None:
+        """The step of the latest save, whether or not it is complete."""
+        if self._sharded_save is not None:
+            return self._sharded_save.metadata.step
         return self._saver.latest_step if self._saver is not None else None
 
-    def _is_free(self, step: int, now: float, over: Callable[[], bool]) -> bool:
-        """Wait for the save under way, as a second copy of the state would need as much memory again; but not all the time, where each
-        evaluation is better than the one before it."""
-        began, patience = time.monotonic(), BEST_SECONDS if now >= self._patient_from else MOMENT_SECONDS
-        self.settle_copy()
-        if self._together:
-            writing = self._own is not None and not self._own.wait_until_idle(patience, over)
-            self.proceed(bool(self._group.all_reduce_max([writing])[0]))
-        busy = self._parts is not None or (self._saver is not None and not self._saver.wait_until_idle(patience, over))
-        if self._together:
-            busy = bool(self._group.all_reduce_max([busy])[0])
-        self._patient_from = max(self._patient_from, now + (time.monotonic() - began) / MAX_SAVE_SHARE)
-        if busy and not over():
-            self._reporter.note(f"the volume is busy: the best evaluation so far, of step {step}, has no checkpoint")
-        return not busy
+    def _wait_until_idle(self, step: int, now: float, is_cancelled: Callable[[], bool]) -> bool:
+        """Wait for the save in progress, because a second one would need another copy of the state.
+
+        Long waits are rate-limited, because early in training every evaluation is the best so far.
+        """
+        began, timeout = (
+            time.monotonic(),
+            BEST_LONG_WAIT_SECONDS if now >= self._next_long_wait else BEST_SHORT_WAIT_SECONDS,
+        )
+        self.wait_for_copy()
+        if self.is_collective:
+            is_writing_shard = self._shard_saver is not None and not self._shard_saver.wait_until_idle(
+                timeout, is_cancelled
+            )
+            self.commit_shards(bool(self._group.all_reduce_max([is_writing_shard])[0]))
+        is_busy = self._sharded_save is not None or (
+            self._saver is not None and not self._saver.wait_until_idle(timeout, is_cancelled)
+        )
+        if self.is_collective:
+            is_busy = bool(self._group.all_reduce_max([is_busy])[0])
+        self._next_long_wait = max(self._next_long_wait, now + (time.monotonic() - began) / MAX_SAVE_FRACTION)
+        if is_busy and not is_cancelled():
+            logger.warning("the volume is busy, so the best evaluation so far (step %d) has no checkpoint", step)
+        return not is_busy
 
     def prepare(self) -> None:
-        """After the first step, when the optimizer has its state: make the memory for the copies."""
-        saver = self._own_saver() if self._together else self._saver
-        # Not while one is written: it would change.
+        """Allocate the snapshot buffers. Call this after a step, when the optimizer has its state."""
+        saver = self._get_shard_saver() if self.is_collective else self._saver
+        # Preparing overwrites the buffers, so it must wait while they are being written.
         if saver is not None and not self._prepared and not saver.is_busy:
             self._prepared = True
-            saver.prepare(self._strategy.checkpoint_state())
+            saver.prepare(self._state.checkpoint_state())
 
-    def due(self, step: int, now: float) -> bool:
-        """Rank 0's wish. Also tells what has become of the last save, and ends the run if this incarnation is fenced."""
+    def poll_save_due(self, step: int, now: float) -> bool:
+        """Report finished saves, and return whether rank zero should request one after `step`.
+
+        Raises:
+            FencedError: A newer incarnation has claimed the volume.
+        """
         if self._saver is None:
             return False
-        self._announce(self._saver.poll())
-        self._tier.poll()
+        self._report_events(self._saver.poll())
+        self._uploader.poll()
         if not self._is_due(step, now):
             return False
         self._saver.expedite()
-        return not self._busy
+        return not self._is_busy
 
     def steps_until_due(self, step: int, now: float) -> int | None:
-        """From this step to the next that is saved for its number; rank 0 knows. What was put off may be saved behind any step."""
+        """Return the steps until the next step-based save, on rank zero. A postponed save may follow any step."""
         if self._saver is None:
             return None
-        if self._busy and self._is_due(step, now):
+        if self._is_busy and self._is_due(step, now):
             return 1
-        return self._cadence.steps_until(step)
+        return self._schedule.steps_until(step)
 
     @property
-    def _busy(self) -> bool:
-        return self._parts is not None or (self._saver is not None and self._saver.is_busy)
+    def _is_busy(self) -> bool:
+        return self._sharded_save is not None or (self._saver is not None and self._saver.is_busy)
 
     def _is_due(self, step: int, now: float) -> bool:
-        return self._cadence.is_due(self._mark, step, now, min_interval=self._save_seconds / MAX_SAVE_SHARE)
+        return self._schedule.is_due(self._last_save, step, now, min_interval=self._save_seconds / MAX_SAVE_FRACTION)
 
     def save(self, step: int, now: float) -> None:
-        """Begin to save; training waits for a memory copy at most. A collective where several ranks have something to save."""
-        self._mark = StepTime(step, now)
+        """Start a save. Training waits only for a copy in memory. Collective if `is_collective`."""
+        self._last_save = StepTime(step, now)
         began = time.monotonic()
-        if self._together:
-            self._save_part(step)
+        if self.is_collective:
+            self._save_shard(step)
         elif self._saver is not None:
-            self._announce(self._begin(self._saver, step))
+            self._report_events(self._start_save(self._saver, step))
         self._save_seconds = time.monotonic() - began
 
-    def _begin(self, saver: Saver, step: int, sharded: ShardedTarget | None = None) -> list[SaveEvent]:
-        strategy = self._strategy
+    def _start_save(self, saver: Saver, step: int, sharded: ShardedTarget | None = None) -> list[SaveEvent]:
+        state = self._state
         return saver.save(
-            strategy.checkpoint_state(),
-            self._facts(step),
-            strategy.keys_stable_until_update,
-            strategy.forward_mutable_tensors(),
+            state.checkpoint_state(),
+            self._build_metadata(step),
+            state.keys_stable_until_update,
+            state.forward_mutable_tensors(),
             sharded,
         )
 
-    def _save_part(self, step: int) -> None:
-        """Each rank writes its own part. Rank 0 commits, once `proceed` has heard that nobody is writing any more."""
-        number, self._saved = self._group.all_reduce_max(
-            [secrets.randbits(62), self.saved] if self._group.is_rank_zero else [0, 0]
+    def _save_shard(self, step: int) -> None:
+        """Start writing this rank's shard. Rank zero commits later, in `commit_shards`."""
+        number, self._saved_step = self._group.all_reduce_max(
+            [secrets.randbits(62), self.last_saved_step] if self._group.is_rank_zero else [0, 0]
         )
-        name = make_draft_name(step, number, self._strategy.num_checkpoint_writers)
-        self._parts = ShardedSave(name, self._facts(step), time.monotonic())
-        own = self._own_saver()
-        if own is not None:
-            with self._stall():
-                self._hear(self._begin(own, step, ShardedTarget(name, self._group.rank)))
+        name = make_draft_name(step, number, self._state.num_checkpoint_writers)
+        self._sharded_save = ShardedSave(name, self._build_metadata(step), time.monotonic())
+        shard_saver = self._get_shard_saver()
+        if shard_saver is not None:
+            with self._measure_stall():
+                self._log_shard_problems(self._start_save(shard_saver, step, ShardedTarget(name, self._group.rank)))
         if not self._config.run.checkpoint.asynchronous:
-            self._complete()
+            self._finish_save()
 
-    def _own_saver(self) -> Saver | None:
-        """For the part of a rank that has one."""
-        if self._config.job_dir is None or self._group.rank >= self._strategy.num_checkpoint_writers:
+    def _get_shard_saver(self) -> Saver | None:
+        """Return the saver for this rank's shard, or None if it has none to write."""
+        if self._config.job_dir is None or self._group.rank >= self._state.num_checkpoint_writers:
             return None
-        if self._own is None:
+        if self._shard_saver is None:
             volume, fence = Volume(self._config.job_dir), Fence(self._config.job_dir, self._holder)
-            self._own = Saver(volume, fence, keep=0, asynchronous=True, committed=None, rejected=())
-        self._own.set_holder(self._holder)
-        return self._own
+            self._shard_saver = Saver(volume, fence, keep=0, asynchronous=True, committed=None, rejected=())
+        self._shard_saver.set_holder(self._holder)
+        return self._shard_saver
 
-    def _hear(self, events: list[SaveEvent]) -> None:
-        """What became of this rank's part. Rank 0 tells the job; the cause may be known here only."""
+    def _log_shard_problems(self, events: list[SaveEvent]) -> None:
+        """Log why this rank's shard failed. Rank zero reports the failure, but may not know its cause."""
         for event in events:
             if isinstance(event, CheckpointProblem):
-                self._reporter.note(
-                    f"this rank's part of the checkpoint of step {event.step} was not saved: {event.message}"
-                )
+                logger.warning("this rank's shard of step %d was not saved: %s", event.step, event.message)
 
-    def _stall(self) -> AbstractContextManager[None]:
-        """While inside, training waits for a checkpoint; rank 0 counts."""
+    def _measure_stall(self) -> AbstractContextManager[None]:
+        """Count the time inside the block as a checkpoint stall, on rank zero."""
         return self._saver.measure_stall() if self._saver is not None else nullcontext()
 
     @property
-    def writing(self) -> bool:
-        """This rank's part of a checkpoint is not on the disk yet."""
-        return self._own is not None and self._own.is_busy
+    def is_writing_shard(self) -> bool:
+        """Whether this rank's shard of a checkpoint is not on the volume yet."""
+        return self._shard_saver is not None and self._shard_saver.is_busy
 
-    def proceed(self, writing: bool) -> None:
-        """Ranks have told each other whether any of them is still `writing`."""
-        if self._parts is None:
+    def commit_shards(self, is_writing_shard: bool) -> None:
+        """Commit the collective save in progress, unless the ranks have agreed that one of them is still writing."""
+        if self._sharded_save is None:
             return
-        if writing:
+        if is_writing_shard:
             if self._saver is not None:
-                self._announce([*self._parts.check_timeout(self._saver.slow_save_seconds)])
+                self._report_events([*self._sharded_save.check_timeout(self._saver.slow_save_seconds)])
             return
-        parts, self._parts = self._parts, None
+        sharded_save, self._sharded_save = self._sharded_save, None
         if self._saver is not None:
-            self._announce(self._saver.commit_shards(parts.metadata, ShardedTarget(parts.name), parts.began))
+            self._report_events(
+                self._saver.commit_shards(sharded_save.metadata, ShardedTarget(sharded_save.name), sharded_save.began)
+            )
 
-    def _complete(self) -> None:
-        """The save under way comes to its end, whatever it is. A collective where several ranks write it."""
-        if self._together:
-            self.abandon()
-            self.proceed(bool(self._group.all_reduce_max([0])[0]))
-        self.abandon()
+    def _finish_save(self) -> None:
+        """Wait until the save in progress is committed or has failed. Collective if `is_collective`."""
+        if self.is_collective:
+            self.wait_for_writes()
+            self.commit_shards(bool(self._group.all_reduce_max([0])[0]))
+        self.wait_for_writes()
 
-    def settle_copy(self) -> None:
-        """The state is about to change."""
-        if self._own is not None:
-            with self._stall():
-                self._hear(self._own.wait_for_copy())
+    def wait_for_copy(self) -> None:
+        """Wait for the background copy of the state, which is about to change."""
+        if self._shard_saver is not None:
+            with self._measure_stall():
+                self._log_shard_problems(self._shard_saver.wait_for_copy())
         if self._saver is not None:
-            self._announce(self._saver.wait_for_copy())
+            self._report_events(self._saver.wait_for_copy())
 
-    def settle(self, step: int, now: float) -> bool:
-        """The state of this step is on the disk when this returns True. What is already committed is not saved again.
-
-        A collective where several ranks have something to save.
-        """
-        self._complete()
-        missing = self._saver is not None and self._saver.committed_step != step
-        if self._together:
-            missing = bool(self._group.all_reduce_max([missing])[0])
-        if missing:
-            self._strategy.enter(Phase.SAVING)  # the one before may have taken as long as a rank may be silent
+    def save_and_wait(self, step: int, now: float) -> bool:
+        """Save `step` unless it is already committed, and return whether it now is. Collective if `is_collective`."""
+        self._finish_save()
+        is_missing = self._saver is not None and self._saver.committed_step != step
+        if self.is_collective:
+            is_missing = bool(self._group.all_reduce_max([is_missing])[0])
+        if is_missing:
+            self._heartbeat.enter(Phase.SAVING)  # The previous save may have used up the time limit of this phase.
             self.save(step, now)
-            self._complete()
+            self._finish_save()
         return self._saver is None or self._saver.committed_step == step
 
-    def hand_over(self, step: int, now: float) -> None:
-        """Begin to save this step unless another one is being written: this rank lives on with its state, and the next group waits for it. Where
-        several ranks have something to save, as `settle`."""
-        if self._together:
-            self.settle(step, now)
-        elif self._saver is not None and not self._busy and self._saver.committed_step != step:
+    def save_before_reconfigure(self, step: int, now: float) -> None:
+        """Start saving `step` on a rank that keeps its state for the next group, which should not wait for the disk.
+
+        Nothing is saved if another save is in progress. A collective save needs the group, and is therefore waited for.
+        """
+        if self.is_collective:
+            self.save_and_wait(step, now)
+        elif self._saver is not None and not self._is_busy and self._saver.committed_step != step:
             self.save(step, now)
-            self.settle_copy()  # no update comes that would do it
+            self.wait_for_copy()  # No optimizer step follows that would do this.
 
-    def conclude(self, step: int, now: float) -> None:
-        """The end of training: without its last checkpoint the result would be lost, and the job must not say it succeeded."""
-        if not self.settle(step, now):
+    def save_final(self, step: int, now: float) -> None:
+        """Save the result of training, and wait for its copy to remote storage. Collective if `is_collective`.
+
+        Raises:
+            StorageError: The result could not be saved, so the job must not succeed.
+        """
+        if not self.save_and_wait(step, now):
+            committed = self._saver.committed_step if self._saver else None
             raise StorageError(
-                f"training finished, but its result (step {step}) could not be saved: make room on the volume and apply the job again; "
-                f"it goes on from {'step ' + str(self._saver.committed_step) if self._saver and self._saver.committed_step else 'the start'}"
+                f"training finished, but its result (step {step}) could not be saved. Make room on the volume and "
+                f"apply the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
             )
-        if self._strategy.is_sharded and self._config.job_dir is not None:
-            self._add_model(Volume(self._config.job_dir).path(step))
-        self._strategy.enter(Phase.SAVING)
-        self._tier.settle()
+        if self._state.is_sharded and self._config.job_dir is not None:
+            self._export_full_model(Volume(self._config.job_dir).path(step))
+        self._heartbeat.enter(Phase.SAVING)
+        self._uploader.flush()
 
-    def _add_model(self, checkpoint: Path) -> None:
-        """Beside the parts of the result, and not of the checkpoint: the whole model, for others. A collective."""
-        self._strategy.enter(Phase.SAVING)  # each of these may take as long as a save
-        model = self._strategy.full_state_dict()
+    def _export_full_model(self, checkpoint: Path) -> None:
+        """Write the unsharded model next to the shards, for use in other programs. Collective."""
+        self._heartbeat.enter(Phase.SAVING)  # This may take as long as a save.
+        model = self._state.full_state_dict()
         if self._group.is_rank_zero:
             try:
                 save(model["model"], checkpoint / "model.safetensors")
             except OSError as error:
-                self._reporter.note(f"the result is saved in parts, but not as one model.safetensors: {error}")
+                logger.warning("the result was saved in shards, but not as one model.safetensors: %s", error)
 
-    def leave(self, step: int, now: float) -> None:
-        """Told to stop while the group was broken: what this rank holds need not be lost, also when whoever led is gone.
+    def save_without_group(self, step: int, now: float) -> None:
+        """Save `step` on a rank that must stop between two groups, even if rank zero is gone.
 
-        Where several ranks have something to save, nobody can tell that all have: then only what is being written comes to its end.
+        A collective save is impossible without a group, so in that case only the current write is completed.
         """
-        if step == NO_STATE or self._together:
-            self.abandon()
+        if step < 0 or self.is_collective:  # A negative step means that this rank has no state.
+            self.wait_for_writes()
         elif self._saver is not None:
-            self.settle(step, now)
+            self.save_and_wait(step, now)
         elif self._config.job_dir is not None:
-            patience = self._config.run.grace_seconds / 2  # the other half is for its own save
-            event = heir.save(
-                self._config.job_dir, self._holder, self._strategy.state_dict(), self._facts(step), patience
+            timeout = self._config.run.grace_seconds / 2  # The other half is for the save itself.
+            event = emergency.save(
+                self._config.job_dir, self._holder, self._state.state_dict(), self._build_metadata(step), timeout
             )
-            self._announce([event] if event is not None else [])
+            self._report_events([event] if event is not None else [])
 
-    def abandon(self) -> None:
-        """The run has failed; let what this rank is writing come to its end."""
-        if self._own is not None:
-            with self._stall():
-                self._hear(self._own.finish())
+    def wait_for_writes(self) -> None:
+        """Wait for this rank's writes, without involving other ranks."""
+        if self._shard_saver is not None:
+            with self._measure_stall():
+                self._log_shard_problems(self._shard_saver.finish())
         if self._saver is not None:
-            self._announce(self._saver.finish())
+            self._report_events(self._saver.finish())
 
     @property
-    def alone(self) -> bool:
-        """Whether a rank without a group can save all there is."""
-        return not self._together
-
-    @property
-    def _together(self) -> bool:
-        """Rank 0 does not have all there is to save."""
-        return self._strategy.has_rank_local_state or self._strategy.is_sharded
+    def is_collective(self) -> bool:
+        """Whether saving needs all ranks, because rank zero does not have the complete state."""
+        return self._state.has_rank_local_state or self._state.is_sharded
 
     @property
     def _holder(self) -> FenceHolder:
@@ -366,7 +389,7 @@ class Checkpointer:
     def _run_record(self) -> RunRecord:
         return self._identity.record or build_record(self._identity.job_uid, self._config.run, {})
 
-    def _open(self) -> Restored:
+    def _open_and_restore(self) -> Restored:
         if self._config.job_dir is None:
             return Restored(Restore(step=0, source="none"))
         expected = ExpectedCheckpoint(job=self._identity.job, sampling=self._sampling, fingerprint=self._fingerprint)
@@ -374,26 +397,26 @@ class Checkpointer:
             return restore(None, expected, self._group)
         run = self._run_record
         volume, fence, archive = open_run(self._config.job_dir, self._holder, run, self._config.run.checkpoint.resume)
-        self._finish_others(volume, fence)
-        self._tier.open(run)
-        fetch = self._tier.fetching(fence, expected)
+        self._commit_orphaned_drafts(volume, fence)
+        self._uploader.open(run)
+        fetch = self._uploader.make_fetcher(fence, expected)
         restored = restore(volume, expected, self._group, fetch, lambda: record_run(volume, fence, run))
         committed = restored.message.step if restored.state is not None else None
         self._make_saver(volume, fence, committed, restored.rejected)
-        self._there = {*volume.steps()} - restored.rejected
-        self._tier.offer(fence, committed)
+        self._known_steps = {*volume.steps()} - restored.rejected
+        self._uploader.offer(fence, committed)
         message = replace(restored.message, archive_path=str(archive or ""))
         if restored.job_uid not in (None, self._identity.job_uid):
             message = replace(message, inherited_path=str(volume.path(message.step)))
         return replace(restored, message=message)
 
-    def _finish_others(self, volume: Volume, fence: Fence) -> None:
+    def _commit_orphaned_drafts(self, volume: Volume, fence: Fence) -> None:
         began = time.monotonic()
         try:
-            self._announce(
+            self._report_events(
                 [
-                    make_checkpoint_event(found, self._identity.incarnation, began)
-                    for found in commit_orphaned_drafts(volume, fence)
+                    make_checkpoint_event(draft, self._identity.incarnation, began)
+                    for draft in commit_orphaned_drafts(volume, fence)
                 ]
             )
         except OSError as error:
@@ -401,8 +424,8 @@ class Checkpointer:
 
     def _make_saver(self, volume: Volume, fence: Fence, committed: int | None, rejected: frozenset[int]) -> None:
         self._drop_saver()
-        self._tier.open(self._run_record)
-        self._prepared, self._there = False, None
+        self._uploader.open(self._run_record)
+        self._prepared, self._known_steps = False, None
         checkpoint = self._config.run.checkpoint
         self._saver = Saver(
             volume,
@@ -414,26 +437,27 @@ class Checkpointer:
         )
 
     def _drop_saver(self) -> None:
-        """This rank leads no more, or begins again from the volume: what was under way is of no use."""
+        """Cancel any save in progress, because this is no longer rank zero or it is about to load a checkpoint."""
         if self._saver is not None:
             self._saver.close()
-            self._tier.close()
+            self._uploader.close()
         self._saver = None
 
-    def _facts(self, step: int) -> CheckpointMetadata:
+    def _build_metadata(self, step: int) -> CheckpointMetadata:
+        epoch, position = self._state.data_position(step)
         return CheckpointMetadata(
             job=self._identity.job,
             step=step,
             world_size=self._group.world_size,
-            epoch=self._order.epoch(step),
-            position=self._order.position(step),
+            epoch=epoch,
+            position=position,
             sampling=self._sampling,
             fingerprint=self._fingerprint,
         )
 
-    def _announce(self, events: list[SaveEvent]) -> None:
+    def _report_events(self, events: list[SaveEvent]) -> None:
         for event in events:
-            self._reporter.checkpoint(event)
+            self._reporter.report_checkpoint(event)
             if isinstance(event, Checkpoint) and self._saver is not None:
-                self._there = self._there | {event.step} if self._there is not None else None
-                self._tier.offer(self._saver.fence, event.step)
+                self._known_steps = self._known_steps | {event.step} if self._known_steps is not None else None
+                self._uploader.offer(self._saver.fence, event.step)

@@ -1,7 +1,8 @@
-"""The last checkpoint of a rank that never led: told to stop while there is no group, it may be the only one that holds the newest state.
+"""The emergency checkpoint of a rank other than rank zero that must stop while there is no process group.
 
-It cannot know that. Whoever led may live, and save the same; so nothing is taken from it: an heir commits under the claim that is there,
-and deletes nothing. Heirs take turns, and what one has saved the next need not.
+Such a rank may hold the only copy of the latest state, but it cannot know: rank zero may be alive and saving the same
+step. So it takes nothing from rank zero. It commits under the existing claim and deletes no checkpoint. Several such
+ranks take turns, and skip a step that is already saved.
 """
 
 from __future__ import annotations
@@ -23,35 +24,45 @@ from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_e
 from disttrain_runtime.checkpoint.writer_main import FENCED, attempt
 from disttrain_runtime.errors import FencedError
 
-TURN = "heirs.lock"
-MOMENT_SECONDS = 1.0
-"""A group that goes on without this rank has claimed the volume by then: it forms in a tenth of that."""
-_LOOK_SECONDS = 0.05
+EMERGENCY_LOCK = "emergency.lock"
+TAKEOVER_SECONDS = 1.0
+"""A group that continues without this rank claims the volume within this time. It forms in a tenth of it."""
+_POLL_SECONDS = 0.05
 
 
 def save(
-    job_dir: Path, holder: FenceHolder, state: Mapping[str, Any], metadata: CheckpointMetadata, patience: float
+    job_dir: Path, holder: FenceHolder, state: Mapping[str, Any], metadata: CheckpointMetadata, timeout: float
 ) -> Checkpoint | CheckpointProblem | None:
-    """Save the state that this rank has. None: others go on from there, or have saved it. Waits for the disk, and before that for a leader
-    that may still write, `patience` seconds at most: a file server keeps the lock of a node that is gone for minutes, or for ever."""
+    """Save `state` and wait for the disk.
+
+    Args:
+        job_dir: The job's directory on the volume.
+        holder: The incarnation that this rank last belonged to.
+        state: The complete replicated state.
+        metadata: The manifest's description of that state.
+        timeout: The most seconds to wait for rank zero's writer. A file server can keep a dead node's lock forever.
+
+    Returns:
+        The outcome, or None if a newer group continues or the step is already saved.
+    """
     volume, fence = Volume(job_dir), Fence(job_dir, holder)
     try:
-        end = time.monotonic() + MOMENT_SECONDS
-        while time.monotonic() < end:
+        deadline = time.monotonic() + TAKEOVER_SECONDS
+        while time.monotonic() < deadline:
             fence.adopt_claim()
-            time.sleep(_LOOK_SECONDS)
-        with file_lock(job_dir / TURN):
-            end = time.monotonic() + patience
+            time.sleep(_POLL_SECONDS)
+        with file_lock(job_dir / EMERGENCY_LOCK):
+            deadline = time.monotonic() + timeout
             while (
-                time.monotonic() < end
-                and _is_held(job_dir / WRITER_LOCK)
-                and not _is_there(volume, holder, metadata.step)
+                time.monotonic() < deadline
+                and _is_locked(job_dir / WRITER_LOCK)
+                and not _is_saved(volume, holder, metadata.step)
             ):
-                time.sleep(_LOOK_SECONDS)
+                time.sleep(_POLL_SECONDS)
             return (
                 None
-                if _is_there(volume, holder, metadata.step)
-                else _save(job_dir, fence.adopt_claim(), state, metadata)
+                if _is_saved(volume, holder, metadata.step)
+                else _write_checkpoint(job_dir, fence.adopt_claim(), state, metadata)
             )
     except FencedError:
         return None
@@ -61,7 +72,7 @@ def save(
         )
 
 
-def _is_held(lock: Path) -> bool:
+def _is_locked(lock: Path) -> bool:
     try:
         with file_lock(lock, wait=False):
             return False
@@ -69,28 +80,28 @@ def _is_held(lock: Path) -> bool:
         return True
 
 
-def _save(
+def _write_checkpoint(
     job_dir: Path, fence: Fence, state: Mapping[str, Any], metadata: CheckpointMetadata
 ) -> Checkpoint | CheckpointProblem | None:
     request = SaveRequest(
         job_dir=job_dir,
         holder=fence.holder,
         claimant=fence.claimant,
-        keep=sys.maxsize,  # which are the best, only a leader knows
+        keep=sys.maxsize,  # Only rank zero knows which checkpoint is the best.
         rejected=(),
         began=time.monotonic(),
         metadata=metadata,
         snapshot=SnapshotBuffers().capture(state).finish(),
     )
-    event = attempt(request, sweep=False)  # a draft that lies there may be the leader's
+    event = attempt(request, sweep=False)  # An existing draft may be rank zero's.
     return None if isinstance(event, CheckpointProblem) and event.reason == FENCED else event
 
 
-def _is_there(volume: Volume, holder: FenceHolder, step: int) -> bool:
-    """Whether this group has saved this step."""
+def _is_saved(volume: Volume, holder: FenceHolder, step: int) -> bool:
+    """Return whether this incarnation has already saved `step`."""
     try:
-        with CheckpointReader(volume.path(step)) as folder:
-            manifest, _ = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
+        with CheckpointReader(volume.path(step)) as reader:
+            manifest, _ = decode(reader.read(MANIFEST, at_most=MAX_BYTES))
     except RejectedError:
         return False
     return FenceHolder(manifest.job_uid, manifest.incarnation) == holder

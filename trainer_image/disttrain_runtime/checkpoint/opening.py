@@ -1,4 +1,8 @@
-"""How an incarnation takes over a job's checkpoints: claim the directory, find the newest good one, give it to all ranks."""
+"""How an incarnation takes over a job's checkpoints, on behalf of `Checkpointer`.
+
+Rank zero claims the directory, applies the resume policy, finds the latest valid checkpoint on the volume or in remote
+storage, and broadcasts it to all ranks.
+"""
 
 from __future__ import annotations
 
@@ -29,27 +33,28 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import FencedError, ForeignCheckpointError, RunChangedError, StorageError
 
 Fetch = Callable[[Collection[str]], MirrorResponse]
-"""Brings the newest good copy of the second tier to the volume; these were fetched before, and were of no use."""
-MAX_SENTENCES = 10
-"""That many skipped checkpoints are named one by one."""
+"""Downloads the latest valid remote checkpoint to the volume, except for the given names, which were rejected."""
+MAX_LISTED_REASONS = 10
+"""The most skipped checkpoints that are listed individually."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What training starts from."""
+    """The state that training starts from, and the report about it."""
 
     message: Restore
     state: dict[str, Any] | None = None
     rejected: frozenset[int] = frozenset()
     """Steps whose checkpoints did not verify. Known to rank 0 only."""
     job_uid: str | None = None
-    """Of the job that wrote the checkpoint. Known to rank 0 only."""
+    """The UID of the job that wrote the checkpoint. Known to rank 0 only."""
 
 
 def open_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:
-    """Rank 0 takes over the directory. From here on no older incarnation can commit.
+    """Claim the directory for rank zero, so that no older incarnation can commit.
 
-    Raises StorageError when nothing could be saved there: better to fail now than to train for hours unprotected.
+    Raises:
+        StorageError: Nothing could be saved there. Failing now is better than training unprotected for hours.
     """
     volume, fence = Volume(job_dir), Fence(job_dir, holder)
     try:
@@ -95,8 +100,11 @@ def _convert_os_errors(volume: Volume) -> Iterator[None]:
 
 
 def inherit_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:
-    """The same for a rank that leads where another one led, with the state of those who lived on. A disk that is full, or hangs, is no
-    reason to lose that: nothing is asked of it now, and the next save says what is wrong."""
+    """Return the volume and its fence for a new rank zero that has its state from survivors.
+
+    The volume is not touched yet, because a full or hanging disk is no reason to lose that state. The next save reports
+    any problem.
+    """
     return Volume(job_dir), Fence(job_dir, holder, lazy_claim=True)
 
 
@@ -107,82 +115,98 @@ def restore(
     fetch: Fetch | None = None,
     on_accept: Callable[[], None] = lambda: None,
 ) -> Restored:
-    """A collective. Rank 0 looks and verifies; all ranks load the very bytes that it verified.
+    """Find and verify a checkpoint on rank zero, and give all ranks exactly the verified bytes. Collective.
 
-    One reader instead of one per rank: the volume is read and hashed once, need not be mounted everywhere, and no
-    two ranks can come to different conclusions. `on_accept` is called once the search has succeeded, before any rank has the state.
+    With a single reader, the volume is read and hashed once, and ranks cannot reach different conclusions.
+
+    Args:
+        volume: The volume on rank zero, and None elsewhere.
+        expected: What the checkpoint must match.
+        group: The process group.
+        fetch: Used if the volume has no valid checkpoint.
+        on_accept: Called when the search has succeeded, before any rank has the state.
     """
-    found = search(volume, expected, fetch) if volume is not None else SearchResult(None)
+    result = search(volume, expected, fetch) if volume is not None else SearchResult(None)
     on_accept()
-    verified = found.verified
-    head: dict[str, Any] = {"skipped": few(found.skipped), "source": found.source}
+    verified = result.verified
+    header: dict[str, Any] = {"skipped": _truncate(result.skipped), "source": result.source}
     if volume is not None and verified is not None:
         mark_verified(volume.path(verified.manifest.step))
-        head |= {"step": verified.manifest.step, "digest": verified.digest, "files": list(verified.files)}
-    head = json.loads(group.broadcast_bytes(json.dumps(head).encode()))
-    skipped = tuple(head["skipped"])
-    if "step" not in head:
-        return Restored(Restore(step=0, source="none", skipped=skipped), None, found.rejected)
-    files = ((name, group.broadcast_bytes(verified.files[name] if verified else None)) for name in head["files"])
-    message = Restore(step=head["step"], source=head["source"], digest=head["digest"], skipped=skipped)
-    return Restored(message, assemble(files), found.rejected, verified.manifest.job_uid if verified else None)
+        header |= {"step": verified.manifest.step, "digest": verified.digest, "files": list(verified.files)}
+    header = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
+    skipped = tuple(header["skipped"])
+    if "step" not in header:
+        return Restored(Restore(step=0, source="none", skipped=skipped), None, result.rejected)
+    files = ((name, group.broadcast_bytes(verified.files[name] if verified else None)) for name in header["files"])
+    message = Restore(step=header["step"], source=header["source"], digest=header["digest"], skipped=skipped)
+    return Restored(message, assemble(files), result.rejected, verified.manifest.job_uid if verified else None)
 
 
-def few(sentences: tuple[str, ...]) -> tuple[str, ...]:
-    """The newest ones: a message to the agent has a limit."""
-    more = len(sentences) - MAX_SENTENCES
-    return (*sentences[:MAX_SENTENCES], f"and {more} older ones") if more > 0 else sentences
+def _truncate(reasons: tuple[str, ...]) -> tuple[str, ...]:
+    """Keep the first reasons, which are about the latest checkpoints, because a message to the agent is limited."""
+    more = len(reasons) - MAX_LISTED_REASONS
+    return (*reasons[:MAX_LISTED_REASONS], f"and {more} older ones") if more > 0 else reasons
 
 
 def search(volume: Volume, expected: ExpectedCheckpoint, fetch: Fetch | None = None) -> SearchResult:
-    """The newest good one; of the second tier, when the volume has none. Raises when there is none but intact ones of
-    another task, or some that cannot be read now: starting anew would bury them."""
+    """Return the latest valid checkpoint on the volume, or else in remote storage.
+
+    The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
+
+    Raises:
+        ForeignCheckpointError: There are intact checkpoints, but only of another task.
+        StorageError: The only candidates cannot be read at the moment.
+    """
     try:
-        found = find_latest(volume, expected)
+        result = find_latest(volume, expected)
     except OSError as error:
         raise StorageError(f"training was not started, because {describe_os_error(error, volume)}") from error
-    if found.verified is None and found.foreign:
+    if result.verified is None and result.foreign:
         raise ForeignCheckpointError(
-            f"the volume holds checkpoints that this task cannot continue ({'; '.join(few(found.foreign))}): "
-            f"undo the change, give the job another name, set spec.checkpoint.resume to Never, or remove {volume.checkpoints}"
+            f"the volume holds checkpoints that this task cannot continue ({'; '.join(_truncate(result.foreign))}). "
+            "Undo the change, give the job another name, set spec.checkpoint.resume to Never, or remove "
+            f"{volume.checkpoints}"
         )
-    if found.verified is None and fetch is not None:
-        found = _from_remote(volume, expected, found, fetch)
-    if found.verified is None and found.unreadable:
+    if result.verified is None and fetch is not None:
+        result = _search_remote(volume, expected, result, fetch)
+    if result.verified is None and result.unreadable:
         raise StorageError(
-            f"training was not started, because checkpoints cannot be read now ({'; '.join(few(found.unreadable))}): "
-            f"check the storage behind the claim and the memory limit, or remove what is lost from {volume.checkpoints}"
+            "training was not started, because checkpoints cannot be read now "
+            f"({'; '.join(_truncate(result.unreadable))}). Check the storage behind the claim and the memory limit, or "
+            f"remove the lost checkpoints from {volume.checkpoints}"
         )
-    return found
+    return result
 
 
-def _from_remote(volume: Volume, expected: ExpectedCheckpoint, found: SearchResult, fetch: Fetch) -> SearchResult:
-    """A store that cannot be asked may hold what a start at step 0 would bury: then the job does not start."""
-    skipped, unreadable, useless = list(found.skipped), list(found.unreadable), set[str]()
+def _search_remote(volume: Volume, expected: ExpectedCheckpoint, result: SearchResult, fetch: Fetch) -> SearchResult:
+    """Search remote storage. If it is unreachable the job does not start, because it may hold a checkpoint."""
+    skipped, unreadable, rejected_names = list(result.skipped), list(result.unreadable), set[str]()
     while True:
-        got = fetch(useless)
-        if got.reason == FENCED:
-            raise FencedError(got.message)
-        if got.reason == RUN_CHANGED:
-            raise RunChangedError(got.message)
-        if got.reason:
+        response = fetch(rejected_names)
+        if response.reason == FENCED:
+            raise FencedError(response.message)
+        if response.reason == RUN_CHANGED:
+            raise RunChangedError(response.message)
+        if response.reason:
             raise StorageError(
-                f"training was not started, because the volume holds no good checkpoint and the remote one cannot be asked: {got.message}"
+                "training was not started, because the volume holds no valid checkpoint and remote storage cannot be "
+                f"reached: {response.message}"
             )
-        skipped += got.skipped
-        if not got.name and got.foreign:
+        skipped += response.skipped
+        if not response.name and response.foreign:
             raise ForeignCheckpointError(
-                f"checkpoint.remote holds checkpoints that this task cannot continue ({'; '.join(few(got.foreign))}): "
-                f"undo the change, give the job another name, set spec.checkpoint.resume to Never, or remove them"
+                "checkpoint.remote holds checkpoints that this task cannot continue "
+                f"({'; '.join(_truncate(response.foreign))}). Undo the change, give the job another name, set "
+                "spec.checkpoint.resume to Never, or remove them"
             )
-        if not got.name:
-            return replace(found, skipped=tuple(skipped), unreadable=tuple(unreadable))
+        if not response.name:
+            return replace(result, skipped=tuple(skipped), unreadable=tuple(unreadable))
         try:
-            verified = verify(volume.path(got.step), got.step, expected)
+            verified = verify(volume.path(response.step), response.step, expected)
         except RejectedError as error:
-            skipped.append(f"remote step {got.step}: {error}")
-            useless.add(got.name)
+            skipped.append(f"remote step {response.step}: {error}")
+            rejected_names.add(response.name)
             if isinstance(error, UnreadableError):
                 unreadable.append(skipped[-1])
         else:
-            return SearchResult(verified, tuple(skipped), found.rejected - {got.step}, source="remote")
+            return SearchResult(verified, tuple(skipped), result.rejected - {response.step}, source="remote")

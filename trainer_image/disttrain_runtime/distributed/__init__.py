@@ -1,1 +1,1 @@
-"""Process groups, rendezvous and collective helpers."""
+"""Helpers around `torch.distributed`: forming and aborting process groups, small collectives and device meshes."""

@@ -1,7 +1,8 @@
-"""A group's connections: cut them from any thread, so that whoever waits in a collective gets an error at once; count.
+"""Aborts a gloo process group by shutting down its sockets, and counts the bytes that they carry.
 
-gloo has no abort: a rank that waits for a peer which is stopped, or behind a cut cable, would wait until the time-out.
-But its connections are ours, and a connection that is shut down ends every wait on both of its ends.
+gloo has no abort, so a rank whose peer is frozen or unreachable would wait for the full timeout. Shutting down a
+socket, which any thread can do, makes the collectives on both of its ends fail at once. gloo does not expose its
+sockets, so they are found by comparing /proc/self/fd before and after the group is formed.
 """
 
 from __future__ import annotations
@@ -18,134 +19,141 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 SENT_BYTES_METRIC = "sentBytesPerStep"
-"""The metric that tells what compression and rare meetings save."""
+"""The metric that shows how much traffic compression and infrequent synchronization save."""
 _FDS = "/proc/self/fd"
-_TRAFFIC = struct.Struct("=128xQ64xQQ")
+_TCP_INFO = struct.Struct("=128xQ64xQQ")
 """The kernel's `struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
 LINGER_SECONDS = 0.05
-"""From a cut until peers see it: also on a busy machine they have answered by then what this rank had asked for."""
-_LOOKS = 8
-"""After so many, what never rests is taken to rest: threads of an asynchronous strategy may exchange for ever."""
+"""The delay before peers see an abort. Even on a busy machine, they have answered pending requests by then."""
+_MAX_IDLE_CHECKS = 8
+"""After this many checks a group counts as idle anyway, because an asynchronous strategy may never stop sending."""
 
 
 class GroupSockets:
-    """The TCP sockets that this process opens from now on. Made before a group is formed: then they are the group's."""
+    """The sockets that this process opens after the object is created. Create it just before forming a group."""
 
     def __init__(self) -> None:
-        self._others = _sockets()
-        self._settled: dict[int, str] | None = None
-        self._seen: list[tuple[int, int]] | None = None
-        self._looks = 0
-        self._held: dict[str, socket.socket] = {}
-        """By name: cut, and still open for their peers."""
+        self._preexisting = _list_sockets()
+        self._frozen: dict[int, str] | None = None
+        self._last_traffic: list[tuple[int, int]] | None = None
+        self._idle_checks = 0
+        self._lingering: dict[str, socket.socket] = {}
+        """Duplicates of the aborted sockets by kernel name, which keep them open for their peers."""
 
-    def settle(self) -> None:
-        """The group is complete: what is opened from now on is somebody else's, the user's database say."""
-        self._settled = dict(self._open())
+    def freeze(self) -> None:
+        """Mark the group as fully connected. Later sockets, such as one to the user's database, are not its own."""
+        self._frozen = dict(self._list_new_sockets())
 
-    def at_rest(self) -> bool:
-        """Whether nothing has come or gone since this was asked last, and all that came was read: then a cut ends no exchange that could
-        have been finished."""
-        group = self._group()
-        before, self._seen = self._seen, [_traffic(fd, name) for fd, name in group]
-        self._looks += 1
-        return self._looks > _LOOKS or (self._seen == before and not any(_unread(fd, name) for fd, name in group))
+    def is_idle(self) -> bool:
+        """Return whether there was no traffic since the last call and nothing is unread.
 
-    def lost(self) -> bool:
-        """Whether one of a complete group's is gone. Each rank has one to every other, so all know of a death, whoever they wait for."""
-        return any(_name(fd) != name for fd, name in (self._settled or {}).items())
+        An abort then interrupts no collective that could still have completed.
+        """
+        group = self._list_group_sockets()
+        before, self._last_traffic = self._last_traffic, [_read_traffic(fd, name) for fd, name in group]
+        self._idle_checks += 1
+        return self._idle_checks > _MAX_IDLE_CHECKS or (
+            self._last_traffic == before and not any(_count_unread(fd, name) for fd, name in group)
+        )
+
+    def has_lost_peer(self) -> bool:
+        """Return whether a socket of the frozen group has closed. Ranks are fully connected, so all notice a death."""
+        return any(_read_name(fd) != name for fd, name in (self._frozen or {}).items())
 
     def abort(self) -> None:
-        """Those that are open now end: here at once, for their peers a moment later. A listening socket stays as it is: it has no peer.
+        """Shut down the connected TCP sockets: for this process at once, and for the peers after `LINGER_SECONDS`.
 
-        Only reading ends at first, and a descriptor of our own keeps each open when gloo has closed its one. So no write fails on either
-        side, which is what gloo tells nobody of (docs/decisions/0018).
+        At first only reading is shut down, and a duplicate descriptor keeps each socket open after gloo closes it. That
+        way no write fails on either side, which gloo would not report to the waiting thread (docs/decisions/0018).
         """
-        for fd, name in self._group():
-            with suppress(OSError), _borrowed(fd, name) as connection:  # no peer, or closed in between
+        for fd, name in self._list_group_sockets():
+            with suppress(OSError), _duplicate(fd, name) as connection:  # It has no peer, or was just closed.
                 if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.type == socket.SOCK_STREAM:
                     connection.getpeername()
                     self._stop_reading(name, connection)
         try:
-            threading.Timer(LINGER_SECONDS, self.hang_up).start()
-        except RuntimeError:  # no room for a thread
-            self.hang_up()
+            threading.Timer(LINGER_SECONDS, self.close).start()
+        except RuntimeError:  # No more threads can be started.
+            self.close()
 
     def _stop_reading(self, name: str, connection: socket.socket) -> None:
         try:
-            if name not in self._held:
-                self._held[name] = connection.dup()
-        except OSError:  # no room for a descriptor
+            if name not in self._lingering:
+                self._lingering[name] = connection.dup()
+        except OSError:  # No descriptor is left.
             connection.shutdown(socket.SHUT_RDWR)
         else:
             connection.shutdown(socket.SHUT_RD)
 
-    def hang_up(self) -> None:
-        """Those that were cut end for their peers, too, now. From any thread, and more than once."""
-        for name in list(self._held):
-            if (connection := self._held.pop(name, None)) is not None:
-                with connection, suppress(OSError):  # the peer was first
+    def close(self) -> None:
+        """Close the aborted sockets for their peers too. Any thread may call this, any number of times."""
+        for name in list(self._lingering):
+            if (connection := self._lingering.pop(name, None)) is not None:
+                with connection, suppress(OSError):  # The peer closed it first.
                     connection.shutdown(socket.SHUT_RDWR)
 
-    def linger(self) -> None:
-        """Before this process ends: loaders that it has forked have the same connections, and would keep them open."""
-        if self._held:
+    def close_after_linger(self) -> None:
+        """Close the aborted sockets before the process exits, because forked loader processes would keep them open."""
+        if self._lingering:
             time.sleep(LINGER_SECONDS)
-            self.hang_up()
+            self.close()
 
-    def sent(self) -> int:
-        """Bytes that the kernel has sent on those that are open now, each once: payload, without TCP's headers."""
-        return sum(_traffic(fd, name)[1] for fd, name in self._open())
+    def count_bytes_sent(self) -> int:
+        """Return the TCP payload bytes sent on the open sockets, without retransmissions."""
+        return sum(_read_traffic(fd, name)[1] for fd, name in self._list_new_sockets())
 
-    def _group(self) -> list[tuple[int, str]]:
-        """Those that are the group's and nobody else's."""
-        return list(self._open() if self._settled is None else self._settled.items())
+    def _list_group_sockets(self) -> list[tuple[int, str]]:
+        """Return the descriptor and the kernel name of each socket of the group."""
+        return list(self._list_new_sockets() if self._frozen is None else self._frozen.items())
 
-    def _open(self) -> Iterator[tuple[int, str]]:
-        return ((fd, name) for fd, name in _sockets().items() if self._others.get(fd) != name)
+    def _list_new_sockets(self) -> Iterator[tuple[int, str]]:
+        return ((fd, name) for fd, name in _list_sockets().items() if self._preexisting.get(fd) != name)
 
 
-def _sockets() -> dict[int, str]:
-    """Descriptor → the kernel's name of the socket. A number is used again, a name is not."""
-    names = {fd: _name(fd) for fd in map(int, os.listdir(_FDS))}  # noqa: PTH208 - see _name
+def _list_sockets() -> dict[int, str]:
+    """Return the kernel name of each open socket by descriptor. Descriptors are reused, but names are not."""
+    names = {fd: _read_name(fd) for fd in map(int, os.listdir(_FDS))}  # noqa: PTH208 - see _name
     return {fd: name for fd, name in names.items() if name.startswith("socket:")}
 
 
-def _name(fd: int) -> str:
-    """Empty: it is closed."""
+def _read_name(fd: int) -> str:
+    """Return the kernel name of a descriptor, or an empty string if it is closed."""
     try:
-        return os.readlink(f"{_FDS}/{fd}")  # noqa: PTH115 - a recovery asks a hundred times, and paths take longer than the call
+        return os.readlink(f"{_FDS}/{fd}")  # noqa: PTH115 - pathlib is too slow for a hundred calls per recovery
     except OSError:
         return ""
 
 
-def _traffic(fd: int, name: str) -> tuple[int, int]:
-    """Bytes that came and that were sent, each once."""
-    with (
-        suppress(OSError, struct.error),
-        _borrowed(fd, name) as connection,
-    ):  # no TCP, closed in between, or an older kernel
-        told = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TRAFFIC.size)
-        received, sent, again = _TRAFFIC.unpack(told)
-        return int(received), int(sent - again)
+def _read_traffic(fd: int, name: str) -> tuple[int, int]:
+    """Return the bytes received and sent, without retransmissions."""
+    # The socket may not be TCP or may just have closed, and an older kernel has a shorter struct.
+    with suppress(OSError, struct.error), _duplicate(fd, name) as connection:
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        received, sent, retransmitted = _TCP_INFO.unpack(info)
+        return int(received), int(sent - retransmitted)
     return 0, 0
 
 
-def _unread(fd: int, name: str) -> int:
-    """Bytes that have come and lie there."""
-    with suppress(OSError), _borrowed(fd, name) as connection:  # a listening one has none
+def _count_unread(fd: int, name: str) -> int:
+    """Return the number of bytes in the receive queue."""
+    with suppress(OSError), _duplicate(fd, name) as connection:  # A listening socket has no queue.
         return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
     return 0
 
 
 @contextmanager
-def _borrowed(fd: int, name: str) -> Iterator[socket.socket]:
-    """The socket of this name through a descriptor of our own, which is closed whatever happens. Raises OSError when the number is
-    another file's by now: its owner closes it at any time, and the next file of any thread gets it. A copy of a locked file that
-    stayed open would keep the lock for as long as this process lives."""
+def _duplicate(fd: int, name: str) -> Iterator[socket.socket]:
+    """Yield the socket through a duplicate descriptor, which is always closed afterwards.
+
+    The owner may close `fd` at any time, and any thread's next file then gets that number. A leaked duplicate of a
+    locked file would hold the lock for the life of the process.
+
+    Raises:
+        OSError: `fd` no longer refers to the socket `name`.
+    """
     copy = os.dup(fd)
     try:
-        if _name(copy) != name:
+        if _read_name(copy) != name:
             raise OSError(f"{name} is closed")
         connection = socket.socket(fileno=copy)
     except BaseException:

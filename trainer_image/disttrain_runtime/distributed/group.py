@@ -1,6 +1,7 @@
-"""The group of ranks of one incarnation, and the few things it says to itself outside the strategy.
+"""`Group`, the runtime's handle on the default process group, and the functions that abort and leave a group.
 
-No object collectives: they pickle. What is not a tensor travels as bytes in one.
+`Group` offers the small collectives that recovery and checkpoints need. It avoids torch's object collectives, which use
+pickle: anything that is not a tensor travels as bytes.
 """
 
 from __future__ import annotations
@@ -20,94 +21,100 @@ from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 CHUNK = 64 * 1024 * 1024
-"""Bytes per broadcast: large enough for bandwidth, small enough that no rank needs the state twice."""
+"""Bytes per broadcast. This is large enough for full bandwidth, and small enough that no rank needs the state twice."""
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Who takes part. Every method is a collective: all ranks call it, in the same order."""
+    """The ranks of one incarnation.
+
+    Except for sends and receives, all ranks must call each method in the same order.
+    """
 
     rank: int
     world_size: int
     device: torch.device
     local_world_size: int = 1
-    """Ranks in one pod."""
+    """The number of ranks in one pod."""
     channel: dist.ProcessGroup | None = None
-    """Connections of its own for what goes from rank to rank. None: those of the collectives."""
+    """A separate process group for sends and receives, or None to use the default group."""
 
     @property
     def is_rank_zero(self) -> bool:
-        """Rank 0 reports and writes."""
+        """Whether this is the rank that reports progress and commits checkpoints."""
         return self.rank == 0
 
     def with_p2p_channel(self) -> Group:
-        """The same ranks; what goes from rank to rank has connections of its own. A collective."""
+        """Return the same group with separate connections for sends and receives. Collective."""
         return replace(self, channel=new_p2p_group())
 
-    def all_reduce_max(self, wishes: Sequence[int]) -> list[int]:
-        """The largest value of each wish over all ranks."""
-        return self.all_reduce_max_async(wishes)()
+    def all_reduce_max(self, values: Sequence[int]) -> list[int]:
+        """Return the maximum of each value over all ranks. Collective."""
+        return self.all_reduce_max_async(values)()
 
-    def all_reduce_max_async(self, wishes: Sequence[int]) -> Callable[[], list[int]]:
-        """The same, begun now; what is given waits for it."""
-        rows, work = all_gather_async(torch.tensor(wishes, dtype=torch.int64))
+    def all_reduce_max_async(self, values: Sequence[int]) -> Callable[[], list[int]]:
+        """Start `all_reduce_max`, and return a function that waits for the result. Collective."""
+        rows, work = all_gather_async(torch.tensor(values, dtype=torch.int64))
 
-        def agreed() -> list[int]:
+        def wait() -> list[int]:
             work.wait()
             return [int(v) for v in rows.amax(0).tolist()]
 
-        return agreed
+        return wait
 
     def all_gather_int(self, value: int) -> list[int]:
-        """Each rank's value, by rank."""
+        """Return the value of each rank. Collective."""
         return [row[0] for row in self.all_gather_ints([value])]
 
     def all_gather_ints(self, row: Sequence[int]) -> list[list[int]]:
-        """Each rank's values, by rank; as many on all ranks."""
+        """Return the values of each rank, which must all pass the same number of them. Collective."""
         rows, work = all_gather_async(torch.tensor(row, dtype=torch.int64))
         work.wait()
-        found: list[list[int]] = rows.tolist()
-        return found
+        gathered: list[list[int]] = rows.tolist()
+        return gathered
 
     def send(self, tensor: Tensor, to: int) -> None:
-        """To one rank, which must be receiving. CPU memory only, as are the next three."""
+        """Send a CPU tensor to the rank `to`."""
         dist.send(tensor, dst=to, group=self.channel)
 
     def receive(self, tensor: Tensor, src_rank: int) -> None:
-        """From one rank, into this tensor."""
+        """Receive into a CPU tensor."""
         dist.recv(tensor, src=src_rank, group=self.channel)
 
     def start_send(self, tensor: Tensor, to: int) -> dist.Work:
-        """The tensor must stay as it is until the returned work is waited for."""
+        """Start sending a CPU tensor, which must not change until the work completes."""
         return require_work(dist.isend(tensor, dst=to, group=self.channel))
 
     def start_receive(self, tensor: Tensor, src_rank: int) -> dist.Work:
-        """The tensor holds what was sent once the returned work is waited for."""
+        """Start receiving into a CPU tensor."""
         return require_work(dist.irecv(tensor, src=src_rank, group=self.channel))
 
     def sum_floats(self, values: Sequence[float] | Tensor) -> list[float]:
-        """The sum of each value over all ranks, in double precision."""
+        """Return the sum of each value over all ranks, in double precision. Collective."""
         return [float(v) for v in self.all_gather_floats(values).sum(0).tolist()]
 
     def all_gather_floats(self, values: Sequence[float] | Tensor) -> Tensor:
-        """Every rank's values, in double precision: (ranks, values)."""
+        """Return the values of all ranks as a float64 tensor of shape (world_size, len(values)). Collective."""
         rows, work = all_gather_async(torch.as_tensor(values, dtype=torch.float64).cpu())
         work.wait()
         return rows
 
     def broadcast_bytes(self, data: bytes | None, src_rank: int = 0) -> bytes:
-        """One rank's bytes, on every rank."""
+        """Return the bytes of `src_rank` on every rank. Collective."""
         length = torch.tensor([len(data) if data is not None else 0], dtype=torch.int64)
         dist.broadcast(length, src=src_rank)
-        whole = bytearray(data) if self.rank == src_rank and data is not None else bytearray(int(length.item()))
-        if whole:
-            flat = torch.frombuffer(whole, dtype=torch.uint8)
-            for start in range(0, len(whole), CHUNK):
+        buffer = bytearray(data) if self.rank == src_rank and data is not None else bytearray(int(length.item()))
+        if buffer:
+            flat = torch.frombuffer(buffer, dtype=torch.uint8)
+            for start in range(0, len(buffer), CHUNK):
                 dist.broadcast(flat[start : start + CHUNK], src=src_rank)
-        return bytes(whole)
+        return bytes(buffer)
 
     def broadcast_tensors(self, tensors: Iterable[Tensor], src_rank: int = 0) -> None:
-        """One rank's values, in place, on every rank; as bytes, because gloo does not know every dtype."""
+        """Overwrite the tensors with those of `src_rank`. Collective.
+
+        They travel as bytes, because gloo does not support every dtype.
+        """
         for tensor in tensors:
             flat = tensor.detach().contiguous()
             if flat.numel():
@@ -117,27 +124,35 @@ class Group:
         self.wait_for_device()
 
     def wait_for_device(self) -> None:
-        """What the ranks have exchanged on their GPUs is there. To be called before it becomes part of the state.
+        """Wait for the collectives on the current CUDA stream. Call this before their results become part of the state.
 
-        Raises PeerGoneError when it was broken off. torch says nothing then, and goes on with whatever lies in that memory. On a CPU every
-        exchange is waited for, and raises by itself.
+        On a CPU this does nothing, because every collective is waited for and raises its own errors.
+
+        Raises:
+            PeerGoneError: The group was aborted. torch does not report that, and would continue with partial results.
         """
         if self.device.type == "cuda":
-            torch.cuda.current_stream(self.device).synchronize()  # not for what is still meant to be on its way
+            torch.cuda.current_stream(self.device).synchronize()  # Other streams may still communicate.
             if is_group_aborted():
-                raise PeerGoneError("an exchange between GPUs was broken off")
+                raise PeerGoneError("a collective on the GPU was aborted")
 
     def barrier(self) -> None:
-        """Wait for everybody."""
+        """Wait for all ranks. Collective."""
         self.all_reduce_max([0])
 
 
 def all_gather_async(message: Tensor, over: dist.ProcessGroup | None = None) -> tuple[Tensor, dist.Work]:
-    """Begin to tell all ranks, or those of `over`, the same (one dimension, as long on all of them). Gives a row for each rank, there once
-    the work is done.
+    """Start an all-gather of a small tensor. Collective.
 
-    gloo gathers round a ring, where N - 1 messages wait for each other, and an all-reduce takes twice as many. What is small goes to each
-    directly: on a slow link in the time of one message.
+    gloo's all-gather uses a ring, in which N - 1 messages wait for each other, and its all-reduce needs twice as many.
+    On a CPU this function sends to every rank directly, which takes the time of one message on a slow link.
+
+    Args:
+        message: A tensor of shape (n,), with the same n on all ranks.
+        over: The process group, or None for the default group.
+
+    Returns:
+        A tensor of shape (ranks, n), which is filled when the work completes, and the work.
     """
     ranks = dist.get_world_size(over)
     rows = message.new_empty(ranks, message.numel())
@@ -149,13 +164,16 @@ def all_gather_async(message: Tensor, over: dist.ProcessGroup | None = None) -> 
 
 
 SMALL_MESSAGE_BYTES = 256 * 1024
-"""Bytes that a rank sends to spare itself the ring: 0.2 ms at 10 Gbit/s, where a ring of four takes a dozen messages one after the other."""
+"""The most bytes that a rank sends to avoid the ring. They take 0.2 ms at 10 Gbit/s.
+
+A ring of four ranks needs a dozen consecutive messages instead.
+"""
 
 
 def all_reduce_sum(message: Tensor, over: dist.ProcessGroup | None = None) -> None:
-    """The sum over all ranks, or those of `over`, in place, the same bits on each."""
-    others = dist.get_world_size(over) - 1
-    if message.device.type != "cpu" or others * message.numel() * message.element_size() > SMALL_MESSAGE_BYTES:
+    """Sum a tensor of shape (n,) in place over the group `over`, with identical bits on all ranks. Collective."""
+    num_peers = dist.get_world_size(over) - 1
+    if message.device.type != "cpu" or num_peers * message.numel() * message.element_size() > SMALL_MESSAGE_BYTES:
         dist.all_reduce(message, group=over)
         return
     rows, work = all_gather_async(message, over)
@@ -164,39 +182,42 @@ def all_reduce_sum(message: Tensor, over: dist.ProcessGroup | None = None) -> No
 
 
 def new_p2p_group() -> dist.ProcessGroup:
-    """A collective. For threads, so that they and the loop's collectives never take each other's messages. CPU memory only.
+    """Create a gloo group for background threads, so that their messages never mix with the loop's. Collective.
 
-    To be made before the first step: connections that are opened later are not taken for the group's, and stay when it breaks.
+    Call this before the first step. Sockets that are opened later do not count as the group's, and an abort misses
+    them.
     """
     with batch_scheduled_threads():
-        made = dist.new_group(backend="gloo")
-    assert isinstance(made, dist.ProcessGroup), "every rank is in it"
-    return made
+        group = dist.new_group(backend="gloo")
+    assert isinstance(group, dist.ProcessGroup), "every rank is in it"
+    return group
 
 
 def require_work(work: dist.Work | None) -> dist.Work:
-    """What was started; the library gives nothing to a rank that is not in the group."""
+    """Return `work`, which torch sets to None only for a rank outside the group."""
     if work is None:
         raise RuntimeError("this rank is not in the group")
     return work
 
 
-def abort_group(connections: GroupSockets) -> None:
-    """End every wait in the present group's collectives, here and on its peers. Callable from any thread."""
+def abort_group(sockets: GroupSockets) -> None:
+    """Make all pending collectives of the current group fail, here and on its peers. Any thread may call this."""
     if torch.cuda.is_available() and dist.is_initialized():
-        _break_off()
-    connections.abort()
+        _abort_cuda_backends()
+    sockets.abort()
 
 
 _aborts: WeakKeyDictionary[dist.ProcessGroup, threading.Thread] = WeakKeyDictionary()
-"""Groups whose exchanges on the GPU are broken off."""
+"""The groups whose GPU collectives were aborted, with the thread that did it."""
 ABORT_SECONDS = 10.0
-"""For all of them together; a GPU that hangs is not waited for."""
+"""How long `leave_group` waits for all aborts together. A GPU that hangs is not waited for."""
 
 
-def _break_off() -> None:
-    """A GPU waits for a peer whatever becomes of the connections. Each group, also those of a mesh, has a thread of its own: an abort may
-    have to wait for what another one ends. What goes wrong in there is printed with its traceback."""
+def _abort_cuda_backends() -> None:
+    """Abort the CUDA backend of every group, because closing sockets does not release a GPU.
+
+    Each group gets its own thread, because one abort may have to wait for another. Errors in those threads are printed.
+    """
     for group in list(dist.distributed_c10d._world.pg_map):
         if group not in _aborts or not _aborts[group].is_alive():
             _aborts[group] = threading.Thread(target=_abort, args=(group,), name="abort", daemon=True)
@@ -204,32 +225,38 @@ def _break_off() -> None:
 
 
 def _abort(group: dist.ProcessGroup) -> None:
-    group._get_backend(torch.device("cuda")).abort()  # of gloo, whose connections are cut, it does nothing
+    group._get_backend(torch.device("cuda")).abort()  # This does nothing for gloo.
 
 
-_left: list[dist.ProcessGroup] = []
-"""Groups that this rank does not belong to any more, and that nobody has taken apart."""
+_left_groups: list[dist.ProcessGroup] = []
+"""The groups that this rank has left and that `destroy_groups` has not released yet."""
 
 
 def is_group_aborted() -> bool:
-    """Whether exchanges of the present group were broken off on purpose: what fails in it from then on is nobody's fault here."""
+    """Return whether the GPU collectives of the current group were aborted, so that later errors are not this rank's."""
     return dist.is_initialized() and dist.group.WORLD in _aborts
 
 
 def leave_group() -> None:
-    """Belong to no group. Its connections must have been cut, or nobody be waiting; what it is made of stays until `destroy_groups`."""
+    """Unregister all process groups, but keep the objects alive until `destroy_groups`.
+
+    The group must have been aborted, or have no pending collective.
+    """
     if dist.is_initialized():
-        end = time.monotonic() + ABORT_SECONDS
-        for thread in list(_aborts.values()):  # or the library would wait for what they are about to end
-            thread.join(max(0.0, end - time.monotonic()))
-        _left.extend(dist.distributed_c10d._world.pg_map)
+        deadline = time.monotonic() + ABORT_SECONDS
+        for thread in list(_aborts.values()):  # Otherwise torch would wait for the collectives being aborted.
+            thread.join(max(0.0, deadline - time.monotonic()))
+        _left_groups.extend(dist.distributed_c10d._world.pg_map)
         dist.destroy_process_group()
 
 
 def destroy_groups() -> None:
-    """Groups that were left, once nobody else has them. In a thread: gloo's destructor waits for what was under way, and an exchange whose
-    end was lost with a connection (docs/decisions/0018) has none. Such a thread stays, and it is rare."""
-    if _left:
-        gone = _left.copy()
-        _left.clear()
-        threading.Thread(target=gone.clear, name="take-apart", daemon=True).start()
+    """Release the groups that were left. Call this once nothing else refers to them.
+
+    A thread does it, because gloo's destructor waits for pending work, and work whose completion was lost with a
+    connection never ends (docs/decisions/0018). In that rare case the thread stays blocked.
+    """
+    if _left_groups:
+        groups = _left_groups.copy()
+        _left_groups.clear()
+        threading.Thread(target=groups.clear, name="destroy-groups", daemon=True).start()

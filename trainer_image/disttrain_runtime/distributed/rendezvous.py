@@ -1,12 +1,12 @@
-"""How ranks meet: at rank 0's store first, and only when all are there do they connect to each other.
+"""Forms the process group: all ranks check in at rank zero's store, and only then connect to each other.
 
-torch's own rendezvous waits inside its library, where a rank can neither hear that a newer group is called for nor that
-it should stop. Here every wait is a loop that looks; what is left to the library takes milliseconds, and has a time-out.
+torch's own rendezvous blocks in native code, where a rank notices neither a newer incarnation nor SIGTERM. Here every
+long wait is a polling loop that can be cancelled. What is left to torch takes milliseconds and has a timeout.
 """
 
 from __future__ import annotations
 
-import encodings.idna  # noqa: F401 - else the first look at an address imports it, while the group waits for this rank
+import encodings.idna  # noqa: F401 - otherwise the first address lookup imports it while the group waits
 import math
 import os
 import socket
@@ -30,104 +30,131 @@ TIMEOUT = default_pg_timeout
 """The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.
 A dead peer is detected at once by its closed connection, and a hung one by the agent."""
 CONNECT = timedelta(seconds=10)
-"""For everybody to connect to everybody, once all are there. Who dies in these milliseconds is not always noticed."""
+"""The limit for connecting once all ranks have checked in. A rank that dies in that moment is not always noticed."""
 _RANKS_PER_CONNECT = 16
 """gloo connects to one peer after another, so a larger group gets `CONNECT` once for every this many ranks."""
-_KNOCK = timedelta(seconds=1)
-"""A node that is cut off swallows the knock; meanwhile nobody looks whether a newer group is called for."""
-_PAUSE = 0.002
-"""Between two looks: what the whole meeting takes when everybody is there."""
+_PROBE_TIMEOUT = timedelta(seconds=1)
+"""The limit for one connection attempt. An unreachable node never answers, and the attempt cannot be cancelled."""
+_POLL_SECONDS = 0.002
+"""The polling interval, which is also how long the rendezvous takes once all ranks are there."""
 
 
-def select_device(place: RankInfo) -> torch.device:
-    """One GPU per process, if there are any. Raises NoGpuError where torch cannot use them: on the processor it would train for weeks."""
-    device = _usable(place)
-    if device.type == "cpu" and (there := count_visible_gpus(os.environ)):
+def select_device(rank_info: RankInfo) -> torch.device:
+    """Return this rank's GPU, or the CPU if the pod has no GPUs.
+
+    Raises:
+        NoGpuError: The pod has GPUs that torch cannot use. Falling back to the CPU could take weeks.
+    """
+    device = _get_default_device(rank_info)
+    if device.type == "cpu" and (num_gpus := count_visible_gpus(os.environ)):
         raise NoGpuError(
-            f"this pod has {there} GPUs, and torch {torch.__version__} can use none of them: is libcuda.so.1 of the node's driver on "
-            "LD_LIBRARY_PATH, and new enough for this torch? To train on the processor, set CUDA_VISIBLE_DEVICES to -1 in spec.env"
+            f"this pod has {num_gpus} GPUs, but torch {torch.__version__} can use none of them. Check that the node's "
+            "libcuda.so.1 is on LD_LIBRARY_PATH and is new enough for this torch. To train on the CPU, set "
+            "CUDA_VISIBLE_DEVICES to -1 in spec.env"
         )
     return device
 
 
-def _usable(place: RankInfo) -> torch.device:
-    return torch.device("cuda", place.local_rank) if torch.cuda.is_available() else torch.device("cpu")
+def _get_default_device(rank_info: RankInfo) -> torch.device:
+    return torch.device("cuda", rank_info.local_rank) if torch.cuda.is_available() else torch.device("cpu")
 
 
-def form_group(place: RankInfo, over: Callable[[], bool]) -> Group:
-    """Meet the others at MASTER_ADDR:MASTER_PORT. GPU: NCCL, one process per GPU, gloo for words; no GPU: gloo for all.
+def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
+    """Initialize the default process group through MASTER_ADDR and MASTER_PORT. Collective.
 
-    `over` tells that this group is over before it was there. Raises a victim's error then (see errors.is_victim).
+    CUDA tensors use NCCL, with one process per GPU, and CPU tensors use gloo.
+
+    Args:
+        rank_info: The rank of this process and the size of the group.
+        is_cancelled: Polled while waiting. Returns True if the group is no longer wanted.
+
+    Raises:
+        PeerGoneError: The rendezvous was cancelled or timed out.
     """
-    device = _usable(place)
+    device = _get_default_device(rank_info)
     if device.type == "cuda":
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
-    store = _meet(place, over)
-    connect_timeout = CONNECT * math.ceil(place.world_size / _RANKS_PER_CONNECT)
+    store = _rendezvous(rank_info, is_cancelled)
+    connect_timeout = CONNECT * math.ceil(rank_info.world_size / _RANKS_PER_CONNECT)
     init_default_group(
-        backend, store, place.rank, place.world_size, timeout=TIMEOUT, connect_timeout=connect_timeout, cancelled=over
+        backend,
+        store,
+        rank_info.rank,
+        rank_info.world_size,
+        timeout=TIMEOUT,
+        connect_timeout=connect_timeout,
+        cancelled=is_cancelled,
     )
-    return Group(place.rank, place.world_size, device, place.local_world_size)
+    return Group(rank_info.rank, rank_info.world_size, device, rank_info.local_world_size)
 
 
 @contextmanager
 def single_rank_group() -> Iterator[None]:
-    """Inside, this process is a group of its own. What is made there can move to a real one."""
+    """Make this process a default group of its own inside the block, for example to warm up a model."""
     dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
         yield
     finally:
-        leave_group()  # who lets go of it last waits 10 ms for gloo's event loop, and that would be DDP, in a recovery
+        leave_group()  # The destructor waits 10 ms for gloo's event loop, which must not happen during a recovery.
 
 
-def _meet(place: RankInfo, over: Callable[[], bool]) -> Store:
-    """The store of a group whose ranks are all there."""
-    if place.world_size == 1:
-        return HashStore()  # alone there is no address to meet at
+def _rendezvous(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Store:
+    """Wait until all ranks have checked in, and return the store."""
+    if rank_info.world_size == 1:
+        return HashStore()  # A single rank needs no address.
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-    hosted = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun has a store there already
-    leads = place.rank == 0 and not hosted
-    store = _open(address, port, CONNECT, leads=True) if leads else _join(address, port, over)
+    uses_torchrun_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun already serves a store.
+    is_server = rank_info.rank == 0 and not uses_torchrun_store
+    store = (
+        _open_store(address, port, CONNECT, is_server=True)
+        if is_server
+        else _connect_to_store(address, port, is_cancelled)
+    )
     store.set_timeout(TIMEOUT)
-    # Whose group this is: an address may have gone to another job's pod, and whoever still calls there counts for nothing.
+    # The prefix keeps out callers from another job, whose pod may have had this address before.
     job, attempt = os.environ.get("TORCHELASTIC_RUN_ID", ""), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    here = PrefixStore(f"disttrain/{job}/{attempt}", store)
-    here.add("here", 1)
-    _until(lambda: here.add("here", 0) >= place.world_size, over, "not all ranks of the group have come")
-    return here
+    job_store = PrefixStore(f"disttrain/{job}/{attempt}", store)
+    job_store.add("here", 1)
+    _poll_until(
+        lambda: job_store.add("here", 0) >= rank_info.world_size, is_cancelled, "not all ranks joined the rendezvous"
+    )
+    return job_store
 
 
-def _open(address: str, port: int, timeout: timedelta, *, leads: bool = False) -> TCPStore:
-    return TCPStore(address, port, is_master=leads, timeout=timeout, wait_for_workers=False)
+def _open_store(address: str, port: int, timeout: timedelta, *, is_server: bool = False) -> TCPStore:
+    return TCPStore(address, port, is_master=is_server, timeout=timeout, wait_for_workers=False)
 
 
-def _join(address: str, port: int, over: Callable[[], bool]) -> TCPStore:
-    """Rank 0's store. Who answers at its address may be somebody else, or rank 0 of a group that is over: the library would
-    try the same again for as long as its time-out, and hear no order meanwhile."""
-    found: list[TCPStore] = []
+def _connect_to_store(address: str, port: int, is_cancelled: Callable[[], bool]) -> TCPStore:
+    """Connect to rank zero's store.
 
-    def joined() -> bool:
-        if _answers(address, port):
+    The address may still belong to another process or to a previous group. torch would retry that for its whole
+    timeout, without a way to cancel.
+    """
+    stores: list[TCPStore] = []
+
+    def try_connect() -> bool:
+        if _accepts_connections(address, port):
             with suppress(RuntimeError):
-                found.append(_open(address, port, _KNOCK))
-        return bool(found)
+                stores.append(_open_store(address, port, _PROBE_TIMEOUT))
+        return bool(stores)
 
-    _until(joined, over, f"rank 0 cannot be reached at {address}:{port}")
-    return found[0]
-
-
-def _until(true: Callable[[], bool], over: Callable[[], bool], otherwise: str) -> None:
-    end = time.monotonic() + TIMEOUT.total_seconds()
-    while not true():
-        if over() or time.monotonic() > end:
-            raise PeerGoneError(otherwise)
-        time.sleep(_PAUSE)
+    _poll_until(try_connect, is_cancelled, f"rank 0 cannot be reached at {address}:{port}")
+    return stores[0]
 
 
-def _answers(address: str, port: int) -> bool:
+def _poll_until(condition: Callable[[], bool], is_cancelled: Callable[[], bool], error_message: str) -> None:
+    deadline = time.monotonic() + TIMEOUT.total_seconds()
+    while not condition():
+        if is_cancelled() or time.monotonic() > deadline:
+            raise PeerGoneError(error_message)
+        time.sleep(_POLL_SECONDS)
+
+
+def _accepts_connections(address: str, port: int) -> bool:
     try:
-        socket.create_connection((address, port), timeout=_KNOCK.total_seconds()).close()
+        socket.create_connection((address, port), timeout=_PROBE_TIMEOUT.total_seconds()).close()
     except OSError:
         return False
     return True

@@ -1,7 +1,7 @@
-"""What was measured, line by line: `metrics.jsonl` in the job's directory, and the same for TensorBoard.
+"""The files of the metrics history: `metrics.jsonl` in the job's directory, and the same data for TensorBoard.
 
-A line belongs to a step. A run that goes on from an earlier step drops the lines behind it and writes them again, so
-the file is that of a run without any failure: nothing is missing, nothing is there twice.
+Each record belongs to a step. A run that resumes at an earlier step drops the later records and writes them again, so
+the files look like those of a run without failures.
 """
 
 from __future__ import annotations
@@ -24,137 +24,147 @@ from disttrain_runtime.checkpoint.durable import replace_file
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
-    """One measurement. `loss` is the training loss of that very step; `evaluation` is there when there was one."""
+class MetricsRecord:
+    """One line of the history, with either the training metrics or the evaluation of a step."""
 
     step: int
     time: float
     epoch: int | None = None
     loss: float | None = None
     training: Mapping[str, float] = field(default_factory=dict)
-    """What else was measured of the step (see `measures`)."""
+    """The step's metrics other than the loss, such as the learning rate."""
     evaluation: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def kind(self) -> str:
-        """A step has at most one line of each."""
+        """Either "training" or "evaluation". A step has at most one record of each kind."""
         return "evaluation" if self.evaluation else "training"
 
     def encode(self) -> bytes:
-        """A line of the file. What is not there is not said."""
-        said: dict[str, Any] = {"step": self.step, "time": round(self.time, 3)}
-        said |= {"epoch": self.epoch} if self.epoch is not None else {}
-        said |= {"loss": self.loss} if self.loss is not None else {}
-        said |= {"training": dict(self.training)} if self.training else {}
-        said |= {"evaluation": dict(self.evaluation)} if self.evaluation else {}
-        return json.dumps(said).encode() + b"\n"
+        """Return the record as a line of JSON, without its empty fields."""
+        values: dict[str, Any] = {"step": self.step, "time": round(self.time, 3)}
+        values |= {"epoch": self.epoch} if self.epoch is not None else {}
+        values |= {"loss": self.loss} if self.loss is not None else {}
+        values |= {"training": dict(self.training)} if self.training else {}
+        values |= {"evaluation": dict(self.evaluation)} if self.evaluation else {}
+        return json.dumps(values).encode() + b"\n"
 
 
-_FIELDS = {part.name for part in fields(Line)}
+_FIELDS = {part.name for part in fields(MetricsRecord)}
 
 
-def decode(data: bytes) -> list[Line]:
-    """Lines, without what is none: one may be torn, by a kill or by a disk that had no more room. A later version may say more in one."""
-    found: list[Line] = []
+def decode(data: bytes) -> list[MetricsRecord]:
+    """Parse the file. Lines torn by a kill or a full disk are skipped, and unknown fields are ignored."""
+    result: list[MetricsRecord] = []
     for text in data.split(b"\n")[:-1]:
         try:
-            said = json.loads(text)
-            line = Line(**{name: said[name] for name in _FIELDS & said.keys()})
+            values = json.loads(text)
+            record = MetricsRecord(**{name: values[name] for name in _FIELDS & values.keys()})
         except (ValueError, TypeError, AttributeError, RecursionError):
             continue
-        if isinstance(line.step, int) and all(isinstance(part, dict) for part in (line.training, line.evaluation)):
-            found.append(line)
-    return found
+        if isinstance(record.step, int) and all(
+            isinstance(part, dict) for part in (record.training, record.evaluation)
+        ):
+            result.append(record)
+    return result
 
 
-def until(lines: Iterable[Line], step: int) -> list[Line]:
-    """Those of the present past."""
-    return [line for line in lines if line.step <= step]
+def records_until(records: Iterable[MetricsRecord], step: int) -> list[MetricsRecord]:
+    """Return the records up to and including `step`."""
+    return [record for record in records if record.step <= step]
 
 
-def merged(*parts: Iterable[Line]) -> list[Line]:
-    """In order, one of each step and kind: the first that says it."""
-    found: dict[tuple[int, bool], Line] = {}
-    for line in chain(*parts):
-        found.setdefault((line.step, bool(line.evaluation)), line)
-    return [found[place] for place in sorted(found)]
+def merge_records(*parts: Iterable[MetricsRecord]) -> list[MetricsRecord]:
+    """Return the records in order, keeping the first one of each step and kind."""
+    result: dict[tuple[int, bool], MetricsRecord] = {}
+    for record in chain(*parts):
+        result.setdefault((record.step, bool(record.evaluation)), record)
+    return [result[key] for key in sorted(result)]
 
 
 class History:
-    """Lines in memory, and where there is a volume also there. Rank 0's; whoever writes holds the fence."""
+    """The records in memory and, once opened on rank zero, in files. The caller must hold the fence to write."""
 
     def __init__(self) -> None:
-        self.lines: list[Line] = []
-        self.unread = False
-        """The file may hold lines that are not among these."""
+        self.records: list[MetricsRecord] = []
+        self.is_unread = False
+        """Whether the file may hold records that are not in memory."""
         self._path: Path | None = None
-        self._board: Board | None = None
+        self._tensorboard: TensorBoardWriter | None = None
 
     def open(self, job_dir: Path, step: int, metric: str | None = None) -> None:
-        """Go on from this step, with what is in the file and what is remembered here. An evaluation of this very step that lacks the `metric` that
-        is asked for now is to be made again. Raises OSError."""
+        """Merge the file with the records in memory, and truncate both after `step`.
+
+        An evaluation of `step` itself is dropped if it lacks `metric`, so that it is repeated.
+
+        Raises:
+            OSError: The files cannot be read or written.
+        """
         self._path = job_dir / METRICS
         data = self._path.read_bytes() if self._path.exists() else b""
-        self.unread = False
-        told = until(merged(decode(data), self.lines), step)
-        self.lines = [n for n in told if n.step != step or not n.evaluation or metric is None or metric in n.evaluation]
-        kept = b"".join(line.encode() for line in self.lines)
-        if kept != data:
-            replace_file(self._path, kept)
-        if self._board is not None:
-            old, self._board = self._board, None  # none is left behind closed if the new one cannot be made
+        self.is_unread = False
+        merged = records_until(merge_records(decode(data), self.records), step)
+        self.records = [
+            n for n in merged if n.step != step or not n.evaluation or metric is None or metric in n.evaluation
+        ]
+        encoded = b"".join(record.encode() for record in self.records)
+        if encoded != data:
+            replace_file(self._path, encoded)
+        if self._tensorboard is not None:
+            old, self._tensorboard = self._tensorboard, None  # If the new writer fails, no closed one remains.
             old.close()
-        self._board = Board(job_dir / TENSORBOARD, self.lines)
+        self._tensorboard = TensorBoardWriter(job_dir / TENSORBOARD, self.records)
 
     def rewind(self, step: int) -> None:
-        """The same without a volume: what is remembered counts."""
-        self.lines = until(self.lines, step)
+        """Drop the records after `step` from memory."""
+        self.records = records_until(self.records, step)
 
     def has(self, step: int, kind: str) -> bool:
-        """Whether this was written already."""
-        return any(line.step == step and line.kind == kind for line in reversed(self.lines))
+        """Return whether there is a record of this step and kind."""
+        return any(record.step == step and record.kind == kind for record in reversed(self.records))
 
-    def add(self, line: Line) -> bool:
-        """Remember it, once for each step and kind. False: it was there already."""
-        if self.has(line.step, line.kind):
+    def add(self, record: MetricsRecord) -> bool:
+        """Add a record to memory. Return False if its step already has one of that kind."""
+        if self.has(record.step, record.kind):
             return False
-        self.lines.append(line)
+        self.records.append(record)
         return True
 
-    def write(self, line: Line) -> None:
-        """To the disk. Raises OSError. Another thread may call this, but not while `open` is called."""
+    def write(self, record: MetricsRecord) -> None:
+        """Append a record to the files. Another thread may call this, but not during `open`. Raises OSError."""
         if self._path is not None:
-            _append(self._path, line.encode())
-        if self._board is not None:
-            self._board.add(line)
+            _append(self._path, record.encode())
+        if self._tensorboard is not None:
+            self._tensorboard.add(record)
 
 
-class Board:
-    """TensorBoard's files, made anew from the lines: its own format cannot take anything back."""
+class TensorBoardWriter:
+    """Writes TensorBoard event files. They are recreated on each open, because their format cannot be truncated."""
 
-    def __init__(self, folder: Path, lines: Iterable[Line]) -> None:
+    def __init__(self, folder: Path, records: Iterable[MetricsRecord]) -> None:
         shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(exist_ok=not folder.is_symlink())  # NFS keeps what a dying rank has open; a link may lead anywhere
-        self._events = EventsWriter(str(folder / "events"))  # not SummaryWriter, which writes when a thread finds time
-        for line in lines:
-            self._put(line)
+        # NFS keeps files that a dying rank has open, so the folder may remain. A symlink could lead anywhere.
+        folder.mkdir(exist_ok=not folder.is_symlink())
+        self._events = EventsWriter(str(folder / "events"))  # Unlike SummaryWriter, this writes synchronously.
+        for record in records:
+            self._write_event(record)
         self._events.flush()
 
-    def add(self, line: Line) -> None:
-        """Handed to the kernel when this returns: a rank ends without goodbye."""
-        self._put(line)
+    def add(self, record: MetricsRecord) -> None:
+        """Write and flush a record, because a rank exits without running destructors."""
+        self._write_event(record)
         self._events.flush()
 
     def close(self) -> None:
-        """Write no more."""
+        """Close the event file."""
         self._events.close()
 
-    def _put(self, line: Line) -> None:
-        scalars = {f"evaluation/{name}": value for name, value in line.evaluation.items()}
-        scalars |= {"training/loss": line.loss} if line.loss is not None else {}
-        scalars |= {f"training/{name}": value for name, value in line.training.items()}
+    def _write_event(self, record: MetricsRecord) -> None:
+        scalars = {f"evaluation/{name}": value for name, value in record.evaluation.items()}
+        scalars |= {"training/loss": record.loss} if record.loss is not None else {}
+        scalars |= {f"training/{name}": value for name, value in record.training.items()}
         values = [Summary.Value(tag=name, simple_value=value) for name, value in scalars.items()]
-        self._events.write_event(Event(wall_time=line.time, step=line.step, summary=Summary(value=values)))
+        self._events.write_event(Event(wall_time=record.time, step=record.step, summary=Summary(value=values)))
 
 
 def _append(path: Path, data: bytes) -> None:
@@ -165,7 +175,7 @@ def _append(path: Path, data: bytes) -> None:
             while data:
                 data = data[os.write(fd, data) :]
         except OSError:
-            os.ftruncate(fd, before)  # else the next line is glued to half of this one
+            os.ftruncate(fd, before)  # Otherwise the next record would continue this partial line.
             raise
         os.fsync(fd)
     finally:

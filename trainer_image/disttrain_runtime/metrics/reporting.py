@@ -1,7 +1,11 @@
-"""What a rank says: NDJSON to its agent if there is one, lines for people either way."""
+"""Sends a rank's events to its agent as NDJSON, and logs them for people.
+
+Without an agent, the log is the only output, so it then also gets every progress report and every checkpoint.
+"""
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import sys
@@ -22,76 +26,73 @@ from disttrain_contract.messages import (
 )  # fmt: skip
 from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 
+logger = logging.getLogger(__name__)
+
 Body = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Failure | Restore | GroupAborted
 
-PRINT_SECONDS = 10.0
-"""Inside a job the agent hears every second; the log, kept for days, gets a line this often."""
+LOG_INTERVAL_SECONDS = 10.0
+"""The interval between progress lines in a job's log. The agent gets a report every second."""
 
 
 class Reporter:
-    """Sends messages and prints lines. Never stops training: a listener that is gone is no reason."""
+    """Reports the events of one rank. Training continues if the agent is gone."""
 
-    def __init__(self, fd: int | None, say: Callable[[str], None], clock: Callable[[], float]) -> None:
-        self._fd, self._say, self._clock = fd, say, clock
-        self._printed_at = -math.inf
+    def __init__(self, fd: int | None, clock: Callable[[], float]) -> None:
+        self._fd, self._clock = fd, clock
+        self._logged_at = -math.inf
 
-    def progress(self, progress: Progress, *, last: bool = False) -> None:
-        """Where training is."""
-        self._send(RankEvent.PROGRESS, _finite(progress))
-        if last or self._fd is None or self._clock() - self._printed_at >= PRINT_SECONDS:
-            self._printed_at = self._clock()
-            self._say(progress_line(progress))
-        if last and progress.ended is not None:
-            self._say(f"training ends here: {progress.ended.message}")
+    def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
+        """Report the step, the loss and the metrics."""
+        self._send(RankEvent.PROGRESS, _drop_non_finite(progress))
+        if is_final or self._fd is None or self._clock() - self._logged_at >= LOG_INTERVAL_SECONDS:
+            self._logged_at = self._clock()
+            logger.info("%s", format_progress(progress))
+        if is_final and progress.ended is not None:
+            logger.info("training ends early: %s", progress.ended.message)
 
-    def restored(self, restore: Restore) -> None:
-        """What this incarnation starts from."""
+    def report_restore(self, restore: Restore) -> None:
+        """Report the step and the source that this incarnation starts from."""
         self._send(RankEvent.RESTORE, restore)
         if restore.archive_path:
-            self._say(f"starting from step 0 (resume: Never); the previous run was moved to {restore.archive_path}")
+            logger.info("starting from step 0 (resume: Never); the previous run was moved to %s", restore.archive_path)
         for reason in restore.skipped:
-            self._say(f"checkpoint skipped: {reason}")
+            logger.warning("checkpoint skipped: %s", reason)
         if restore.source == "survivor":
-            self._say(f"going on from step {restore.step}, held by a rank that lived on")
+            logger.info("resuming at step %d with the state of a surviving rank", restore.step)
         elif restore.source == "buddy":
-            self._say(f"going on from step {restore.step}, of which ranks that lived on have a copy")
+            logger.info("resuming at step %d with buddy copies from surviving ranks", restore.step)
         elif restore.step:
-            where = " of the second tier" if restore.source == "remote" else ""
-            self._say(f"restored from step {restore.step}{where}, {restore.digest[:19]}, verified")
+            source = " in remote storage" if restore.source == "remote" else ""
+            logger.info("restored from step %d%s, %s, verified", restore.step, source, restore.digest[:19])
 
-    def checkpoint(self, event: Checkpoint | CheckpointProblem) -> None:
-        """A checkpoint was committed, or could not be."""
+    def report_checkpoint(self, event: Checkpoint | CheckpointProblem) -> None:
+        """Report that a checkpoint was committed or has failed."""
         if isinstance(event, Checkpoint):
             self._send(RankEvent.CHECKPOINT, event)
             if self._fd is None:
-                self._say(
-                    f"checkpoint of step {event.step}: {event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s, {event.path}"
-                )
+                size = event.bytes / 1e6
+                logger.info("checkpoint of step %d: %.1f MB in %.2f s, %s", event.step, size, event.seconds, event.path)
         else:
             self._send(RankEvent.CHECKPOINT_PROBLEM, event)
-            self._say(f"checkpoint of step {event.step} was not saved: {event.message}; training goes on")
+            logger.warning("checkpoint of step %d was not saved: %s; training continues", event.step, event.message)
 
-    def copied(self, event: RemoteCopy) -> None:
-        """A checkpoint was copied to the second tier, or could not be."""
+    def report_remote_copy(self, event: RemoteCopy) -> None:
+        """Report that a checkpoint was copied to remote storage, or that the copy has failed."""
         self._send(RankEvent.REMOTE_COPY, event)
         if event.reason:
-            self._say(f"checkpoint of step {event.step} was not copied: {event.message}; training goes on")
+            logger.warning("checkpoint of step %d was not copied: %s; training continues", event.step, event.message)
         elif self._fd is None:
-            self._say(f"checkpoint of step {event.step} copied to {event.url}, verified")
+            logger.info("checkpoint of step %d copied to %s, verified", event.step, event.url)
 
-    def note(self, sentence: str) -> None:
-        """For the log only."""
-        self._say(sentence)
-
-    def failure(self, failure: Failure) -> None:
-        """The last words of a rank."""
+    def report_failure(self, failure: Failure) -> None:
+        """Report the error with which this rank is about to exit."""
         self._send(RankEvent.FAILURE, failure)
 
-    def holding(self, incarnation: int, failure: Failure, step: int | None) -> None:
-        """The group is broken; this rank lives on, with the state of this step if it has any."""
+    def report_group_aborted(self, incarnation: int, failure: Failure, step: int | None) -> None:
+        """Report that the group has failed and that this rank keeps running, with the state of `step` if any."""
         self._send(RankEvent.GROUP_ABORTED, GroupAborted(incarnation=incarnation, failure=failure))
-        holds = f"; holding the state of step {step}" if step is not None else ""
-        self._say(f"the group is broken ({failure.message}){holds}")
+        kept = f"; keeping the state of step {step}" if step is not None else ""
+        logger.warning("the process group failed (%s)%s", failure.message, kept)
 
     def _send(self, event: RankEvent, body: Body) -> None:
         if self._fd is None:
@@ -100,18 +101,33 @@ class Reporter:
         try:
             while line:
                 line = line[os.write(self._fd, line) :]
-        except OSError:  # the agent is gone; whoever ended it ends this rank, too
+        except OSError:  # The agent is gone, and this rank will be killed with it.
             self._fd = None
 
 
-def print_line(text: str) -> None:
-    """One line on stdout, at once."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
+class _FallbackHandler(logging.Handler):
+    """Writes plain lines to stdout, unless the program has configured the root logger, which then gets them."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not logging.getLogger().handlers:
+            try:
+                sys.stdout.write(self.format(record) + "\n")
+                sys.stdout.flush()
+            except (OSError, ValueError):
+                self.handleError(record)
 
 
-def progress_line(progress: Progress) -> str:
-    """`step 40/300  epoch 2  loss 0.532  1240 samples/s  accuracy 0.971`."""
+def configure_logging() -> None:
+    """Make the runtime's log lines visible, without overriding any logging configuration of the program."""
+    package_logger = logging.getLogger("disttrain_runtime")
+    if package_logger.level == logging.NOTSET:
+        package_logger.setLevel(logging.INFO)
+    if not package_logger.handlers:
+        package_logger.addHandler(_FallbackHandler())
+
+
+def format_progress(progress: Progress) -> str:
+    """Format a report, as in `step 40/300  epoch 2  loss 0.532  1240 samples/s  accuracy 0.971`."""
     parts = [f"step {progress.step}" + (f"/{progress.total_steps}" if progress.total_steps else "")]
     if progress.epoch is not None:
         parts.append(f"epoch {progress.epoch}")
@@ -119,14 +135,14 @@ def progress_line(progress: Progress) -> str:
         parts.append(f"loss {progress.loss:.4g}")
     if progress.samples_per_second is not None:
         parts.append(f"{progress.samples_per_second:.0f} samples/s")
-    # That one is for whoever asks: it would drown the others.
+    # The traffic metric appears only in the status, because its large value would dominate the line.
     return "  ".join(
         parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT_BYTES_METRIC]
     )
 
 
-def _finite(progress: Progress) -> Progress:
-    """JSON, and so the job's status, has no NaN: such a value is left out."""
+def _drop_non_finite(progress: Progress) -> Progress:
+    """Drop NaN and infinite values, which JSON and therefore the job's status cannot hold."""
     metrics = {name: value for name, value in list(progress.metrics.items())[:MAX_METRICS] if math.isfinite(value)}
     loss = progress.loss if progress.loss is not None and math.isfinite(progress.loss) else None
     best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None

@@ -1,7 +1,7 @@
-"""Which rank holds the others up? Pure, and never a reason to end anybody.
+"""Detects a rank that slows the others down. The result appears in the job's status and never ends a rank.
 
-All ranks take equally long for a step, because all wait for the slowest one. So what is compared is the time that each
-needs for its own part of it: loading, forward, optimizer, without the waiting.
+All ranks take equally long for a step, because all wait for the slowest. So the comparison uses each rank's compute
+time: loading, forward pass and optimizer, without the waiting.
 """
 
 from __future__ import annotations
@@ -13,52 +13,56 @@ from statistics import median
 from disttrain_contract.messages import Straggler
 
 MIN_RANKS = 3
-"""Of two, either may be the odd one."""
-SCORE = 3.5
-"""Robust z-score, (x - median) / (1.4826 * MAD), from which on a value is an outlier (Iglewicz and Hoaglin)."""
+"""With two ranks, either could be the outlier."""
+MIN_Z_SCORE = 3.5
+"""The robust z-score, (x - median) / (1.4826 * MAD), from which a value is an outlier (Iglewicz and Hoaglin)."""
 _MAD_TO_SIGMA = 1.4826
-LEAST_SPREAD = 0.05
-"""Of the median: when all ranks are alike to the microsecond, a per cent more is still nothing."""
-SLOW, WELL = 1.5, 1.25
-"""Times the median: worth a word above the one, worth no more words below the other."""
-PATIENCE = 5
-"""Readings in a row, about a second apart, before anything is said or taken back."""
+MIN_SPREAD = 0.05
+"""The minimum spread as a fraction of the median, so that 1% is no outlier among nearly identical ranks."""
+SLOW_FACTOR, RECOVERED_FACTOR = 1.5, 1.25
+"""Multiples of the median above which a rank is reported, and below which the report is withdrawn."""
+REQUIRED_READINGS = 5
+"""The consecutive readings, about a second apart, that are needed to report a straggler or withdraw the report."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Suspicion:
-    """What is thought after some readings."""
+class StragglerState:
+    """The state of the detector between readings."""
 
-    named: Straggler | None = None
+    straggler: Straggler | None = None
     rank: int = -1
-    """Who was the slowest lately, if by much."""
+    """The rank that was an outlier in the latest readings."""
     readings: int = 0
-    """In a row that speak for a change."""
+    """The number of consecutive readings that favor a change."""
 
 
-def slowest(seconds: Sequence[float]) -> Straggler | None:
-    """An outlier among the ranks' own times per step, if there is one."""
-    if len(seconds) < MIN_RANKS or (middle := median(seconds)) <= 0:
+def find_outlier(seconds: Sequence[float]) -> Straggler | None:
+    """Return the slowest rank if its compute time per step is an outlier."""
+    if len(seconds) < MIN_RANKS or (median_seconds := median(seconds)) <= 0:
         return None
-    sigma = max(_MAD_TO_SIGMA * median(abs(x - middle) for x in seconds), LEAST_SPREAD * middle)
+    sigma = max(_MAD_TO_SIGMA * median(abs(x - median_seconds) for x in seconds), MIN_SPREAD * median_seconds)
     rank = max(range(len(seconds)), key=seconds.__getitem__)
-    factor = seconds[rank] / middle
-    slow = factor >= SLOW and (seconds[rank] - middle) / sigma >= SCORE
+    factor = seconds[rank] / median_seconds
+    slow = factor >= SLOW_FACTOR and (seconds[rank] - median_seconds) / sigma >= MIN_Z_SCORE
     return Straggler(rank=rank, factor=round(factor, 1)) if slow else None
 
 
-def reading(before: Suspicion, seconds: Sequence[float]) -> Suspicion:
-    """One more reading: the times of all ranks, in their order."""
-    if before.named is not None:
-        return _still(before, before.named, seconds)
-    found = slowest(seconds)
-    if found is None:
-        return Suspicion()
-    readings = before.readings + 1 if found.rank == before.rank else 1
-    return Suspicion(named=found) if readings >= PATIENCE else Suspicion(rank=found.rank, readings=readings)
+def update_straggler_state(state: StragglerState, seconds: Sequence[float]) -> StragglerState:
+    """Return the state after one more reading of each rank's compute time per step."""
+    if state.straggler is not None:
+        return _update_reported(state, state.straggler, seconds)
+    outlier = find_outlier(seconds)
+    if outlier is None:
+        return StragglerState()
+    readings = state.readings + 1 if outlier.rank == state.rank else 1
+    return (
+        StragglerState(straggler=outlier)
+        if readings >= REQUIRED_READINGS
+        else StragglerState(rank=outlier.rank, readings=readings)
+    )
 
 
-def _still(before: Suspicion, named: Straggler, seconds: Sequence[float]) -> Suspicion:
-    well = named.rank >= len(seconds) or seconds[named.rank] < WELL * median(seconds)
-    readings = before.readings + 1 if well else 0
-    return Suspicion() if readings >= PATIENCE else Suspicion(named=named, readings=readings)
+def _update_reported(state: StragglerState, straggler: Straggler, seconds: Sequence[float]) -> StragglerState:
+    has_recovered = straggler.rank >= len(seconds) or seconds[straggler.rank] < RECOVERED_FACTOR * median(seconds)
+    readings = state.readings + 1 if has_recovered else 0
+    return StragglerState() if readings >= REQUIRED_READINGS else StragglerState(straggler=straggler, readings=readings)

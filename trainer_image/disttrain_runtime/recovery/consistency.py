@@ -1,7 +1,7 @@
-"""Is the state worth keeping? Finite, and bit by bit the same on every rank.
+"""Checks that the state is finite and bit-identical on all ranks before it is saved or copied.
 
-Replicas start equal and do equal things, so any difference is a fault: of memory, of a processor, or of a program that
-changes parameters behind the strategy's back. Nothing else shows it; the loss goes on falling for a long time.
+Replicas start equal and apply the same updates, so any difference is a fault of memory, of a processor, or of code that
+changes parameters on some ranks only. Nothing else would reveal it, because the loss keeps falling for a long time.
 """
 
 from __future__ import annotations
@@ -17,99 +17,119 @@ from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import DivergedError, NonFiniteError
 
-BEGIN_SECONDS = 1.0
-"""From a start with state until the first look: that was digested on its way here, and training waits."""
-MAX_SHARE = 0.004
-"""Of the time that all checks together may take: below half a percent."""
+FIRST_CHECK_DELAY_SECONDS = 1.0
+"""The delay of the first check after a recovery. The transfer has just verified the state, and training is waiting."""
+MAX_TIME_FRACTION = 0.004
+"""The fraction of the time that periodic checks may take."""
 _PRIME = (1 << 61) - 1
-"""Digests are taken modulo this: their negatives fit 64 bits, too, and each single bit still counts."""
+"""The modulus of digests. Their negatives fit into 64 bits, and every input bit still affects them."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class ConsistencyCheck:
-    """One rank's part. `check` is a collective."""
+    """Runs and schedules the checks of one rank in one process group."""
 
     def __init__(
         self, group: Group, replicated: Callable[[], Sequence[Tensor]], clock: Callable[[], float],
-        held: Callable[[], Sequence[Tensor]] = tuple, *, begins: bool = True,
+        rank_local: Callable[[], Sequence[Tensor]] = tuple, *, check_at_once: bool = True,
     ) -> None:  # fmt: skip
-        """`begins`: nobody has looked at this state yet."""
-        self._group, self._replicated, self._held, self._clock = group, replicated, held, clock
-        self._not_before = -math.inf if begins else clock() + BEGIN_SECONDS
-        self.parameters_changed = False
-        """Whether two looks have differed."""
-        self._digests, self._changed, self._checked = (0, 0), 0, 0
-        """Of what this rank holds; the last step at which it was another on any rank, and the last one at which it was looked at."""
+        """Schedule the first check.
 
-    def due(self, now: float) -> bool:
-        """Rank 0's wish: as often as it costs next to nothing."""
+        Args:
+            group: The process group.
+            replicated: Returns the tensors that must be finite and equal on all ranks.
+            clock: Returns monotonic seconds.
+            rank_local: Returns the tensors that must only be finite.
+            check_at_once: Whether the state has never been checked.
+        """
+        self._group, self._replicated, self._rank_local, self._clock = group, replicated, rank_local, clock
+        self._not_before = -math.inf if check_at_once else clock() + FIRST_CHECK_DELAY_SECONDS
+        self.parameters_changed = False
+        """Whether the parameters differed between any two checks."""
+        self._digests, self._last_changed_step, self._last_checked_step = (0, 0), 0, 0
+        """This rank's digests, the last step at which any rank's had changed, and the step of the last check."""
+
+    def is_due(self, now: float) -> bool:
+        """Return whether rank zero should request a periodic check."""
         return now >= self._not_before
 
     def check(self, step: int) -> None:
-        """Raises on the ranks that must not go on; the others return, and see their group break."""
+        """Check the state after `step`. Collective.
+
+        Raises:
+            NonFiniteError: A tensor on any rank is NaN or infinite.
+            DivergedError: This rank differs from the majority, or there is no majority. Ranks in the majority return
+                normally and then see the group fail.
+        """
         began = self._clock()
-        mine, sound = digest_tensors(self._replicated())
-        part, sound_part = digest_tensors(self._held())
-        sound = sound and sound_part
-        changed = not self._checked or (mine, part) != self._digests
-        self._digests = mine, part
-        largest, negative_smallest, somewhere, anything = self._group.all_reduce_max([mine, -mine, not sound, changed])
-        if somewhere:
+        digest, is_finite = digest_tensors(self._replicated())
+        local_digest, is_local_finite = digest_tensors(self._rank_local())
+        is_finite = is_finite and is_local_finite
+        changed = not self._last_checked_step or (digest, local_digest) != self._digests
+        self._digests = digest, local_digest
+        largest, negative_smallest, any_non_finite, any_changed = self._group.all_reduce_max(
+            [digest, -digest, not is_finite, changed]
+        )
+        if any_non_finite:
             raise NonFiniteError(
-                f"parameters are NaN or infinite after step {step}{' on another rank' if sound else ''}: "
-                f"lower the learning rate, clip gradients, or look at the data of this step"
+                f"parameters are NaN or infinite after step {step}{' on another rank' if is_finite else ''}. "
+                "Lower the learning rate, clip gradients, or inspect the data of this step"
             )
         if largest != -negative_smallest:
-            self._blame(step, mine)
-        self.parameters_changed = self.parameters_changed or bool(anything and self._checked)
-        self._changed, self._checked = step if anything else self._changed, step
+            self._raise_if_in_minority(step, digest)
+        self.parameters_changed = self.parameters_changed or bool(any_changed and self._last_checked_step)
+        self._last_changed_step, self._last_checked_step = step if any_changed else self._last_changed_step, step
         ended = self._clock()
-        self._not_before = ended + (ended - began) / MAX_SHARE
+        self._not_before = ended + (ended - began) / MAX_TIME_FRACTION
 
     @property
     def unchanged_since(self) -> int | None:
-        """The step since which training has changed nothing; None: it does, or it is too early to say."""
-        return self._changed if self._checked - self._changed >= UNCHANGED_STEPS_THRESHOLD else None
+        """The step since which the parameters have not changed, or None if they change or it is too early to tell."""
+        return (
+            self._last_changed_step
+            if self._last_checked_step - self._last_changed_step >= UNCHANGED_STEPS_THRESHOLD
+            else None
+        )
 
-    def _blame(self, step: int, mine: int) -> None:
-        """All ranks are here, because all saw the same two numbers."""
+    def _raise_if_in_minority(self, step: int, digest: int) -> None:
+        """Find the ranks that differ. All ranks get here, because all saw the same minimum and maximum."""
         rank, size = self._group.rank, self._group.world_size
-        digests = self._group.all_gather_int(mine)
-        odd = minority(digests)
-        if odd is None:
+        digests = self._group.all_gather_int(digest)
+        outliers = find_minority(digests)
+        if outliers is None:
             raise DivergedError(
-                f"replicas differ after step {step}, and no majority says which one is right: the group starts from a checkpoint"
+                f"replicas differ after step {step}, and there is no majority, so the group restarts from a checkpoint"
             )
-        if rank in odd:
+        if rank in outliers:
             raise DivergedError(
-                f"the replica of rank {rank} differs from the {size - len(odd)} that agree after step {step}: "
-                f"a fault of memory or processor, or code that changes parameters on one rank only"
+                f"the replica of rank {rank} differs from the {size - len(outliers)} that agree after step {step}. "
+                "The cause is faulty memory or a faulty processor, or code that changes parameters on one rank only"
             )
 
 
 def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
-    """A digest in which every single bit counts, and whether all are finite.
+    """Return a digest that depends on every bit of the tensors, and whether all their values are finite.
 
-    Two sums of each tensor: of its bit patterns as integers, and of its values, which a single NaN or infinity spoils.
-    The second one reads what the first has brought into the cache.
+    Each tensor is summed twice: as integers for the digest, and as floats, where one NaN or infinity spoils the sum.
+    The second pass reads from the cache.
     """
     sums: list[Tensor] = []
     totals: list[Tensor] = []
     for tensor in tensors:
         if tensor.numel():
-            plain = _plain(tensor.detach())
-            sums.append(_sum(plain))
-            if plain.is_floating_point():
-                totals.append(plain.sum(dtype=torch.promote_types(plain.dtype, torch.float32)).double())
+            flat = _flatten_to_real(tensor.detach())
+            sums.append(_sum_bits(flat))
+            if flat.is_floating_point():
+                totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)).double())
     if not sums:
         return 0, True
-    together = torch.stack(sums).tolist()  # one copy from the device, and one more below
-    digest = sum((i + 1) * int(value) for i, value in enumerate(together)) % _PRIME
+    host_sums = torch.stack(sums).tolist()  # One copy from the device for all tensors.
+    digest = sum((i + 1) * int(value) for i, value in enumerate(host_sums)) % _PRIME
     return digest, not totals or bool(torch.isfinite(torch.stack(totals)).all())
 
 
-def minority(digests: Sequence[int]) -> frozenset[int] | None:
-    """Ranks that differ from more than half of all; None when there is no such half."""
+def find_minority(digests: Sequence[int]) -> frozenset[int] | None:
+    """Return the ranks whose digest differs from that of an absolute majority, or None if there is no majority."""
     (common, votes), *_ = Counter(digests).most_common(1)
     if 2 * votes <= len(digests):
         return None
@@ -117,28 +137,28 @@ def minority(digests: Sequence[int]) -> frozenset[int] | None:
 
 
 def require_finite(loss: Tensor, step: int, rank: int) -> None:
-    """Before the gradients are exchanged: then no replica has seen them, and all stay as they were.
+    """Raise `NonFiniteError` if the loss is not finite. Call this before gradients are reduced.
 
-    On a GPU it would make the processor wait in every step. There the parameters are looked at, by the guard, before each
-    save and as often as its cost allows.
+    No replica is then affected. On a GPU this does nothing, because it would synchronize in every step, and
+    `ConsistencyCheck` catches the problem in the parameters instead.
     """
     if loss.device.type == "cpu" and not math.isfinite(value := loss.item()):
         raise NonFiniteError(
-            f"the loss of rank {rank} is {value} in step {step}: lower the learning rate, clip gradients, or look at the data of this step "
-            "(a mean over tokens is no number where all is padding: Task.weight)"
+            f"the loss of rank {rank} is {value} in step {step}. Lower the learning rate, clip gradients, or inspect "
+            "the data of this step. If a batch can consist of padding only, set Task.weight"
         )
 
 
-def _plain(tensor: Tensor) -> Tensor:
-    """One dimension, real numbers."""
+def _flatten_to_real(tensor: Tensor) -> Tensor:
+    """Return the tensor as a one-dimensional tensor of real numbers."""
     flat = tensor.contiguous().view(-1)
     return torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
 
 
-def _sum(flat: Tensor) -> Tensor:
-    """In 64-bit words where the length allows it, else element by element; overflow wraps around and loses no bit.
+def _sum_bits(flat: Tensor) -> Tensor:
+    """Sum the bit patterns, in 64-bit words if the length allows. Overflow wraps around and loses no bit.
 
-    Equal tensors give equal sums wherever they lie in memory: a replica that got its state from another one may differ there.
+    The result does not depend on alignment, which can differ on a rank that received its state from a peer.
     """
     size = flat.element_size()
     words = flat.view(_INTEGERS[size])

@@ -1,9 +1,11 @@
-"""What the agent tells its rank while that is training: to which incarnation it belongs now, and its place in it.
+"""The rank's end of the channel on which its agent sends `Reconfigure` messages.
 
-A thread listens, because the rank's own thread may be waiting inside a collective for a peer that will never answer.
-It does one thing: it notes the newest order and, as long as the rank has not come out by itself, looks again and again whether it may cut the
-connections of the group that is over, so that the wait ends. At once only where a peer is gone: a group that is whole ends its step,
-or its last save, and comes out by itself. Not once: a connection may just be in the making.
+A message names a newer incarnation and, once that is known, the rank's environment in it. Only the newest one counts.
+
+A thread listens, because the main thread may be blocked in a collective with a peer that will never answer. After a
+message it keeps calling back into `RankRuntime`, which decides whether to abort the old group. That happens at once
+only if a peer is gone: an intact group completes its step or its last checkpoint and leaves on its own. One attempt
+would not be enough, because a connection may just be opening.
 """
 
 from __future__ import annotations
@@ -12,101 +14,101 @@ import os
 import select
 import stat
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from disttrain_contract.messages import Reconfigure, decode_reconfigure
 
-_AGAIN_SECONDS = 0.125
-"""From a newer order to the first call of `on_newer`, and between two calls."""
-_SOON_SECONDS, _SOON_LOOKS = 0.005, 25
-"""Before that, for `is_out`: the order outruns the end of a dead rank's connections by tens of milliseconds."""
-_LOOK_SECONDS = 0.05
-"""How often a waiting rank looks whether it was told to stop: the signal's handler only sets a flag."""
+_SLOW_POLL_SECONDS = 0.125
+_FAST_POLL_SECONDS, _FAST_POLLS = 0.005, 25
+"""A message can arrive tens of milliseconds before the sockets of a dead rank close."""
+_STOP_POLL_SECONDS = 0.05
+"""How often a waiting rank checks for SIGTERM, whose handler only sets a flag."""
 
 
-class Orders:
-    """The rank's end. Orders are levels: only the newest counts."""
+class ControlChannel:
+    """Receives the agent's messages in a background thread."""
 
-    def __init__(self, fd: int, on_newer: Callable[[], None], is_out: Callable[[], bool]) -> None:
-        """`on_newer` is called on the listening thread, from time to time after a newer order; right behind it `is_out`, often, until it
-        says yes. Not before `listen`: an order may lie there already, and whoever is called must be ready for it."""
-        self._on_newer, self._is_out = on_newer, is_out
+    def __init__(self, fd: int, abort_if_idle: Callable[[], None], abort_if_peer_lost: Callable[[], bool]) -> None:
+        """Prepare the thread without starting it, because a message may already be waiting.
+
+        Args:
+            fd: The socket to the agent.
+            abort_if_idle: Called periodically on the thread after the first message.
+            abort_if_peer_lost: Called rapidly on the thread right after each message, until it returns True.
+        """
+        self._abort_if_idle, self._abort_if_peer_lost = abort_if_idle, abort_if_peer_lost
         self._changed = threading.Condition()
-        self._newest: Reconfigure | None = None
-        self._closed = False
-        self._thread = threading.Thread(target=self._listen, args=(fd,), name="orders", daemon=True)
+        self._latest: Reconfigure | None = None
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._listen, args=(fd,), name="control", daemon=True)
 
-    def listen(self) -> None:
-        """From now on."""
+    def start(self) -> None:
+        """Start listening."""
         self._thread.start()
 
-    def newer_than(self, incarnation: int) -> bool:
-        """Whether the group of this incarnation is over."""
-        return self._newest is not None and self._newest.incarnation > incarnation
+    def has_newer_than(self, incarnation: int) -> bool:
+        """Return whether a newer incarnation than this one was announced."""
+        return self._latest is not None and self._latest.incarnation > incarnation
 
-    def wait(self, incarnation: int, stopped: Callable[[], bool]) -> Reconfigure | None:
-        """The order that gives a place in a newer incarnation. None: told to stop, or the agent is gone."""
+    def wait_for_environment(self, incarnation: int, is_cancelled: Callable[[], bool]) -> Mapping[str, str] | None:
+        """Wait for this rank's environment in a newer incarnation. Return None if cancelled or the agent is gone."""
         with self._changed:
-            while not stopped():
-                if self.newer_than(incarnation) and self._newest is not None and self._newest.environment is not None:
-                    return self._newest
-                if self._closed:
+            while not is_cancelled():
+                latest = self._latest
+                if latest is not None and latest.incarnation > incarnation and latest.environment is not None:
+                    return latest.environment
+                if self._is_closed:
                     return None
-                self._changed.wait(_LOOK_SECONDS)
+                self._changed.wait(_STOP_POLL_SECONDS)
         return None
 
     def _listen(self, fd: int) -> None:
-        rest = b""
-        while data := self._next(fd):
-            *lines, rest = (rest + data).split(b"\n")
+        partial_line = b""
+        while data := self._poll_and_read(fd):
+            *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
-                self._hear(line)
+                self._handle_line(line)
         with self._changed:
-            self._closed = True
+            self._is_closed = True
             self._changed.notify_all()
 
-    def _next(self, fd: int) -> bytes:
-        """What is said next; empty at the end. Until the first order there is nothing to repeat."""
-        if self._newest is not None:
-            for _ in range(_SOON_LOOKS):
-                if self._is_out() or not _is_silent(fd, _SOON_SECONDS):
+    def _poll_and_read(self, fd: int) -> bytes:
+        """Run the callbacks until data arrives, and return it. The result is empty at the end of the stream."""
+        if self._latest is not None:
+            for _ in range(_FAST_POLLS):
+                if self._abort_if_peer_lost() or _wait_until_readable(fd, _FAST_POLL_SECONDS):
                     break
             else:
-                self._on_newer()
-            while _is_silent(fd, _AGAIN_SECONDS):
-                self._on_newer()
-        return _read(fd)
-
-    def _hear(self, line: bytes) -> None:
+                self._abort_if_idle()
+            while not _wait_until_readable(fd, _SLOW_POLL_SECONDS):
+                self._abort_if_idle()
         try:
-            order = decode_reconfigure(line)
-        except ValueError:  # of a newer agent: the next one may be for us
+            return os.read(fd, 64 * 1024)
+        except OSError:
+            return b""
+
+    def _handle_line(self, line: bytes) -> None:
+        try:
+            message = decode_reconfigure(line)
+        except ValueError:  # A newer agent may send messages that this version does not know.
             return
         with self._changed:
-            newest = self._newest
-            if newest is not None and (order.incarnation, order.environment is not None) <= (
-                newest.incarnation, newest.environment is not None
-            ):  # fmt: skip
-                return
-            self._newest = order
-            self._changed.notify_all()
+            if self._latest is None or _sort_key(message) > _sort_key(self._latest):
+                self._latest = message
+                self._changed.notify_all()
 
 
-def can_hear(fd: int | None) -> bool:
-    """An agent gives its ranks a socket. A pipe is somebody else's, who only listens."""
-    return fd is not None and stat.S_ISSOCK(os.fstat(fd).st_mode)
+def is_control_socket(fd: int) -> bool:
+    """Return whether `fd` can carry messages to the rank. An agent passes a socket, other launchers pass a pipe."""
+    return stat.S_ISSOCK(os.fstat(fd).st_mode)
 
 
-def _is_silent(fd: int, seconds: float) -> bool:
-    """Nothing has come for a while. Where nothing can come any more, reading says so."""
+def _sort_key(message: Reconfigure) -> tuple[int, bool]:
+    return message.incarnation, message.environment is not None
+
+
+def _wait_until_readable(fd: int, seconds: float) -> bool:
     try:
-        return not select.select([fd], [], [], seconds)[0]
-    except OSError:
-        return False
-
-
-def _read(fd: int) -> bytes:
-    try:
-        return os.read(fd, 64 * 1024)
-    except OSError:
-        return b""
+        return bool(select.select([fd], [], [], seconds)[0])
+    except OSError:  # The descriptor is closed, and reading will report that.
+        return True

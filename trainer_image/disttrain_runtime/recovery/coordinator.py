@@ -1,59 +1,118 @@
-"""What all ranks do at a meeting: the largest of what each of them wishes, in one small exchange.
+"""How the ranks agree on what to do at a sync point: one small all-reduce that takes the maximum of their flags.
 
-On a link with a long round trip such an exchange takes as long as that of the gradients. So where steps are short it is begun before
-the step whose end it is about, and rides beside it. What a rank learns during that step is then heard one step later: a
-matter of seconds, which is why steps that take long ask behind the step.
+Two things keep this exchange cheap. On a link with a long round trip it takes as long as the gradient all-reduce, so
+for short steps it is started before the step and overlaps with it. A request that arrives during that step is then
+seen one step later, which is why long steps exchange their flags afterwards.
 
-Also a small exchange costs: it wakes threads, half a millisecond in all on two busy cores. So where steps take milliseconds most of
-them ask nothing. What goes by the number of steps does not wait for that: it is known ahead.
+Even a small exchange wakes threads and costs about half a millisecond on two busy cores, so most steps that take only
+milliseconds skip it. Work that is scheduled by step count is known in advance and is never delayed by that.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
-EARLY_SECONDS = 2.0
-"""Steps up to this long are asked about before they are made: a stop costs two of them, well within any grace period. What the step
-itself takes counts, not the wait for the answer behind it: asking beside it is to save just that."""
+from disttrain_runtime.distributed.group import Group
 
-
-PARTITION_SECONDS = 0.25
-"""Ranks ask each other about so often, if steps go on as the last one went: what a stop, a save by the clock, a report may wait."""
+MAX_OVERLAP_STEP_SECONDS = 2.0
+"""The longest step that the exchange overlaps with. A stop then takes two steps, well within any grace period."""
+EXCHANGE_INTERVAL_SECONDS = 0.25
+"""The target interval between exchanges, and thus the delay of a stop, a time-based checkpoint or a report."""
 MAX_SKIPPED_STEPS = 7
-"""Steps in a row. An exchange for every eight costs little, and if steps should get slow all at once, a stop waits for seven of them."""
-
-
-def silent_steps(step_seconds: float, *until_due: int | None) -> int:
-    """How many steps nobody asks. `until_due`: so many steps from now something happens that goes by their number."""
-    fit = int(PARTITION_SECONDS / step_seconds) - 1 if step_seconds > 0 else MAX_SKIPPED_STEPS
-    return max(0, min(fit, MAX_SKIPPED_STEPS, *(steps - 1 for steps in until_due if steps is not None)))
+"""The most consecutive steps without an exchange. It bounds the delay of a stop if steps suddenly become slow."""
 
 
 @dataclass(frozen=True, slots=True)
 class ControlFlags:
-    """One rank's, or what was agreed. Most are rank 0's alone: the clock that counts is its own."""
+    """What one rank requests for a sync point, or what all agreed on. Rank zero sets all but `stop` and `writing`.
+
+    Attributes:
+        stop: One more than the rank that was asked to stop, or 0.
+        skip: How many of the following steps have no exchange.
+        save: Save a checkpoint.
+        report: Report progress.
+        check: Check that the replicas are equal and finite.
+        copy: Copy each shard to its buddy.
+        overlap: Start the next exchange before its step.
+        writing: Some rank is still writing its shard of a checkpoint.
+    """
 
     stop: int = 0
-    """One more than the rank that was told to."""
-    silent: int = 0
-    """So many steps behind this one nobody asks."""
+    skip: int = 0
     save: bool = False
     report: bool = False
     check: bool = False
-    """That replicas are equal and finite."""
     copy: bool = False
-    """A part of a split model, to a buddy."""
-    early: bool = False
-    """The next exchange is to be begun before its step."""
+    overlap: bool = False
     writing: bool = False
-    """Any rank's: its part of a checkpoint is not on the disk yet."""
 
-    def row(self) -> list[int]:
-        """As numbers, of which the largest counts."""
-        return [int(getattr(self, wish)) for wish in self.__slots__]  # a twelfth of what dataclasses.astuple takes
+    def to_ints(self) -> list[int]:
+        """Return the flags in the form that is all-reduced."""
+        return [int(getattr(self, name)) for name in self.__slots__]  # 12 times as fast as dataclasses.astuple
 
     @classmethod
-    def read(cls, row: list[int]) -> ControlFlags:
-        """The inverse."""
-        stop, silent, *others = row
-        return cls(stop, silent, *map(bool, others))
+    def from_ints(cls, values: list[int]) -> ControlFlags:
+        """Invert `to_ints`."""
+        stop, skip, *others = values
+        return cls(stop, skip, *map(bool, others))
+
+
+class Coordinator:
+    """Schedules and runs the exchanges of one rank.
+
+    Attributes:
+        step_seconds: The duration of the last step, without the wait for the exchange that overlapping would hide.
+        overlaps_step: Whether the ranks agreed to start the next exchange before its step.
+    """
+
+    def __init__(self) -> None:
+        self.step_seconds = 0.0
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget what was agreed in the previous process group."""
+        self.overlaps_step = False
+        self._next_step = 0
+        self._pending: Callable[[], list[int]] | None = None
+
+    def discard(self) -> None:
+        """Drop the result of an exchange whose step turned out to have no sync point."""
+        self._pending = None
+
+    @property
+    def is_started(self) -> bool:
+        """Whether an exchange was started and not yet finished."""
+        return self._pending is not None
+
+    def is_due(self, step: int) -> bool:
+        """Return whether the sync point after `step` has an exchange."""
+        return step >= self._next_step
+
+    def should_overlap(self) -> bool:
+        """Return rank zero's value for `ControlFlags.overlap`."""
+        return self.step_seconds <= MAX_OVERLAP_STEP_SECONDS
+
+    def steps_to_skip(self, *steps_until_due: int | None) -> int:
+        """Return rank zero's value for `ControlFlags.skip`, given the distance to each step-based event."""
+        seconds = self.step_seconds
+        by_time = int(EXCHANGE_INTERVAL_SECONDS / seconds) - 1 if seconds > 0 else MAX_SKIPPED_STEPS
+        return max(0, min(by_time, MAX_SKIPPED_STEPS, *(steps - 1 for steps in steps_until_due if steps is not None)))
+
+    def start(self, group: Group, flags: ControlFlags) -> None:
+        """Start an exchange with this rank's flags. Collective."""
+        self._pending = group.all_reduce_max_async(flags.to_ints())
+
+    def wait(self) -> None:
+        """Block until all ranks have started the exchange, and keep the result for `finish`."""
+        assert self._pending is not None, "no exchange was started"
+        values = self._pending()
+        self._pending = lambda: values
+
+    def finish(self, step: int) -> ControlFlags:
+        """Return the agreed flags for the sync point after `step`, and schedule the next exchange."""
+        assert self._pending is not None, "no exchange was started"
+        pending, self._pending = self._pending, None
+        flags = ControlFlags.from_ints(pending())
+        self.overlaps_step, self._next_step = flags.overlap, step + 1 + flags.skip
+        return flags

@@ -1,1 +1,1 @@
-"""The training loop that runs a Task."""
+"""The built-in training loop for a `Task`: data order, evaluation and the link between strategy and recovery."""

@@ -1,7 +1,7 @@
-"""Batches for one rank: the samples of its shares, in order, fetched here or ahead in loader processes.
+"""Loads the batches of a `Task` for one rank, in the training process or ahead of time in loader processes.
 
-A share is fetched under generators seeded from (seed, step, rank), so augmentation draws the same numbers whether it
-runs in this process, in a loader process, or again after a recovery.
+Each batch is loaded with the global generators seeded from (seed, step, rank). Augmentation therefore draws the same
+numbers in this process, in a loader process and after a recovery.
 """
 
 from __future__ import annotations
@@ -23,140 +23,149 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
-_Fetched = tuple[BatchSlice, Any, Any, Tensor | None]
+_LoadedBatch = tuple[BatchSlice, Any, Any, Tensor | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What a strategy trains on."""
+    """One rank's collated samples for one step, on its device."""
 
     share: BatchSlice
     inputs: Any
     targets: Any
     weights: Tensor | None = None
-    """What each sample counts in the mean loss, if the task says so. On the CPU, whatever the device: nobody waits for a GPU to count."""
+    """The weight of each sample in the mean loss, of shape (samples,), if the task defines one.
+
+    It stays on the CPU, so that summing it never waits for a GPU.
+    """
 
     @property
     def loss_weight(self) -> float:
-        """What this rank's mean loss averages over: samples, or what the task says. 0: it does not count."""
+        """The number of samples, or the sum of their weights, that this rank's mean loss averages over."""
         return self.share.num_samples if self.weights is None else float(self.weights.sum())
 
     @property
     def empty(self) -> bool:
-        """There is nothing that the task's loss could average over."""
+        """Whether all weights are zero, so that the task's mean loss is undefined."""
         return self.weights is not None and not self.loss_weight
 
 
 def training_batches(
-    task: Task, order: SampleOrder, shares: Iterable[BatchSlice], device: torch.device
+    task: Task, order: SampleOrder, slices: Iterable[BatchSlice], device: torch.device
 ) -> Iterator[Batch]:
-    """This rank's batch of each step."""
-    return batches(_Fetch(task.train_data, task, order.seed), shares, task.num_loader_workers, device)
+    """Yield the training batch for each slice."""
+    return _load_batches(_BatchDataset(task.train_data, task, order.seed), slices, task.num_loader_workers, device)
 
 
-def evaluation_batches(task: Task, shares: Iterable[BatchSlice], device: torch.device) -> Iterator[Batch]:
-    """Evaluation data; its seed is fixed, because a measurement must not depend on the run's seed."""
-    return batches(_Fetch(task.eval_data, task, 0), shares, task.num_loader_workers, device)
+def evaluation_batches(task: Task, slices: Iterable[BatchSlice], device: torch.device) -> Iterator[Batch]:
+    """Yield the evaluation batch for each slice. The seed is fixed, so that metrics do not depend on the run's seed."""
+    return _load_batches(_BatchDataset(task.eval_data, task, 0), slices, task.num_loader_workers, device)
 
 
-def batches(fetch: _Fetch, shares: Iterable[BatchSlice], loader_workers: int, device: torch.device) -> Iterator[Batch]:
-    """Fetch share by share, in order, and move each to the device."""
-    fetched: Iterable[_Fetched] = map(fetch.__getitem__, shares)
+def _load_batches(
+    dataset: _BatchDataset, slices: Iterable[BatchSlice], loader_workers: int, device: torch.device
+) -> Iterator[Batch]:
+    """Load the slices in order and move each batch to the device."""
+    loader: Iterable[_LoadedBatch] = map(dataset.__getitem__, slices)
     if loader_workers:
-        # batch_size=None: a share is one item. A generator of its own: the loader must not draw from the model's.
-        # fork: ready in milliseconds, and the dataset need not be pickled; a fresh interpreter would import torch anew.
-        fetched = DataLoader(
-            fetch, batch_size=None, sampler=shares, num_workers=loader_workers, collate_fn=_as_it_is,
+        # batch_size=None makes each slice one item. The loader has its own generator, so that it does not draw from the
+        # model's. Forked workers start in milliseconds and need neither a picklable dataset nor another import of
+        # torch.
+        loader = DataLoader(
+            dataset, batch_size=None, sampler=slices, num_workers=loader_workers, collate_fn=_identity,
             generator=torch.Generator(), multiprocessing_context="fork", pin_memory=device.type == "cuda",
         )  # fmt: skip
-    for share, inputs, targets, weights in _read(fetched, loader_workers):
+    for share, inputs, targets, weights in _iterate_loader(loader, loader_workers):
         yield Batch(share, to_device(inputs, device), to_device(targets, device), weights)
 
 
-def _read(fetched: Iterable[_Fetched], loader_workers: int) -> Iterator[_Fetched]:
-    """torch looks for a dead loader when it cannot read from one, but takes one that is just dying for alive. What a data set itself
-    raises in a loader says in which one it was caught."""
+def _iterate_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iterator[_LoadedBatch]:
+    """Iterate over the loader, and recognize a worker process that dies in the middle of a batch.
+
+    torch checks for dead workers when a read fails, but takes one that is still dying for alive. Errors that the
+    dataset itself raises in a worker start with "Caught".
+    """
     try:
-        yield from _begun(fetched, loader_workers)
+        yield from _start_loader(loader, loader_workers)
     except (ConnectionError, EOFError) as error:
         if loader_workers and not str(error).startswith("Caught "):
             raise LoaderGoneError(
-                "a loader process was killed, perhaps for memory: it ended in the middle of a batch"
+                "a loader process was killed in the middle of a batch, possibly because it ran out of memory"
             ) from error
         raise
 
 
-def _begun(fetched: Iterable[_Fetched], loader_workers: int) -> Iterator[_Fetched]:
-    """Loader processes get their locks and queues here; those live in shared memory."""
+def _start_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iterator[_LoadedBatch]:
+    """Start the loader, whose locks and queues need shared memory."""
     try:
-        return iter(fetched)
+        return iter(loader)
     except OSError as error:
         if loader_workers and error.errno == errno.ENOSPC:
             raise SharedMemoryError(
-                "/dev/shm has no room for the loader processes: raise spec.sharedMemory, or lower num_loader_workers"
+                "/dev/shm has no room for the loader processes. Raise spec.sharedMemory, or lower num_loader_workers"
             ) from error
         raise
 
 
-class _Fetch(Dataset[Any]):
-    """A dataset whose index is a share and whose item is a collated batch."""
+class _BatchDataset(Dataset[Any]):
+    """A dataset whose index is a `BatchSlice` and whose item is a collated batch."""
 
     def __init__(self, data: Any, task: Task, seed: int) -> None:
         self.data, self.seed = data, seed
         self.collate, self.weight = task.collate or default_collate, task.weight
 
     @override
-    def __getitem__(self, share: BatchSlice) -> _Fetched:
+    def __getitem__(self, share: BatchSlice) -> _LoadedBatch:
         try:
-            return self._fetched(share)
-        except StopIteration as error:  # whoever iterates over batches would take it for the end of training
+            return self._load(share)
+        except StopIteration as error:  # The training loop would take it for the end of the data.
             raise RuntimeError(
-                "a data set raised StopIteration, as a stream does that is used up: data[i] must give sample i whenever it is asked"
+                "the dataset raised StopIteration, like an exhausted stream. data[i] must return sample i every time"
             ) from error
 
-    def _fetched(self, share: BatchSlice) -> _Fetched:
-        batch = self._collated(share)
+    def _load(self, share: BatchSlice) -> _LoadedBatch:
+        batch = self._collate(share)
         if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-            got = (
+            description = (
                 f"{type(batch).__name__} of {len(batch)}" if isinstance(batch, (tuple, list)) else type(batch).__name__
             )
             raise TaskError(
-                f"Task: a collated batch must be a pair (inputs, targets), got {got}; a dict of a tokenizer is the inputs, and weights of tokens "
-                "belong to the targets, where Task.weight finds them"
+                f"Task: a collated batch must be a pair (inputs, targets), got {description}. Return a tokenizer's dict as the "
+                "inputs, and put token weights into the targets, where Task.weight can read them"
             )
-        weights = _weights(self.weight(batch[1]), share) if self.weight is not None else None
+        weights = _to_sample_weights(self.weight(batch[1]), share) if self.weight is not None else None
         return share, batch[0], batch[1], weights
 
-    def _collated(self, share: BatchSlice) -> Any:
-        """In one go where the data set can: as torch's DataLoader asks it, or as rows of tensors."""
+    def _collate(self, share: BatchSlice) -> Any:
+        """Load and collate the samples, with one call if the dataset has `__getitems__` or is a TensorDataset."""
         indices = list(share.indices)
-        here = get_worker_info() is None  # a loader collates into shared memory, and can say so when that is full
-        as_rows = here and type(self.data) is TensorDataset and self.collate is default_collate
-        if not as_rows or self.weight is not None:  # else none of the task's code runs, and nothing is drawn
+        is_main_process = get_worker_info() is None  # Workers must collate into shared memory.
+        can_index_directly = is_main_process and type(self.data) is TensorDataset and self.collate is default_collate
+        if not can_index_directly or self.weight is not None:  # Otherwise no user code runs, so nothing needs a seed.
             reseed(self.seed, RngStream.DATA, share.step, share.rank)
-        if as_rows:
+        if can_index_directly:
             rows = torch.tensor(indices)
             return [tensor.index_select(0, rows.to(tensor.device)).contiguous() for tensor in self.data.tensors]
-        at_once = getattr(self.data, "__getitems__", None)
-        return self.collate(at_once(indices) if at_once else [self.data[i] for i in indices])
+        get_items = getattr(self.data, "__getitems__", None)
+        return self.collate(get_items(indices) if get_items else [self.data[i] for i in indices])
 
 
-def _weights(found: Any, share: BatchSlice) -> Tensor:
-    """Of each sample, in double precision; a stand-in's are zero. Raises TaskError for what is no weight."""
-    values = torch.as_tensor(found).double()
+def _to_sample_weights(result: Any, share: BatchSlice) -> Tensor:
+    """Validate the result of `Task.weight` and return float64 weights of shape (samples,). Padding gets zeros."""
+    values = torch.as_tensor(result).double()
     if not bool((values.isfinite() & (values >= 0)).all()):
-        raise TaskError("Task: weight must give finite numbers of at least 0, one for each sample or token")
+        raise TaskError("Task: weight must return finite numbers of at least 0, one for each sample or token")
     per_sample = values.flatten(1).sum(1) if values.dim() > 1 else values
     return per_sample if share.num_samples else torch.zeros_like(per_sample)
 
 
 def to_device(value: Any, device: torch.device) -> Any:
-    """Tensors, however nested, on the device."""
+    """Move all tensors in a nested value to the device."""
     if isinstance(value, Tensor):
         return value.to(device, non_blocking=True)
     if isinstance(value, Mapping):
         return replace_items(value, {k: to_device(v, device) for k, v in value.items()})
-    if isinstance(value, PackedSequence):  # a part of it stays on the CPU
+    if isinstance(value, PackedSequence):  # Its batch sizes must stay on the CPU.
         return value.to(device, non_blocking=True)  # type: ignore[arg-type]
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return type(value)(*(to_device(v, device) for v in value))
@@ -166,13 +175,13 @@ def to_device(value: Any, device: torch.device) -> Any:
 
 
 def replace_items(value: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[Any, Any]:
-    """The same kind of mapping: what a tokenizer gives is no dict, and a task may ask it for more than a dict knows."""
+    """Return a mapping of the same type with new values. A tokenizer's output, for example, is more than a dict."""
     if type(value) is dict or not isinstance(value, MutableMapping):
         return items
-    found = copy(value)
-    found.update(items)
-    return found
+    result = copy(value)
+    result.update(items)
+    return result
 
 
-def _as_it_is(item: Any) -> Any:
+def _identity(item: Any) -> Any:
     return item

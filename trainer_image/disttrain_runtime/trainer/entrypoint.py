@@ -1,4 +1,8 @@
-"""From `package.module:build` and the job's arguments to a checked task. Every mistake is named with its remedy."""
+"""Builds a `Task` from `spec.entrypoint` and `spec.args`.
+
+The entrypoint is a function whose typed parameters define the job's command-line arguments. Mistakes that only the user
+can fix become an `EntrypointError`, so that the job fails once instead of restarting.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 
-import docstring_parser  # noqa: F401  jsonargparse does it for the first builder; here it is done before a rank is forked
+import docstring_parser  # noqa: F401 - jsonargparse imports it lazily, and the fork server should preload it
 import jsonargparse
 
 from disttrain_contract.failures import FailureClass
@@ -22,7 +26,7 @@ Builder = Callable[..., Task]
 
 
 def build_task(entrypoint: str, arguments: Sequence[str]) -> Task:
-    """Import, parse, build, check."""
+    """Import the entrypoint, call it with the parsed arguments and return its task."""
     builder = load_builder(entrypoint)
     keywords = parse_arguments(entrypoint, builder, arguments)
     task = builder(**keywords)
@@ -35,57 +39,59 @@ def build_task(entrypoint: str, arguments: Sequence[str]) -> Task:
 
 
 def load_builder(entrypoint: str) -> Builder:
-    """The function that the entry point names."""
+    """Import and return the function that `package.module:function` names."""
     module_name, separator, attribute = entrypoint.partition(":")
     if not (module_name and separator and attribute):
         raise EntrypointError(f"entrypoint {entrypoint!r} must read `package.module:function`")
     try:
-        found: Any = importlib.import_module(module_name)
+        target: Any = importlib.import_module(module_name)
         for name in attribute.split("."):
-            found = getattr(found, name)
+            target = getattr(target, name)
     except ModuleNotFoundError as error:
-        raise EntrypointError(_not_found(entrypoint, module_name, error)) from None
+        raise EntrypointError(_describe_missing_module(entrypoint, module_name, error)) from None
     except AttributeError as error:
-        raise EntrypointError(f"entrypoint {entrypoint!r}: {error}; {_offer(module_name)}") from None
-    except Exception as error:  # whatever a module raises while it is imported
+        raise EntrypointError(f"entrypoint {entrypoint!r}: {error}; {_list_functions(module_name)}") from None
+    except Exception as error:  # Importing runs arbitrary code.
         if classify_failure(error).failure_class is not FailureClass.CODE:
-            raise  # a hub that is away, a disk, memory: nothing that the job must change
-        raise EntrypointError(f"entrypoint {entrypoint!r}: importing {module_name} raised {_line(error)}") from error
-    if not callable(found):
+            raise  # An outage or a lack of disk or memory may pass, so the job can be retried.
         raise EntrypointError(
-            f"entrypoint {entrypoint!r} is a {type(found).__name__}; it must be a function that returns a Task"
+            f"entrypoint {entrypoint!r}: importing {module_name} raised {_describe_error(error)}"
+        ) from error
+    if not callable(target):
+        raise EntrypointError(
+            f"entrypoint {entrypoint!r} is a {type(target).__name__}; it must be a function that returns a Task"
         )
-    builder: Builder = found
+    builder: Builder = target
     return builder
 
 
 def parse_arguments(entrypoint: str, builder: Builder, arguments: Sequence[str]) -> dict[str, Any]:
-    """The job's arguments, by the types of the builder's signature."""
+    """Parse the job's arguments into keyword arguments, using the types in the builder's signature."""
     parser = jsonargparse.ArgumentParser(prog=entrypoint, exit_on_error=False, description=inspect.getdoc(builder))
-    said = io.StringIO()
+    output = io.StringIO()
     try:
         parser.add_function_arguments(builder, fail_untyped=True, sub_configs=True)
-        with redirect_stdout(said), redirect_stderr(said):
-            parsed = parser.parse_args([_underscored(a) for a in arguments])
-        ready: dict[str, Any] = parser.instantiate(parsed).as_dict()
+        with redirect_stdout(output), redirect_stderr(output):
+            parsed = parser.parse_args([_normalize_option(a) for a in arguments])
+        keywords: dict[str, Any] = parser.instantiate(parsed).as_dict()
     except SystemExit:
-        sys.stdout.write(said.getvalue())
+        sys.stdout.write(output.getvalue())
         raise EntrypointError(f"entrypoint {entrypoint!r}: --help was asked for, so nothing was trained") from None
     except (jsonargparse.ArgumentError, ValueError, TypeError) as error:
-        expects = " ".join(parser.format_usage().split())
+        usage = " ".join(parser.format_usage().split())
         raise EntrypointError(
-            f"entrypoint {entrypoint!r}: bad arguments: {' '.join(str(error).split())} ({expects})"
+            f"entrypoint {entrypoint!r}: bad arguments: {' '.join(str(error).split())} ({usage})"
         ) from None
-    return ready
+    return keywords
 
 
-def _underscored(argument: str) -> str:
-    """`--batch-size=8` is as good as `--batch_size=8`."""
+def _normalize_option(argument: str) -> str:
+    """Accept `--batch-size=8` for `--batch_size=8`."""
     name, equals, value = argument.partition("=")
     return name.replace("-", "_").replace("__", "--", 1) + equals + value if name.startswith("--") else argument
 
 
-def _not_found(entrypoint: str, module_name: str, error: ModuleNotFoundError) -> str:
+def _describe_missing_module(entrypoint: str, module_name: str, error: ModuleNotFoundError) -> str:
     missing = error.name or module_name
     if module_name == missing or module_name.startswith(missing + "."):
         return (
@@ -95,11 +101,11 @@ def _not_found(entrypoint: str, module_name: str, error: ModuleNotFoundError) ->
     return f"entrypoint {entrypoint!r}: {module_name} needs module {missing!r}, which is not installed in the image"
 
 
-def _offer(module_name: str) -> str:
+def _list_functions(module_name: str) -> str:
     module = importlib.import_module(module_name)
     functions = [n for n, v in vars(module).items() if inspect.isfunction(v) and v.__module__ == module.__name__]
     return f"functions in it: {', '.join(functions) or 'none'}"
 
 
-def _line(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {str(error).strip()}"

@@ -1,4 +1,8 @@
-"""Evaluation over all ranks, exact: every sample counts once, sums and counts are added up, and only then divided."""
+"""Evaluates a `Task` over all ranks, for `TaskHooks`.
+
+The result is exact for any number of ranks: every sample counts once, and sums and counts are reduced before they are
+divided.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,16 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
 from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict, zero_loss
 from disttrain_runtime.trainer.data import Batch, evaluation_batches
-from disttrain_runtime.trainer.sampler import BatchSlice, evaluation_shares
+from disttrain_runtime.trainer.sampler import BatchSlice, evaluation_slices
 
 
 def check_metric(task: Task, metric: str | None) -> None:
-    """Raises TaskError when a job asks for a metric that its task does not have."""
+    """Raise `TaskError` if the job selects an evaluation metric that the task does not have."""
     if metric is None:
         return
     if task.eval_data is None:
         raise TaskError(
-            f"Task: evaluation.metric is {metric!r}, but eval_data is missing: there is nothing to measure it on"
+            f"Task: evaluation.metric is {metric!r}, but eval_data is missing. Add it, or remove evaluation.metric"
         )
     if metric not in (names := [LOSS, *task.metrics]):
         raise TaskError(f"Task: evaluation.metric is {metric!r}, but the task has {', '.join(names)}")
@@ -44,27 +48,34 @@ def evaluate(
     group: Group,
     dp_info: DataParallelInfo,
     enter: Callable[[Phase], None],
-    parts: int = 1,
-    forward: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    microbatches: int = 1,
+    autocast: Callable[[], AbstractContextManager[Any]] = nullcontext,
 ) -> dict[str, float]:
-    """The task's metrics and its mean loss on the evaluation data. A collective. `enter` hears of every batch.
+    """Return the task's metrics and its mean loss on the evaluation data. Collective.
 
-    `parts`: into so many training cuts a batch, as there is no room for more. `forward`: around each pass, as in training.
+    Args:
+        task: Provides the data, the loss and the metrics.
+        model: The model to evaluate. Its training modes are restored afterwards.
+        group: The process group.
+        dp_info: Determines this rank's samples and whether it counts its outputs.
+        enter: Called with the heartbeat phase before each batch.
+        microbatches: Into how many pieces training splits a batch. Evaluation uses the same size to fit into memory.
+        autocast: Returns the precision context for a forward pass.
     """
     sums: dict[str, Tensor] = {}
-    modes = [(module, module.training) for module in model.modules()]  # a task may have frozen some
+    modes = [(module, module.training) for module in model.modules()]  # The task may have frozen some modules.
     was_training = model.training
     model.eval()
-    enter(Phase.EVALUATING)  # the first samples may take their time
+    enter(Phase.EVALUATING)  # Loading the first samples may be slow.
     try:
         with torch.no_grad():
-            for batch in _batches(task, group, dp_info, parts):
+            for batch in _iterate_batches(task, group, dp_info, microbatches):
                 enter(Phase.EVALUATING)
                 reseed(0, RngStream.MODEL, batch.share.step, dp_info.rng_rank)
-                with forward():
+                with autocast():
                     outputs = call_model(model, batch.inputs)
                     if torch.is_autocast_enabled(group.device.type):
-                        outputs = _wide(outputs)  # losses and metrics are not rounded
+                        outputs = _to_float32(outputs)  # Losses and metrics use full precision.
                 if dp_info.owns_loss and batch.share.num_samples:
                     for name, row in _measure(task, outputs, batch):
                         _require_length(name, len(row), len(sums.setdefault(name, torch.zeros_like(row))))
@@ -74,38 +85,41 @@ def evaluate(
         for module, mode in modes:
             module.training = mode
     enter(Phase.REPORTING)
-    return dict(_values(task, sums, group))
+    return dict(_reduce_metrics(task, sums, group))
 
 
-def try_out(task: Task, strategy: Strategy, config: WorkerConfig) -> None:
-    """On two samples, as with one a mean would pass for a value per sample; but in batches of one where evaluations have such. Raises TaskError
-    for what would else be found when training ends."""
+def dry_run_evaluation(task: Task, strategy: Strategy, config: WorkerConfig) -> None:
+    """Evaluate two samples at startup, to raise a `TaskError` that would otherwise come at the end of training.
+
+    With one sample, a mean could not be told from a per-sample value. The batch size is still 1 if real evaluations use
+    that.
+    """
     if task.eval_data is None or strategy.is_sharded or config.spare:
         return
-    few = Subset(task.eval_data, range(min(2, len(task.eval_data))))
+    subset = Subset(task.eval_data, range(min(2, len(task.eval_data))))
     dp_info, group = DataParallelInfo(dp_rank=0, dp_size=1, rng_rank=0), Group(0, 1, strategy.device)
-    parts, forward = config.rank_info.world_size * strategy.microbatches, strategy.autocast
+    microbatches, autocast = config.rank_info.world_size * strategy.microbatches, strategy.autocast
     try:
-        evaluate(replace(task, eval_data=few), task.model, group, dp_info, lambda _: None, parts, forward)
+        evaluate(replace(task, eval_data=subset), task.model, group, dp_info, lambda _: None, microbatches, autocast)
     except TaskError:
         raise
-    except Exception:  # two samples may be too few for it
+    except Exception:  # Two samples may be too few for the task's code.
         if strategy.device.type == "cuda":
-            torch.cuda.synchronize(strategy.device)  # raises where it has cost the process its device
+            torch.cuda.synchronize(strategy.device)  # This raises if the error has left the device unusable.
 
 
-def _wide(outputs: Any) -> Any:
-    if (inside := dataclass_to_dict(outputs)) is not outputs:
-        found = copy(outputs)
-        for name, value in _wide(inside).items():
-            object.__setattr__(found, name, value)  # whatever its own __init__ wants; frozen ones, too
-        return found
-    narrow = torch.bfloat16, torch.float16
-    return tree_map(lambda v: v.float() if isinstance(v, Tensor) and v.dtype in narrow else v, outputs)
+def _to_float32(outputs: Any) -> Any:
+    if (fields := dataclass_to_dict(outputs)) is not outputs:
+        converted = copy(outputs)
+        for name, value in _to_float32(fields).items():
+            object.__setattr__(converted, name, value)  # This also works for frozen dataclasses.
+        return converted
+    half_dtypes = torch.bfloat16, torch.float16
+    return tree_map(lambda v: v.float() if isinstance(v, Tensor) and v.dtype in half_dtypes else v, outputs)
 
 
-def _values(task: Task, sums: Mapping[str, Tensor], group: Group) -> Iterator[tuple[str, float]]:
-    """From the rows of all ranks. Who has measured nothing does not know how long they are."""
+def _reduce_metrics(task: Task, sums: Mapping[str, Tensor], group: Group) -> Iterator[tuple[str, float]]:
+    """Reduce the sums of all ranks to metrics. A rank without samples first has to learn the length of each sum."""
     names = [LOSS, *task.metrics]
     rows = [sums[name].cpu() if name in sums else torch.zeros(0, dtype=torch.float64) for name in names]
     lengths = group.all_reduce_max([len(row) for row in rows])
@@ -116,7 +130,7 @@ def _values(task: Task, sums: Mapping[str, Tensor], group: Group) -> Iterator[tu
     for name, total in zip(names, torch.split(totals, lengths), strict=True):
         metric = task.metrics.get(name)
         if isinstance(metric, Counted):
-            yield name, _value(metric, total)
+            yield name, _compute_counted(metric, total)
         elif total[1]:
             yield name, float(total[0] / total[1])
 
@@ -124,48 +138,48 @@ def _values(task: Task, sums: Mapping[str, Tensor], group: Group) -> Iterator[tu
 def _require_length(name: str, length: int, others: int) -> None:
     if length != others:
         raise TaskError(
-            f"Task: counts of metric {name!r} gave {length} numbers for one batch and {others} for another (bincount needs minlength)"
+            f"Task: counts of metric {name!r} returned {length} numbers for one batch and {others} for another. "
+            "If it uses bincount, pass minlength"
         )
 
 
-def _value(metric: Counted, total: Tensor) -> float:
-    """No number where nothing was counted that it divides by, whether it reckons with tensors or not."""
+def _compute_counted(metric: Counted, total: Tensor) -> float:
+    """Compute a counted metric. A division by zero gives NaN, for Python numbers as it does for tensors."""
     try:
         return float(metric.value(total))
     except ZeroDivisionError:
         return math.nan
 
 
-def _batches(task: Task, group: Group, dp_info: DataParallelInfo, parts: int) -> Iterator[Batch]:
-    """As many on every rank: a forward pass may be a collective. What is missing at the end is a stand-in."""
-    size = max(1, task.batch_size // dp_info.dp_size // parts)
-    shares = list(evaluation_shares(len(task.eval_data), size, dp_info.dp_rank, dp_info.dp_size))
-    longest = math.ceil(len(task.eval_data) / dp_info.dp_size)
-    most = math.ceil(longest / size)
-    shares += [BatchSlice(number, dp_info.dp_rank, (0,), 0, 1) for number in range(len(shares), most)]
-    return evaluation_batches(task, shares, group.device)
+def _iterate_batches(task: Task, group: Group, dp_info: DataParallelInfo, microbatches: int) -> Iterator[Batch]:
+    """Yield the same number of batches on every rank, with padding, because a forward pass may be a collective."""
+    size = max(1, task.batch_size // dp_info.dp_size // microbatches)
+    slices = list(evaluation_slices(len(task.eval_data), size, dp_info.dp_rank, dp_info.dp_size))
+    max_samples = math.ceil(len(task.eval_data) / dp_info.dp_size)
+    num_batches = math.ceil(max_samples / size)
+    slices += [BatchSlice(number, dp_info.dp_rank, (0,), 0, 1) for number in range(len(slices), num_batches)]
+    return evaluation_batches(task, slices, group.device)
 
 
 def _measure(task: Task, outputs: Any, batch: Batch) -> Iterator[tuple[str, Tensor]]:
-    """What is added up for each metric: (sum, count), or what the task counts. The mean loss counts as often as it has samples, or what
-    `Task.weight` says."""
+    """Yield the vector to accumulate for each metric: (sum, count), or the counts of a `Counted` metric."""
     loss = (zero_loss(outputs) if batch.empty else task.loss(outputs, batch.targets)).double() * batch.loss_weight
     yield LOSS, torch.stack([loss, loss.new_tensor(batch.loss_weight)])
     for name, metric in task.metrics.items():
         if isinstance(metric, Counted):
             values = metric.counts(outputs, batch.targets)
             if not isinstance(values, Tensor) or values.dim() != 1:
-                raise TaskError(
-                    f"Task: counts of metric {name!r} must give one row of numbers: a tensor of one dimension"
-                )
+                raise TaskError(f"Task: counts of metric {name!r} must return a one-dimensional tensor")
             yield name, values.double()
             continue
         values = metric(outputs, batch.targets)
-        if isinstance(values, Tensor) and batch.share.num_samples == 1:  # whose dimension a `squeeze` may have taken
+        # A `squeeze` may have removed the batch dimension.
+        if isinstance(values, Tensor) and batch.share.num_samples == 1:
             values = values.reshape(-1)
         if not isinstance(values, Tensor) or values.dim() == 0:
             raise TaskError(
-                f"Task: metric {name!r} must give one value per sample or token, not their mean; what is no mean over samples is a Counted"
+                f"Task: metric {name!r} must return one value per sample or token, not their mean. "
+                "Use Counted for a metric that is not a mean over samples"
             )
         total = values.double().sum()
         yield name, torch.stack([total, total.new_tensor(values.numel())])

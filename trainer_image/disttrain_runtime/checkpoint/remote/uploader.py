@@ -1,4 +1,4 @@
-"""What rank 0 copies to the store of the job (`spec.checkpoint.remote`). Without one nothing here does anything."""
+"""Connects rank zero's `Checkpointer` to remote storage. Without `spec.checkpoint.remote` it does nothing."""
 
 from __future__ import annotations
 
@@ -13,44 +13,44 @@ from disttrain_runtime.metrics.reporting import Reporter
 
 
 class RemoteUploader:
-    """Its mirror lives from `open` to `close`, as long as this rank leads."""
+    """Owns the `Mirror` while this process is rank zero, and reports its uploads to the agent."""
 
     def __init__(self, config: WorkerConfig, reporter: Reporter) -> None:
         self._config, self._reporter = config, reporter
         self._mirror: Mirror | None = None
 
     def open(self, run: RunRecord) -> None:
-        """This rank leads."""
+        """Create the mirror, because this process has become rank zero."""
         checkpoint, job_dir = self._config.run.checkpoint, self._config.job_dir
         if self._mirror is None and checkpoint.remote is not None and job_dir is not None:
             self._mirror = Mirror(checkpoint.remote, job_dir, checkpoint.keep, run=run, resume=checkpoint.resume)
 
-    def fetching(self, fence: Fence, expected: ExpectedCheckpoint) -> Fetch | None:
-        """How a restore gets what the volume lacks."""
+    def make_fetcher(self, fence: Fence, expected: ExpectedCheckpoint) -> Fetch | None:
+        """Return the function with which a restore downloads a checkpoint, if there is remote storage."""
         mirror = self._mirror
-        return (lambda useless: mirror.fetch(fence, expected, useless)) if mirror is not None else None
+        return (lambda rejected_names: mirror.fetch(fence, expected, rejected_names)) if mirror is not None else None
 
     def offer(self, fence: Fence, step: int | None) -> None:
-        """What is on the volume and perhaps not in the store yet. A copy that was broken off is made anew this way, too."""
+        """Upload the committed checkpoint of `step` if it is not there yet. This also retries an interrupted upload."""
         if self._mirror is not None and step is not None:
-            self._tell(self._mirror.offer(fence, step))
+            self._report(self._mirror.offer(fence, step))
 
     def poll(self) -> None:
-        """Tell what has become of copies."""
+        """Report the uploads that have ended."""
         if self._mirror is not None:
-            self._tell(self._mirror.poll())
+            self._report(self._mirror.poll())
 
-    def settle(self) -> None:
-        """The end of training: wait for the last copy."""
+    def flush(self) -> None:
+        """Wait for the last upload, at the end of training."""
         if self._mirror is not None:
-            self._tell(self._mirror.settle())
+            self._report(self._mirror.settle())
 
     def close(self) -> None:
-        """This rank leads no more."""
+        """Stop the mirror, because this process is no longer rank zero."""
         if self._mirror is not None:
             self._mirror.close()
             self._mirror = None
 
-    def _tell(self, events: list[RemoteCopy]) -> None:
+    def _report(self, events: list[RemoteCopy]) -> None:
         for event in events:
-            self._reporter.copied(event)
+            self._reporter.report_remote_copy(event)

@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.metrics import history
 from disttrain_runtime.metrics.history import decode
-from disttrain_runtime.metrics.records import Records
+from disttrain_runtime.metrics.recorder import Records
 from disttrain_runtime.system import background_writer
 
 pytestmark = pytest.mark.torch

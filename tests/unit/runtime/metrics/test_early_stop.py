@@ -7,7 +7,7 @@ import math
 from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.messages import BestMetric
 from disttrain_runtime.metrics.history import Line
-from disttrain_runtime.trainer.early_stop import best, ranking, verdict
+from disttrain_runtime.metrics.early_stop import best, ranking, verdict
 
 ACCURACY = EvaluationConfig(every_steps=10, metric="accuracy", mode="max", patience=2, min_delta=0.01)
 

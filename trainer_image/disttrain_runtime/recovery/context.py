@@ -1,0 +1,355 @@
+"""`TrainingContext`, the public API that makes a training loop fault tolerant.
+
+The context is a thin layer over `RecoveryEngine`. It turns the user's objects into a `TrainingState`, watches the
+optimizers, and refuses loops that would not resume correctly. See docs/guides/training-context.md.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from typing_extensions import override
+
+from disttrain_contract.messages import Progress
+from disttrain_contract.stall import Phase
+from disttrain_runtime.config import from_script
+from disttrain_runtime.distributed.rendezvous import select_device
+from disttrain_runtime.errors import PeerGoneError, TrainingStopped, UsageError, is_peer_failure
+from disttrain_runtime.metrics.reporting import configure_logging
+from disttrain_runtime.recovery.data_position import DataIterator, DataPosition
+from disttrain_runtime.recovery.ddp import ReproducibleDDP
+from disttrain_runtime.recovery.engine import RecoveryEngine, TrainingHooks
+from disttrain_runtime.recovery.heartbeat import Heartbeat, track_compilation
+from disttrain_runtime.recovery.objects import ObjectState, Stateful
+from disttrain_runtime.recovery.runtime import RankRuntime
+from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
+
+T = TypeVar("T")
+
+_used_directories: set[Path | None] = set()
+"""The checkpoint directories of this process's contexts. None stands for the connection to the agent."""
+
+
+class TrainingContext:
+    """Adds in-process recovery, verified checkpoints, progress reports and graceful stops to a training loop.
+
+    The same script runs under `python`, under `torchrun` and in a DistTrainJob. Only a job with
+    `spec.recovery.inProcess` replaces a failed rank while the others keep running. Elsewhere the script resumes from
+    the latest checkpoint when it is started again.
+
+    Example:
+        ctx = TrainingContext({"model": model, "optimizer": optimizer}, checkpoint_dir="checkpoints")
+
+        def train(ctx):  # Called again after each recovery.
+            ddp = ctx.ddp(model)
+            loader = DataLoader(dataset, batch_size=32, sampler=DistributedSampler(dataset))
+            for epoch in ctx.epochs(10):
+                for inputs, targets in ctx.batches(loader):
+                    with ctx.step():
+                        optimizer.zero_grad()
+                        loss_fn(ddp(inputs), targets).backward()
+                        optimizer.step()
+
+        ctx.run(train)
+
+    Attributes:
+        device: This rank's GPU, or the CPU.
+        engine: The recovery engine, for integrations that pass a `TrainingState` or hooks.
+    """
+
+    def __init__(
+        self,
+        state: Mapping[str, Stateful] | TrainingState,
+        *,
+        rank_local: Mapping[str, Stateful] | None = None,
+        total_steps: int | None = None,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
+        checkpoint_every_steps: int | None = None,
+        resume: str | None = None,
+        snapshot: bool | None = None,
+        runtime: RankRuntime | None = None,
+        hooks: TrainingHooks | None = None,
+    ) -> None:
+        """Register the training state. No process group exists until `run`.
+
+        Args:
+            state: Everything that training changes and that is the same on all ranks, by name. Each value needs
+                `state_dict` and `load_state_dict`. An integration may pass its own `TrainingState` instead.
+            rank_local: Objects that differ between ranks, such as a streaming data loader. No survivor has a copy of
+                them, so with any such object all ranks recover from the latest checkpoint.
+            total_steps: The step at which `epochs` and `batches` end. It also gives the job's status an ETA.
+            checkpoint_dir: Where to keep checkpoints outside a job. In a job, `spec.checkpoint` decides.
+            checkpoint_every_steps: The checkpoint interval outside a job. The default is once a minute.
+            resume: Outside a job, "Always" resumes even if the script's arguments have changed.
+            snapshot: Whether to copy all state after every step, so that a step can be rolled back even after an
+                optimizer has stepped. The default is True only if there are several optimizers.
+            runtime: The rank's runtime, for an integration that has already created it.
+            hooks: An integration's work at sync points.
+
+        Raises:
+            UsageError: An object cannot be saved or recovered. The message says what to change.
+        """
+        if total_steps is not None and total_steps < 1:
+            raise UsageError(f"total_steps must be at least 1, but it is {total_steps}")
+        self._owns_runtime = runtime is None
+        if runtime is None:
+            config = from_script(sys.argv, os.environ, checkpoint_dir, checkpoint_every_steps, resume)
+            configure_logging()
+            heartbeat = Heartbeat.from_env(os.environ if config.report_fd is not None else {})
+            runtime = RankRuntime(config, heartbeat)
+        self._runtime = runtime
+        self.device = select_device(runtime.config.rank_info)
+        if self.device.type == "cuda":
+            torch.cuda.set_device(self.device)
+        self._position = DataPosition(seed=torch.initial_seed())
+        self._objects: ObjectState | None = None
+        if not isinstance(state, TrainingState):
+            state = self._objects = ObjectState(state, rank_local or {}, self._position, runtime, snapshot=snapshot)
+        self._metrics: dict[str, float | Tensor] = {}
+        hooks = hooks or _ScriptHooks(self._objects, self._position, self._metrics)
+        self.engine = RecoveryEngine(runtime, state, hooks, total_steps)
+        self._step_scope = _StepScope(self.engine)
+        self._data: DataIterator | None = None
+        self._wrappers: list[ReproducibleDDP] = []
+        self._has_run = self._is_training = False
+
+    @property
+    def rank(self) -> int:
+        """This process's rank. It can change between two calls of the train function."""
+        return self._runtime.config.rank_info.rank
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks. In an elastic job it can change between two calls of the train function."""
+        return self._runtime.config.rank_info.world_size
+
+    @property
+    def completed_steps(self) -> int:
+        """The number of steps completed since the start of the run, which is also the index of the next step."""
+        if not self._has_run:
+            raise UsageError("ctx.completed_steps is not known before ctx.run(). Read it inside the train function")
+        self._position.is_observed = True
+        return self.engine.step
+
+    def run(self, train: Callable[[TrainingContext], object]) -> None:
+        """Create the process group, restore the state, call `train(self)` and save a final checkpoint.
+
+        After a peer fails, `train` is called again in a new default process group, with the state of the last
+        completed step. It must therefore create everything that depends on the group, such as DDP wrappers and
+        distributed samplers. The group no longer exists when this returns. Call this from the main thread.
+
+        Raises:
+            TrainingStopped: A `SystemExit` that is raised when SIGTERM has stopped training, after a checkpoint.
+            UsageError: The loop would not resume correctly.
+            Exception: Whatever `train` raises, unless a peer caused it and can be replaced.
+        """
+        if self._has_run:
+            raise UsageError("ctx.run() can be called only once. Put all phases of training into one train function")
+        self._has_run = True
+        if dist.is_initialized():
+            raise UsageError(
+                "a process group already exists, but TrainingContext must create it so that it can replace it. "
+                "Remove the call of init_process_group, and create what needs the group inside the train function"
+            )
+        with ExitStack() as cleanup:
+            if self._owns_runtime:
+                self._claim_checkpoint_directory()
+                disable_reverse_lookups()
+                cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+                cleanup.callback(self._runtime.heartbeat.enter, Phase.BETWEEN_STEPS)
+            if self._objects is not None:
+                cleanup.enter_context(register_optimizer_step_pre_hook(self._before_optimizer_step))
+            track_compilation(self._runtime.heartbeat)
+            self.engine.run(lambda: self._call_train(train))
+
+    def step(self) -> AbstractContextManager[None]:
+        """Return a context manager for one training step. Leaving it normally is a collective.
+
+        Everything that changes the registered state belongs inside, including `scheduler.step()`. Entering seeds the
+        global random number generators from the step and the rank. Leaving may save a checkpoint or stop training. If
+        the block fails because of a peer, its changes are undone and the step is repeated.
+
+        A step in which no optimizer steps only accumulates gradients, and is repeated together with the next one.
+        """
+        self._require_training("step")
+        return self._step_scope
+
+    def ddp(self, module: nn.Module, **options: Any) -> DistributedDataParallel:
+        """Wrap `module` in `DistributedDataParallel` for the current process group. Collective.
+
+        Unlike a plain wrapper, this one sums gradients in the same order in its first step as in later ones, so that
+        recovery does not change the result. It also tells the agent which rank is waiting for which.
+
+        Args:
+            module: A registered module, or one whose parameters all belong to registered modules.
+            **options: Passed to `DistributedDataParallel`.
+        """
+        self._require_training("ddp")
+        if self._objects is not None:
+            self._objects.require_registered(module.parameters(), "the module passed to ctx.ddp()")
+        self._wrappers.append(ReproducibleDDP(module, self._enter_phase_in_step, **options))
+        return self._wrappers[-1]
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Yield the epochs below `count` that are not complete yet, like a `range(count)` that resumes."""
+        return self._require_data("epochs").iterate_epochs(count)
+
+    def batches(self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of the current epoch that no completed step has consumed. Call this once per epoch.
+
+        It calls `set_epoch` on the sampler and seeds shuffling and augmentation. A `DataLoader` over a map-style
+        dataset skips consumed batches without loading them. Any other iterable is replayed from the epoch's start.
+        """
+        return self._require_data("batches").iterate_batches(loader)
+
+    def log(self, loss: Tensor | float | None = None, **metrics: Tensor | float) -> None:
+        """Record scalars for the job's status and the log. This does not communicate or wait for the GPU.
+
+        Args:
+            loss: Reported as the mean over all ranks and all calls since the last report.
+            **metrics: Reported as the latest values of rank zero.
+        """
+        self._require_training("log")
+        if loss is not None:
+            self.engine.progress.add_loss(loss.detach().reshape(()) if isinstance(loss, Tensor) else loss, 1)
+        for name, value in metrics.items():
+            self._metrics[name] = value.detach() if isinstance(value, Tensor) else value
+
+    def _call_train(self, train: Callable[[TrainingContext], object]) -> None:
+        self._step_scope.reset()
+        if self._objects is not None:
+            if self._data is not None and not self._wrappers:
+                gc.collect()  # A plain DDP wrapper of the previous call keeps its autograd hooks until it is collected.
+            self._wrappers.clear()
+            self._data = DataIterator(
+                self._position, self.engine, self._objects.before_fetch, self._objects.after_epoch
+            )
+        self._is_training = True
+        try:
+            train(self)
+            self._step_scope.raise_if_interrupted()
+        finally:
+            self._is_training = False
+            for wrapper in self._wrappers:
+                wrapper.release()
+
+    def _before_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+        assert self._objects is not None
+        if self._objects.is_tracked(optimizer):
+            if not self._step_scope.is_active:
+                raise UsageError("optimizer.step() was called outside `with ctx.step():`. Move it into the block")
+            self.engine.before_update()
+            self._objects.mark_updated()
+            self._runtime.heartbeat.enter(Phase.UPDATING)
+
+    def _enter_phase_in_step(self, phase: Phase) -> None:
+        if self._step_scope.is_active:
+            self._runtime.heartbeat.enter(phase)
+
+    def _require_training(self, method: str) -> None:
+        if not self._is_training:
+            raise UsageError(f"ctx.{method}() can be called only inside the train function that is passed to ctx.run()")
+
+    def _require_data(self, method: str) -> DataIterator:
+        self._require_training(method)
+        if self._data is None:
+            raise UsageError(f"ctx.{method}() is not available with a custom TrainingState, which tracks its own data")
+        return self._data
+
+    def _claim_checkpoint_directory(self) -> None:
+        config = self._runtime.config
+        claims: set[Path | None] = {config.job_dir.resolve()} if config.job_dir is not None else set()
+        if config.report_fd is not None:
+            claims.add(None)
+        if claims & _used_directories:
+            raise UsageError(
+                "another TrainingContext has already run in this process, and this one would resume from its "
+                "checkpoints. Use one job per training run, or outside a job one checkpoint_dir per context"
+            )
+        _used_directories.update(claims)
+
+
+class _StepScope(AbstractContextManager[None]):
+    """The context manager of `TrainingContext.step`. It also notices a loop that swallows the failure of a step."""
+
+    def __init__(self, engine: RecoveryEngine) -> None:
+        self._engine = engine
+        self.reset()
+
+    def reset(self) -> None:
+        self.is_active = False
+        self._interruption: Callable[[], BaseException] | None = None
+
+    def raise_if_interrupted(self) -> None:
+        if self._interruption is not None:
+            raise self._interruption()
+
+    @override
+    def __enter__(self) -> None:
+        self.raise_if_interrupted()
+        if self.is_active:
+            raise UsageError("`with ctx.step():` blocks cannot be nested")
+        if self._engine.is_complete:
+            raise UsageError(f"the loop started another step although total_steps ({self._engine.step}) is reached")
+        self._engine.begin_step()
+        self.is_active = True
+
+    @override
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.is_active = False
+        if error is not None:
+            self._record_interruption(error)
+            return
+        try:
+            self._engine.end_step()
+        except BaseException as failure:
+            self._record_interruption(failure)
+            raise
+
+    def _record_interruption(self, error: BaseException) -> None:
+        """Keep only a description, because the exception would keep the frames of the train function alive."""
+        description = f"{type(error).__name__}: {error}"
+        if isinstance(error, TrainingStopped):
+            self._interruption = TrainingStopped
+        elif is_peer_failure(error):
+            self._interruption = lambda: PeerGoneError(description)
+        else:
+            self._interruption = lambda: UsageError(
+                f"the loop continued after a step failed with {description}. The ranks may now differ, so let the "
+                "exception propagate, or handle it inside `with ctx.step():`"
+            )
+
+
+class _ScriptHooks(TrainingHooks):
+    """Adds the epoch and the values of `TrainingContext.log` to progress reports, and compares small objects."""
+
+    def __init__(self, objects: ObjectState | None, position: DataPosition, metrics: Mapping[str, Any]) -> None:
+        self._objects, self._position, self._metrics = objects, position, metrics
+
+    @override
+    def on_sync_point(self, engine: RecoveryEngine) -> None:
+        if self._objects is not None:
+            self._objects.check_replicated_once()
+
+    @override
+    def extend_progress(self, engine: RecoveryEngine, progress: Progress, *, is_final: bool) -> Progress:
+        metrics = {name: float(value) for name, value in self._metrics.items()}
+        return replace(progress, epoch=self._position.last_batch_epoch, metrics=metrics)

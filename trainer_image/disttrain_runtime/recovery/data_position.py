@@ -1,0 +1,252 @@
+"""Resumable iteration over epochs and batches, behind `TrainingContext.epochs` and `TrainingContext.batches`.
+
+The position is an epoch and a number of batches. It is the same on all ranks, so it is rolled back, transferred and
+saved like any other replicated state. Shuffling and augmentation are seeded from the position, so that a rank which
+starts in the middle of an epoch gets the same batches as one that ran through it.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
+
+from disttrain_runtime.errors import UsageError
+from disttrain_runtime.recovery.engine import RecoveryEngine
+from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+_UNSHARDED_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
+"""Samplers that draw from the whole dataset, and would give all ranks the same batches if they had the same seed."""
+_SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size")
+
+
+@dataclass
+class DataPosition:
+    """How far training has come in its data.
+
+    Attributes:
+        seed: The seed from which all per-step and per-batch seeds derive. Rank zero's initial value is used.
+        epoch: The current epoch, counted from 0.
+        batches: How many batches of this epoch each rank has consumed.
+        batch_size: The size of those batches on one rank, or 0 if it is not known.
+        world_size: The number of ranks that consumed them.
+        is_observed: Whether the current call of the train function has used the restored position. Not saved.
+        last_batch_epoch: The epoch of the latest batch, for progress reports. Not saved.
+    """
+
+    seed: int
+    epoch: int = 0
+    batches: int = 0
+    batch_size: int = 0
+    world_size: int = 0
+    is_observed: bool = False
+    last_batch_epoch: int | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in _SAVED_FIELDS}
+
+    def load_state_dict(self, state: Mapping[str, Any], /) -> None:
+        for name in _SAVED_FIELDS:
+            setattr(self, name, state[name])
+
+
+class DataIterator:
+    """Advances a `DataPosition` during one call of the train function."""
+
+    def __init__(
+        self,
+        position: DataPosition,
+        engine: RecoveryEngine,
+        before_fetch: Callable[[], None],
+        after_epoch: Callable[[], None],
+    ) -> None:
+        self._position, self._engine = position, engine
+        self._before_fetch, self._after_epoch = before_fetch, after_epoch
+        self._rank, self._world_size = engine.group.rank, engine.group.world_size
+        self._can_iterate_batches = False
+        self._resumable: _ResumableLoader | None = None
+
+    def iterate_epochs(self, count: int) -> Iterator[int]:
+        """Yield the remaining epochs below `count`."""
+        position = self._position
+        while position.epoch < count and not self._engine.is_complete:
+            self._can_iterate_batches = True
+            yield position.epoch
+            self._can_iterate_batches = False
+            if not self._engine.is_complete:
+                position.epoch, position.batches = position.epoch + 1, 0
+
+    def iterate_batches(self, loader: Iterable[T]) -> Iterator[T]:
+        """Return an iterator over the remaining batches of the current epoch."""
+        if not self._can_iterate_batches:
+            raise UsageError(
+                "ctx.batches() must be called exactly once in each iteration of `for epoch in ctx.epochs(n):`. "
+                "Iterate over evaluation data directly"
+            )
+        if isinstance(loader, Iterator) or not getattr(loader, "in_order", True):
+            raise UsageError(
+                "ctx.batches() needs an iterable that yields the same batches when it is iterated again, so it cannot "
+                "take an iterator or a DataLoader with in_order=False. Pass the DataLoader itself, with in_order=True"
+            )
+        self._can_iterate_batches, self._position.is_observed = False, True
+        sampler = _find_sampler(loader)
+        self._adapt_to_group(loader, sampler)
+        return self._generate_batches(loader, sampler)
+
+    def _generate_batches(self, loader: Iterable[T], sampler: object) -> Iterator[T]:
+        position, engine = self._position, self._engine
+        epoch, seed = position.epoch, derive_key(position.seed, position.epoch)
+        self._before_fetch()
+        self._seed_epoch(loader, sampler, seed)
+        index, batches = 0, None
+        if _can_skip_batches(loader):
+            assert isinstance(loader, DataLoader)
+            if self._resumable is None or self._resumable.original is not loader:
+                self._resumable = _ResumableLoader(loader)
+            index, batches = position.batches, self._resumable
+            batches.start_epoch(seed, self._rank, index)
+        iterator = iter(loader if batches is None else batches.loader)
+        while not engine.is_complete:
+            if batches is None:
+                reseed(seed, RngStream.DATA, index, self._rank)
+            try:
+                batch = next(iterator)
+            except StopIteration:
+                break
+            index += 1
+            if index > position.batches:
+                position.batches, position.last_batch_epoch = index, epoch
+                if batches is not None:  # Other ranks are assumed to have a batch of the same size.
+                    engine.progress.add_samples(batches.count_samples(index - 1) * self._world_size)
+                # What loading drew from the generators depends on where the iteration started.
+                reseed(seed, RngStream.AFTER_BATCH, index, self._rank)
+                yield batch
+            self._before_fetch()
+        reseed(seed, RngStream.AFTER_BATCH, 0, self._rank)
+        self._after_epoch()
+
+    def _seed_epoch(self, loader: object, sampler: object, seed: int) -> None:
+        for part in (loader, sampler, getattr(loader, "batch_sampler", None), getattr(loader, "dataset", None)):
+            if callable(set_epoch := getattr(part, "set_epoch", None)):
+                set_epoch(self._position.epoch)
+        rank = self._rank if isinstance(sampler, _UNSHARDED_RANDOM_SAMPLERS) else 0
+        reseed(seed, RngStream.ORDER, 0, rank)
+        for part in (loader, sampler):
+            if callable(manual_seed := getattr(getattr(part, "generator", None), "manual_seed", None)):
+                manual_seed(derive_key(seed, RngStream.ORDER, 1, rank))
+
+    def _adapt_to_group(self, loader: object, sampler: object) -> None:
+        """Check that the sampler belongs to this group, and convert the position if the global batch has changed."""
+        position = self._position
+        is_distributed = isinstance(sampler, DistributedSampler)
+        if isinstance(sampler, DistributedSampler) and (sampler.rank, sampler.num_replicas) != (
+            self._rank,
+            self._world_size,
+        ):
+            raise UsageError(
+                f"the DistributedSampler is for rank {sampler.rank} of {sampler.num_replicas}, but this is rank "
+                f"{self._rank} of {self._world_size}. Create it inside the train function, without these arguments"
+            )
+        batch_size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None) or 0
+        if position.batches and (position.batch_size, position.world_size) != (batch_size, self._world_size):
+            if not (is_distributed and batch_size and position.batch_size):
+                raise UsageError(
+                    f"the number of ranks or the batch size changed in the middle of epoch {position.epoch}, and "
+                    f"only a DataLoader with a DistributedSampler can resume from that. Use {position.world_size} "
+                    "ranks and the previous batch size"
+                )
+            # The sampler deals out one permutation in turns, so the consumed samples are a prefix of it.
+            consumed = position.batches * position.batch_size * position.world_size
+            position.batches, repeated = divmod(consumed, batch_size * self._world_size)
+            if repeated and self._rank == 0:
+                logger.info("the global batch size changed, so up to %d samples of this epoch are repeated", repeated)
+        position.batch_size, position.world_size = batch_size, self._world_size
+
+
+def _find_sampler(loader: object) -> object:
+    return getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+
+
+def _can_skip_batches(loader: object) -> bool:
+    """Return whether the loader is an ordinary DataLoader whose batches can be listed without loading them."""
+    if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+        return False
+    if isinstance(loader.dataset, IterableDataset):
+        if loader.persistent_workers:
+            raise UsageError(
+                "persistent workers carry the state of an IterableDataset from one epoch to the next, so "
+                "ctx.batches() cannot replay an epoch. Set persistent_workers=False"
+            )
+        return False
+    return isinstance(loader._index_sampler, Sized) and isinstance(_find_sampler(loader), Sized)
+
+
+class _ResumableLoader:
+    """A copy of a DataLoader that starts at any batch. It serves as that copy's sampler."""
+
+    def __init__(self, original: DataLoader[Any]) -> None:
+        self.original, self.loader = original, copy.copy(original)
+        self._is_batched = original.batch_sampler is not None
+        sampler_name = "batch_sampler" if self._is_batched else "sampler"
+        vars(self.loader).update({"dataset": _SeededDataset(original.dataset), "_iterator": None, sampler_name: self})
+        self._indices: list[Any] = []
+        self._seed = self._rank = self._first = 0
+
+    def start_epoch(self, seed: int, rank: int, first_batch: int) -> None:
+        self._indices = list(self.original._index_sampler)
+        self._seed, self._rank, self._first = seed, rank, first_batch
+
+    def count_samples(self, batch: int) -> int:
+        return len(self._indices[batch]) if self._is_batched else 0
+
+    def __iter__(self) -> Iterator[tuple[int, int, int, Any]]:
+        for batch in range(self._first, len(self._indices)):
+            yield self._seed, batch, self._rank, self._indices[batch]
+
+
+class _SeededDataset:
+    """Seeds the global generators before each batch is loaded, in whichever process loads it.
+
+    Attributes are those of the wrapped dataset, because a `worker_init_fn` may read and set them.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        vars(self)["_dataset"] = dataset
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "_dataset":  # pickle asks for these before `_dataset` exists.
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._dataset, name, value)
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, request: tuple[int, int, int, Any]) -> Any:
+        return self._dataset[self._seed(request)]
+
+    def __getitems__(self, request: tuple[int, int, int, Any]) -> Any:
+        indices, get_items = self._seed(request), getattr(self._dataset, "__getitems__", None)
+        return get_items(indices) if get_items else [self._dataset[index] for index in indices]
+
+    @staticmethod
+    def _seed(request: tuple[int, int, int, Any]) -> Any:
+        seed, batch, rank, indices = request
+        reseed(seed, RngStream.DATA, batch, rank)
+        return indices

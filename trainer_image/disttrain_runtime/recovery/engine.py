@@ -1,0 +1,374 @@
+"""The recovery engine behind `TrainingContext`: a retry loop around the train function, and the work between steps.
+
+`run` forms a process group, gives every rank the same state and calls the train function. If a peer fails, the rank
+keeps its state, waits for the agent to assign it to the next group and starts over. State comes from the cheapest
+source that has it: a surviving replica, a buddy's copy of a shard, or a checkpoint.
+
+The train function brackets each step with `begin_step` and `end_step`. At a sync point the ranks exchange
+`ControlFlags` and then all do the same: check the replicas, save, evaluate, report or stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from disttrain_contract.messages import Progress
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.checkpointer import Checkpointer
+from disttrain_runtime.distributed.group import Group, destroy_groups, is_group_aborted, leave_group
+from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped, is_peer_failure
+from disttrain_runtime.metrics.progress import ProgressTracker
+from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
+from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
+from disttrain_runtime.recovery.runtime import RankRuntime
+from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.recovery.state_transfer import NO_STATE, plan_state_transfer, recv_state, send_state
+
+
+class TrainingHooks:
+    """Work that a client adds at sync points. Every hook but `before_save` runs on all ranks and may communicate."""
+
+    def on_restore(self, engine: RecoveryEngine) -> None:
+        """Run once per process group, when all ranks have the state of the same step."""
+
+    def on_resume(self, engine: RecoveryEngine) -> None:
+        """Run after `on_restore`, unless the sync point of the restored step was interrupted and is repeated."""
+
+    def on_sync_point(self, engine: RecoveryEngine) -> None:
+        """Run at every sync point, before a checkpoint is saved."""
+
+    def before_save(self, engine: RecoveryEngine) -> None:
+        """Flush whatever must reach the volume before the next checkpoint, or before the process exits."""
+
+    def evaluate(self, engine: RecoveryEngine, *, is_final: bool) -> bool:
+        """Evaluate if that is due, after any checkpoint. Return True to have progress reported at once."""
+        return False
+
+    def extend_progress(self, engine: RecoveryEngine, progress: Progress, *, is_final: bool) -> Progress:
+        """Return the progress report with the client's metrics added."""
+        return progress
+
+
+class RecoveryEngine:
+    """Runs a train function to completion across any number of process groups.
+
+    Attributes:
+        step: The number of completed steps, or NO_STATE.
+        last_sync_step: The step of the last sync point, from which training resumes after a failure.
+        total_steps: The step at which training ends, if it is known. Hooks may change it on all ranks together.
+        group: The current process group. Like `progress`, it is set anew for each group.
+    """
+
+    group: Group
+    progress: ProgressTracker
+
+    def __init__(
+        self, runtime: RankRuntime, state: TrainingState, hooks: TrainingHooks, total_steps: int | None
+    ) -> None:
+        self._runtime, self._state, self._hooks = runtime, state, hooks
+        self._heartbeat, self._clock = runtime.heartbeat, runtime.clock
+        self.total_steps = total_steps
+        self.step = self.last_sync_step = NO_STATE
+        # The last step whose sync point ran to its end, so that everything due was saved, evaluated and reported.
+        self._last_finalized_step = NO_STATE
+        self._step_start = 0.0
+        self._coordinator = Coordinator()
+        self.checkpointer = Checkpointer(runtime.config, state, runtime.reporter, runtime.heartbeat)
+        self._buddies: BuddyReplication | None = None
+        if state.shards is not None:
+            self._buddies = BuddyReplication(state.shards, runtime.config.run.buddy_every_steps, self._clock)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether `total_steps` has been reached."""
+        return self.total_steps is not None and self.step >= self.total_steps
+
+    # The retry loop
+
+    def run(self, train: Callable[[], None]) -> None:
+        """Call `train` once per process group until it returns, and save the result.
+
+        Raises:
+            TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
+            Exception: A failure of this rank, or of a peer if no agent can replace it. The agent has been told.
+        """
+        try:
+            while True:
+                try:
+                    self.run_in_group(self._runtime.form_group(), train)
+                    break
+                except Exception as error:
+                    if not self._wait_for_next_group(error):
+                        raise
+        except TrainingStopped:
+            leave_group()
+            raise
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            if self._runtime.stop_requested and is_peer_failure(error):
+                raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
+            self._runtime.report_failure(error, _optional(self.step))
+            with suppress(Exception):
+                self.checkpointer.wait_for_writes()
+                self._hooks.before_save(self)
+            if isinstance(error, PeerStoppedError):
+                raise TrainingStopped from None
+            raise
+        self._runtime.finish()
+
+    def run_in_group(self, group: Group, train: Callable[[], None]) -> None:
+        """Restore the state in `group`, call `train` and save the result. Collective.
+
+        After a failure this can be called again with another group. Only the work since the last sync point is lost.
+        """
+        self._join(group)
+        is_finalized = self._restore_state()
+        state = self._state
+        self._consistency = ConsistencyCheck(
+            group, state.replicated_tensors, self._clock, state.rank_local_tensors, check_at_once=not self.step
+        )
+        destroy_groups()  # The state may have referenced the previous group until now.
+        self._hooks.on_restore(self)
+        self.progress = ProgressTracker(group, self._heartbeat, self._clock)  # Recovery does not count as training.
+        self._coordinator.reset()
+        if is_finalized:
+            self._hooks.on_resume(self)
+        else:
+            self._run_sync_point()
+        self.progress.report_next_step(self.step)
+        self._heartbeat.enter(state.phase_between_steps, self.step)
+        state.begin_training(self.step)
+        train()
+        self._finish()
+
+    def _wait_for_next_group(self, error: Exception) -> bool:
+        """Survive a peer's failure. Return False if the error is this rank's own, or no next group will come."""
+        runtime = self._runtime
+        if not runtime.can_reconfigure or not (is_peer_failure(error) or is_group_aborted()):
+            return False
+        runtime.leave_failed_group()
+        if self.last_sync_step != NO_STATE and not self._state.can_roll_back():
+            self.last_sync_step = self._last_finalized_step = NO_STATE
+        if not runtime.stop_requested:
+            runtime.report_group_aborted(error, _optional(self.step), _optional(self.last_sync_step))
+            if runtime.wait_for_reconfigure():
+                return True
+        self._save_without_group()
+        return False
+
+    def _save_without_group(self) -> None:
+        """Save this rank's state, if it is finite, when the rank must stop between two groups."""
+        state = self._state
+        state.rollback()
+        if digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]:
+            self.checkpointer.save_without_group(self.last_sync_step, self._clock())
+
+    # Restoring the state in a new group
+
+    def _join(self, group: Group) -> None:
+        self.group = group
+        if self.step != NO_STATE:
+            self._signal_transfer()  # The agent then detects a hang in seconds, not after the hour of a first start.
+        self._state.join(group)
+        if self._buddies is not None:
+            self._buddies.join(group)
+        # NCCL opens sockets on demand, so on a GPU the set is never complete.
+        if self._runtime.sockets is not None and group.device.type == "cpu":
+            self._runtime.sockets.freeze()
+        self.checkpointer.join(group, self._runtime.config.identity)
+
+    def _restore_state(self) -> bool:
+        """Bring all ranks to the same step, and return whether the sync point of that step was finalized."""
+        self._runtime.handle_sigterm()
+        self._signal_transfer()
+        if self._buddies is not None:
+            return self._restore_shards(self._buddies)
+        rows = self.group.all_gather_ints([self.last_sync_step, self._last_finalized_step])
+        plan = plan_state_transfer([sync_step for sync_step, _ in rows])
+        if plan is None:
+            return self._restore_checkpoint()
+        src_rank = plan.sources.get(self.group.rank)
+        if src_rank is None:
+            self._state.rollback()
+            for dst_rank, source in plan.sources.items():
+                if source == self.group.rank:
+                    send_state(self._state.state_dict(), self.group, dst_rank, self._signal_transfer)
+        else:
+            self._state.load_state_dict(recv_state(self.group, src_rank, self._signal_transfer))
+            self._last_finalized_step = NO_STATE
+        self._resume_from_memory(plan.step, "survivor")
+        return max(finalized for rank, (_, finalized) in enumerate(rows) if rank not in plan.sources) >= self.step
+
+    def _restore_shards(self, buddies: BuddyReplication) -> bool:
+        restored = buddies.restore(self.last_sync_step, self.checkpointer.last_saved_step, self._signal_transfer)
+        if restored is None:
+            self.last_sync_step = NO_STATE  # The shard is given up even if loading the checkpoint is interrupted.
+            return self._restore_checkpoint()
+        step, source = restored
+        self._last_finalized_step = min(self._last_finalized_step, step)
+        self._resume_from_memory(step, source)
+        return max(self.group.all_gather_int(self._last_finalized_step)) >= step
+
+    def _restore_checkpoint(self) -> bool:
+        self._heartbeat.enter(Phase.STARTING)  # Reading a checkpoint may take very long.
+        self.step = self.last_sync_step = self._last_finalized_step = self.checkpointer.restore(self._clock())
+        self._state.on_load_checkpoint(self.step)
+        return True
+
+    def _resume_from_memory(self, step: int, source: str) -> None:
+        self.step = self.last_sync_step = step
+        self._heartbeat.enter(Phase.SAVING)  # Rank zero claims the volume, which may be slow.
+        self.checkpointer.resume(step, source)
+        self._signal_transfer()
+
+    def _signal_transfer(self) -> None:
+        self._heartbeat.enter(Phase.STATE_TRANSFER)
+
+    # Steps
+
+    def begin_step(self) -> None:
+        """Start a step.
+
+        Raises:
+            PeerGoneError: The group is superseded. Between sync points, no collective would reveal that.
+        """
+        if self._runtime.is_superseded():
+            raise PeerGoneError("the process group was replaced by a newer incarnation")
+        state, step = self._state, self.step + 1
+        state.begin_step(self.step)
+        self._coordinator.discard()
+        overlaps = self._coordinator.overlaps_step and not state.lockstep
+        if overlaps and self._is_exchange_due(step) and state.is_sync_step(step):
+            self._start_exchange(step)
+        self._step_start = self._clock()
+
+    def before_update(self) -> None:
+        """Wait until the state may change. Call this when the gradients are reduced, before the optimizer uses them."""
+        self.group.wait_for_device()
+        self.checkpointer.wait_for_copy()
+        if self._state.lockstep:
+            self._start_exchange(self.step + 1)
+            self._coordinator.wait()
+
+    def end_step(self) -> None:
+        """Count the step as completed and run its sync point, if it has one. Collective at a sync point."""
+        state = self._state
+        state.end_step(self.step + 1)
+        self.step += 1
+        if state.is_sync_step(self.step):
+            self.last_sync_step = self.step
+            self._heartbeat.enter(Phase.COORDINATING, self.step)
+            self.checkpointer.prepare()
+            self._coordinator.step_seconds = self._clock() - self._step_start
+            self._run_sync_point()
+        self._heartbeat.enter(state.phase_between_steps, self.step)
+
+    # Sync points
+
+    def _is_exchange_due(self, step: int) -> bool:
+        return self._coordinator.is_due(step) or step == self.total_steps
+
+    def _start_exchange(self, step: int) -> None:
+        """Start agreeing on what happens after `step`. Whatever depends on a clock is decided by rank zero."""
+        group, buddies, checkpointer = self.group, self._buddies, self.checkpointer
+        stop = group.rank + 1 if self._runtime.stop_requested else 0
+        flags = ControlFlags(stop=stop, writing=checkpointer.is_writing_shard)
+        if group.is_rank_zero:
+            now = self._clock()
+            until_copy = buddies.steps_until_due(step) if buddies is not None else None
+            flags = replace(
+                flags,
+                save=checkpointer.poll_save_due(step, now),
+                report=self.progress.is_report_due(step, now),
+                check=self._consistency.is_due(now),
+                copy=buddies is not None and buddies.is_due(step, now),
+                overlap=self._coordinator.should_overlap(),
+                skip=self._coordinator.steps_to_skip(checkpointer.steps_until_due(step, now), until_copy),
+            )
+        self._coordinator.start(group, flags)
+
+    def _run_sync_point(self) -> None:
+        step, flags = self.step, ControlFlags()
+        if not self._coordinator.is_started and self._is_exchange_due(step):
+            self._start_exchange(step)
+        if self._coordinator.is_started:
+            flags = self._coordinator.finish(step)
+            self.checkpointer.commit_shards(flags.writing)
+        now, is_last = self._clock(), self.is_complete
+        if flags.check or flags.save or flags.copy or flags.stop or is_last:  # Nothing is saved unchecked.
+            self._consistency.check(step)
+        self._hooks.on_sync_point(self)
+        if is_last:
+            return  # `_finish` saves this step, and completing is better than stopping.
+        if flags.save:
+            self._heartbeat.enter(Phase.SAVING)
+            self._hooks.before_save(self)
+            self.checkpointer.save(step, now)
+        if flags.stop:
+            self._stop(flags.stop - 1)
+        if self._hooks.evaluate(self, is_final=False) or flags.report:
+            self._report(now)
+        self._last_finalized_step = step
+        if self._buddies is not None and (flags.copy or flags.save):  # No copy may be older than a checkpoint.
+            self._signal_transfer()  # The previous copy may still be in flight.
+            self._buddies.replicate(step)
+
+    def save_best(self) -> None:
+        """Save the current step, which has the best evaluation so far. Collective."""
+        self._consistency.check(self.step)
+        self._heartbeat.enter(Phase.SAVING)
+        self.checkpointer.save_best(self.step, self._clock(), self._runtime.is_superseded)
+
+    def _report(self, now: float, *, is_final: bool = False) -> None:
+        self._heartbeat.enter(Phase.REPORTING)
+        with self.progress.measure_report(self.step, now):
+            progress = replace(
+                self.progress.collect(self.step),
+                total_steps=self.total_steps,
+                unchanged_since=self._consistency.unchanged_since,
+                parameters_changed=self._consistency.parameters_changed,
+            )
+            progress = self._hooks.extend_progress(self, progress, is_final=is_final)
+            traffic = self.progress.measure_traffic(self._runtime.sockets, self.step)
+        if self.group.is_rank_zero:
+            progress = replace(progress, metrics={**progress.metrics, **traffic})
+            self._runtime.reporter.report_progress(progress, is_final=is_final)
+
+    def _stop(self, stopping_rank: int) -> None:
+        """Save the current step and end the group, because `stopping_rank` received SIGTERM. Never returns."""
+        runtime = self._runtime
+        self._report(self._clock(), is_final=True)
+        self._heartbeat.enter(Phase.SAVING)
+        self._hooks.before_save(self)
+        if runtime.can_reconfigure and not runtime.stop_requested:
+            # If SIGTERM reaches this rank from here on, `_save_without_group` waits for the save.
+            self.checkpointer.save_before_reconfigure(self.step, self._clock())
+        else:
+            self.checkpointer.save_and_wait(self.step, self._clock())
+            if runtime.stop_requested:
+                raise TrainingStopped
+        raise PeerStoppedError(f"rank {stopping_rank} was asked to stop, so the group stopped at step {self.step}")
+
+    def _finish(self) -> None:
+        """Save the result before anything else can fail, and keep every rank in the group until all are done."""
+        now = self._clock()
+        with self.progress.paused():  # Otherwise the time for the disk and remote storage would look like slow steps.
+            self._heartbeat.enter(Phase.SAVING)
+            self._hooks.before_save(self)
+            self._consistency.check(self.step)
+            self.checkpointer.save_final(self.step, now)
+            self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
+            self.group.barrier()
+        self._hooks.evaluate(self, is_final=True)
+        self._report(now, is_final=True)
+        self._hooks.before_save(self)
+        self._heartbeat.enter(Phase.REPORTING)
+        self.group.barrier()
+
+
+def _optional(step: int) -> int | None:
+    return step if step != NO_STATE else None

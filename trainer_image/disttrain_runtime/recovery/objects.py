@@ -1,0 +1,510 @@
+"""Turns the named objects of a user's loop into a `TrainingState`.
+
+Copying the model and the optimizer in every step would be too slow, and it is rarely needed: a step fails in a
+collective, and the collectives come before the optimizer step. So after each sync point only the small things are
+copied: module buffers, optimizer hyperparameters, the data position and all other objects, such as schedulers. If a
+step fails after the parameters have changed, the rank gives up its state and recovers like a new one.
+
+Resuming is exact only if the loop changes its state where a repeated step would change it again. Most of this module
+checks that, and raises `UsageError` in the first steps rather than training something else after a failure.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary
+
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
+from disttrain_runtime.checkpoint.structure import collect_tensors, flatten_state
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import ForeignCheckpointError, StateLostError, TaskError, UsageError
+from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.data_position import DataPosition
+from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
+from disttrain_runtime.recovery.runtime import RankRuntime
+from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.recovery.state_transfer import broadcast_state
+
+logger = logging.getLogger(__name__)
+
+POSITION_KEY = "data_position"
+_RANK_PREFIX = "rank_"
+_VALID_NAME = re.compile(rf"(?!{_RANK_PREFIX}|part_|{POSITION_KEY}$)[a-z][a-z0-9_]*")
+"""Each name becomes a file name in the checkpoint."""
+_MAX_COMPARED_ELEMENTS = 4096
+"""Larger tensors in custom objects are not compared in every step."""
+
+
+class Stateful(Protocol):
+    """An object that can be saved and restored, such as a module, an optimizer or a scheduler."""
+
+    def state_dict(self) -> Mapping[str, Any]: ...
+
+    def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+class ObjectState(TrainingState):
+    """The registered objects of a `TrainingContext`, together with its data position."""
+
+    def __init__(
+        self,
+        replicated: Mapping[str, Stateful],
+        rank_local: Mapping[str, Stateful],
+        position: DataPosition,
+        runtime: RankRuntime,
+        *,
+        snapshot: bool | None,
+    ) -> None:
+        """Validate the objects. See `TrainingContext` for the arguments."""
+        _validate_objects(replicated, rank_local)
+        # Without the wrapper of torch.compile, whose prefix would be in every key of the checkpoint.
+        objects: dict[str, Stateful] = {name: getattr(obj, "_orig_mod", obj) for name, obj in replicated.items()}
+        self._replicated = objects | {POSITION_KEY: position}
+        self._rank_local, self._position, self._runtime = dict(rank_local), position, runtime
+        self._initial_rank_info = runtime.config.rank_info
+        self._modules = {name: obj for name, obj in objects.items() if isinstance(obj, nn.Module)}
+        self._optimizers = {name: obj for name, obj in objects.items() if isinstance(obj, Optimizer)}
+        self._others = {n: obj for n, obj in objects.items() if n not in self._modules and n not in self._optimizers}
+        self._has_data_loader = any(_is_data_loader(obj) for obj in (*self._others.values(), *rank_local.values()))
+        self._copies_everything = len(self._optimizers) > 1 if snapshot is None else snapshot
+        self._tracked: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+        self._parameters: list[Tensor] = []
+        self._training_modes: list[tuple[nn.Module, bool]] = []
+        self._buffer_slots: list[tuple[nn.Module, str]] = []
+        self._is_initial = True
+
+        # What is known about the last sync point.
+        self._snapshot: dict[str, Any] = {}
+        self._buffer_snapshot: list[Tensor | None] = []
+        self._parameter_versions: list[int] = []
+        self._parameter_digest: int | None = None
+
+        # What has happened since then.
+        self._is_updated = self._is_at_sync_point = self._is_in_step = self._has_fetched = False
+        self._needs_change_check = self._needs_replica_check = self._is_first_sync_point = False
+
+        self._index_modules()
+        for name, optimizer in self._optimizers.items():
+            self.require_registered(_get_parameters(optimizer), f"state[{name!r}]")
+
+    # Checks of the loop
+
+    def require_registered(self, parameters: Iterable[Tensor], owner: str) -> None:
+        """Raise `UsageError` unless every trainable one of `parameters` belongs to a registered module."""
+        registered = {id(parameter) for module in self._find_modules() for parameter in module.parameters()}
+        if any(parameter.requires_grad and id(parameter) not in registered for parameter in parameters):
+            raise UsageError(
+                f"{owner} has parameters that belong to no module in the state of TrainingContext, so they would not "
+                "be restored. Add their module to the state"
+            )
+
+    def is_tracked(self, optimizer: Optimizer) -> bool:
+        """Return whether `optimizer` is registered.
+
+        Raises:
+            UsageError: It is not registered, but it updates registered parameters.
+        """
+        if optimizer not in self._tracked:
+            objects = (*self._replicated.values(), *self._rank_local.values())
+            # A wrapper, such as Accelerate's, exposes the optimizer that really steps as an attribute.
+            is_registered = any(
+                optimizer is obj or (isinstance(obj, Optimizer) and any(optimizer is v for v in vars(obj).values()))
+                for obj in objects
+            )
+            if not is_registered and {*map(id, _get_parameters(optimizer))} & {*map(id, self._parameters)}:
+                raise UsageError(
+                    f"a {type(optimizer).__name__} optimizer updates the model but is not in the state of "
+                    "TrainingContext, so it would not be restored. Create it before the context and add it to the state"
+                )
+            self._tracked[optimizer] = is_registered
+        return self._tracked[optimizer]
+
+    def mark_updated(self) -> None:
+        """Record that an optimizer is about to step."""
+        self._is_updated = True
+
+    def before_fetch(self) -> None:
+        """Run before `TrainingContext.batches` loads a batch."""
+        if not self._is_in_step:
+            self._check_unchanged()
+            self._runtime.heartbeat.enter(Phase.LOADING)
+            self._has_fetched = True
+
+    def after_epoch(self) -> None:
+        """Run when `TrainingContext.batches` is exhausted. What follows, such as an evaluation, may take long."""
+        if not self._is_in_step:
+            self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _check_unchanged(self) -> None:
+        """Refuse a change between a sync point and the next fetch or step.
+
+        A loop that resumes skips the code that follows its last step, and repeats the code that precedes its first
+        fetch. Later changes, such as a scheduler step at the end of an epoch, are rolled back and repeated correctly.
+        """
+        if not self._needs_change_check:
+            return
+        self._needs_change_check = False
+        changed = [
+            f"state[{name!r}]"
+            for name, obj in self._others.items()
+            if not _is_data_loader(obj) and not _is_equal(obj.state_dict(), self._snapshot[name])
+        ]
+        if self._have_parameters_changed():
+            changed.append("the model's parameters")
+        if changed:
+            raise UsageError(
+                f"{' and '.join(changed)} changed outside `with ctx.step():`, where a recovery would skip or repeat "
+                "the change. Move per-step updates such as scheduler.step() into the block, per-epoch updates after "
+                "the loop over ctx.batches(), and initialization before ctx.run()"
+            )
+        self._parameter_versions, self._parameter_digest = self._get_parameter_versions(), None
+
+    def _check_first_step(self) -> None:
+        if not (self._position.is_observed or self._has_data_loader):
+            raise UsageError(
+                "the train function ignores the restored position, so it would start from the first batch after every "
+                "recovery. Iterate with ctx.epochs() and ctx.batches(), or over range(ctx.completed_steps, total)"
+            )
+        objects = (*self._others.values(), *self._rank_local.values())
+        has_scheduler = any(hasattr(obj, "optimizer") or hasattr(obj, "scheduler") for obj in objects)
+        for name, optimizer in self._optimizers.items():
+            if not has_scheduler and any("initial_lr" in group for group in optimizer.param_groups):
+                raise UsageError(
+                    f"state[{name!r}] has a learning rate scheduler that is not in the state of TrainingContext, so "
+                    "the schedule would restart after a recovery. Create it before the context and add it to the state"
+                )
+
+    def check_replicated_once(self) -> None:
+        """Check once per group that the custom objects are the same on all ranks. Collective."""
+        if not self._needs_replica_check:
+            return
+        self._needs_replica_check = False
+        objects = self._others | {POSITION_KEY: self._position}
+        rows = self._group.all_gather_ints([_digest_state(obj.state_dict()) for obj in objects.values()])
+        for name, digests in zip(objects, zip(*rows, strict=True), strict=True):
+            if len(set(digests)) > 1 and name == POSITION_KEY:
+                raise UsageError("the ranks consumed different numbers of batches. Give all of them equal loaders")
+            if len(set(digests)) > 1:
+                raise UsageError(
+                    f"state[{name!r}] differs between ranks, so one rank's copy cannot restore another's. "
+                    "Pass it in rank_local instead, or update it with values that are the same on all ranks"
+                )
+
+    # Steps
+
+    @property
+    @override
+    def phase_between_steps(self) -> Phase:
+        return Phase.BETWEEN_STEPS
+
+    @override
+    def join(self, group: Group) -> None:
+        initial = self._initial_rank_info
+        if self._rank_local and (group.rank, group.world_size) != (initial.rank, initial.world_size):
+            raise StateLostError("this process has a new rank, so it restarts to rebuild its rank-local objects")
+        self._group = group
+        if self._is_initial:  # The script may have moved or changed the modules since it created the context.
+            self._index_modules()
+
+    @override
+    def on_load_checkpoint(self, step: int) -> None:
+        self._take_snapshot(with_digest=True)
+
+    @override
+    def begin_training(self, step: int) -> None:
+        for module, is_training in self._training_modes:  # A failure may have interrupted an evaluation.
+            module.training = is_training
+        self._position.is_observed = self._is_in_step = self._has_fetched = False
+        self._is_first_sync_point = self._needs_change_check = True
+        reseed(self._position.seed, RngStream.BETWEEN_STEPS, step, self._group.rank)
+
+    @override
+    def begin_step(self, step: int) -> None:
+        self._check_unchanged()
+        heartbeat = self._runtime.heartbeat
+        if not self._has_fetched:
+            heartbeat.enter(Phase.LOADING)  # The heartbeat times steps from one LOADING phase to the next.
+        heartbeat.enter(Phase.SYNCHRONIZING)
+        self._is_in_step, self._has_fetched, self._is_at_sync_point = True, False, False
+        reseed(self._position.seed, RngStream.MODEL, step, self._group.rank)
+
+    @override
+    def end_step(self, completed_steps: int) -> None:
+        self._is_in_step = False
+        self._group.wait_for_device()
+        if self._is_first_sync_point:
+            self._check_first_step()
+        # Gradients are not part of the state, so a step that only accumulates them cannot be resumed from.
+        if self._is_updated or not self._optimizers:
+            self._take_snapshot(with_digest=self._is_first_sync_point)
+            self._needs_replica_check, self._is_first_sync_point = self._is_first_sync_point, False
+            self._is_at_sync_point = self._needs_change_check = True
+        reseed(self._position.seed, RngStream.BETWEEN_STEPS, completed_steps, self._group.rank)
+
+    @override
+    def is_sync_step(self, completed_steps: int) -> bool:
+        return self._is_at_sync_point
+
+    # Rollback
+
+    @override
+    def can_roll_back(self) -> bool:
+        if self._rank_local:
+            return False
+        if not self._copies_everything and (self._is_updated or self._have_parameters_changed()):
+            logger.warning(
+                "the group failed after this rank had changed its parameters, so it needs the state of a peer or a "
+                "checkpoint. To avoid that, move collectives before optimizer.step() or pass snapshot=True"
+            )
+            return False
+        return True
+
+    @override
+    def rollback(self) -> None:
+        self._clear_gradients()
+        with torch.no_grad():
+            for (module, name), saved in zip(self._buffer_slots, self._buffer_snapshot, strict=False):
+                module._buffers[name] = _copy_value(saved, module._buffers[name])
+        for name, saved_state in self._snapshot.items():
+            obj = self._replicated[name]
+            if isinstance(obj, Optimizer) and not self._copies_everything:
+                for group, hyperparameters in zip(obj.param_groups, saved_state, strict=False):
+                    group.update(_copy_value(hyperparameters, group))
+            else:
+                obj.load_state_dict(_copy_value(saved_state, None))  # The object may keep what it is given.
+        if self._snapshot:
+            self._take_snapshot(with_digest=True)
+
+    def _take_snapshot(self, *, with_digest: bool) -> None:
+        for name, obj in self._replicated.items():
+            if self._copies_everything or not isinstance(obj, nn.Module | Optimizer):
+                self._snapshot[name] = _copy_value(obj.state_dict(), self._snapshot.get(name))
+            elif isinstance(obj, Optimizer):
+                groups = [{key: value for key, value in group.items() if key != "params"} for group in obj.param_groups]
+                self._snapshot[name] = _copy_value(groups, self._snapshot.get(name))
+        if not self._copies_everything:
+            buffers = [module._buffers[name] for module, name in self._buffer_slots]
+            self._buffer_snapshot = _copy_value(buffers, self._buffer_snapshot)
+        self._parameter_versions = self._get_parameter_versions()
+        self._parameter_digest = digest_tensors(self._parameters)[0] if with_digest else None
+        self._is_updated = self._is_initial = False
+
+    def _have_parameters_changed(self) -> bool:
+        """Compare the parameters with those of the last sync point.
+
+        Version counters are cheap, but they miss writes through `.data` and count DDP's initial broadcast. The exact
+        digest is therefore used before the first and the second step of each call of the train function.
+        """
+        if self._parameter_digest is not None:
+            return digest_tensors(self._parameters)[0] != self._parameter_digest
+        return self._get_parameter_versions() != self._parameter_versions
+
+    def _get_parameter_versions(self) -> list[int]:
+        return [parameter._version for parameter in self._parameters]
+
+    def _clear_gradients(self) -> None:
+        for parameter in self._parameters:
+            parameter.grad = None
+        for obj in self._others.values():
+            if isinstance(obj, torch.GradScaler) and obj.is_enabled():
+                obj._per_optimizer_states.clear()  # It would remember that the dropped gradients were unscaled.
+
+    def _find_modules(self) -> list[nn.Module]:
+        return [obj for obj in (*self._modules.values(), *self._rank_local.values()) if isinstance(obj, nn.Module)]
+
+    def _index_modules(self) -> None:
+        roots = nn.ModuleList(self._modules.values())
+        self._parameters = list(roots.parameters())
+        self._training_modes = [(module, module.training) for module in roots.modules()]
+        self._buffer_slots = [
+            (module, name)
+            for module in roots.modules()
+            for name in module._buffers
+            if name not in module._non_persistent_buffers_set
+        ]
+
+    # State transfer and checkpoints
+
+    @property
+    @override
+    def has_rank_local_state(self) -> bool:
+        return bool(self._rank_local)
+
+    @property
+    @override
+    def num_checkpoint_writers(self) -> int:
+        return self._group.world_size if self._rank_local else 1
+
+    @property
+    @override
+    def keys_stable_until_update(self) -> frozenset[str]:
+        return frozenset(self._optimizers)
+
+    @override
+    def replicated_tensors(self) -> Sequence[Tensor]:
+        return self._parameters
+
+    @override
+    def state_dict(self) -> Mapping[str, Any]:
+        return {name: obj.state_dict() for name, obj in self._replicated.items()}
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._clear_gradients()
+        for name, obj in self._replicated.items():
+            _load(obj, state[name])
+        self._take_snapshot(with_digest=True)
+
+    @override
+    def checkpoint_state(self) -> Mapping[str, Any]:
+        entries = dict(self.state_dict()) if self._group.is_rank_zero else {}
+        if self._rank_local:
+            entries[f"{_RANK_PREFIX}{self._group.rank}"] = {n: obj.state_dict() for n, obj in self._rank_local.items()}
+        return entries
+
+    @override
+    def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
+        saved_ranks = sum(key.startswith(_RANK_PREFIX) for key in state)
+        if self._rank_local and saved_ranks != self._group.world_size:
+            raise ForeignCheckpointError(
+                f"the checkpoint has rank-local state for a world size of {saved_ranks}, but the world size is now "
+                f"{self._group.world_size}. Use the previous number of ranks"
+            )
+        self.load_state_dict(state)
+        for name, obj in self._rank_local.items():
+            _load(obj, state[f"{_RANK_PREFIX}{self._group.rank}"][name])
+
+    @override
+    def broadcast_initial_state(self) -> None:
+        is_initial = self._group.all_gather_int(self._is_initial)
+        if not (all(is_initial) if self._rank_local else any(is_initial)):
+            raise StateLostError("no rank has usable state and there is no checkpoint, so the processes restart")
+        src_rank = is_initial.index(True)
+        state = broadcast_state(self.state_dict(), self._group, src_rank)
+        if self._group.rank != src_rank:
+            self.load_state_dict(state)
+
+    @override
+    def fingerprint(self) -> Fingerprint:
+        shapes = tuple(
+            ParameterShape(f"{name}.{key}", str(value.dtype).removeprefix("torch."), tuple(value.shape))
+            for name, module in self._modules.items()
+            for key, value in module.state_dict().items()
+            if isinstance(value, Tensor)
+        )
+        others = self._others | {f"{name} (rank-local)": obj for name, obj in self._rank_local.items()}
+        return Fingerprint(parameters=shapes, optimizer=_list_types(self._optimizers), schedule=_list_types(others))
+
+    @override
+    def sampling(self) -> Sampling:
+        return Sampling(seed=0, randomness=RNG_SCHEME, samples=0, batch_size=0)  # The real values are in the state.
+
+    @override
+    def data_position(self, step: int) -> tuple[int, int]:
+        position = self._position
+        return position.epoch, position.batches * position.batch_size * position.world_size
+
+
+def _validate_objects(replicated: Mapping[str, Stateful], rank_local: Mapping[str, Stateful]) -> None:
+    if not isinstance(replicated, Mapping) or not replicated:
+        raise UsageError('the state must be a dict of named objects, such as {"model": model, "optimizer": optimizer}')
+    for argument, objects in (("state", replicated), ("rank_local", rank_local)):
+        for name, obj in objects.items():
+            if not isinstance(name, str) or not _VALID_NAME.fullmatch(name):
+                raise UsageError(
+                    f"{name!r} is not a valid name in {argument}. Use lowercase letters, digits and underscores, and "
+                    f"avoid the reserved names {POSITION_KEY}, rank_* and part_*"
+                )
+            _validate_object(f"{argument}[{name!r}]", name, obj)
+
+
+def _validate_object(label: str, name: str, obj: Any) -> None:
+    if not (callable(getattr(obj, "state_dict", None)) and callable(getattr(obj, "load_state_dict", None))):
+        is_loader = isinstance(obj, torch.utils.data.DataLoader)
+        fix = "Iterate over it with ctx.batches() instead" if is_loader else "Wrap it in an object that has both"
+        raise UsageError(f"{label} is a {type(obj).__name__}, which lacks state_dict() or load_state_dict(). {fix}")
+    submodules = list(obj.modules()) if isinstance(obj, nn.Module) else []
+    if any(isinstance(module, DistributedDataParallel) for module in submodules):
+        raise UsageError(
+            f"{label} is wrapped in DistributedDataParallel, which is tied to one process group. Register the "
+            "unwrapped module, and call ctx.ddp() inside the train function"
+        )
+    try:
+        tensors = collect_tensors({name: obj.state_dict()})
+    except (TaskError, ValueError) as error:
+        raise UsageError(f"{label}: {error}") from None
+    dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
+    is_fsdp = any(type(module).__name__ == "FullyShardedDataParallel" for module in submodules)
+    if is_fsdp or any(isinstance(tensor, dtensor) for tensor in tensors):
+        raise UsageError(
+            f"{label} is sharded (FSDP or DTensor), so no surviving rank has the state of a failed one. "
+            "TrainingContext supports replicated models. For a sharded one, use a Task with spec.strategy.parallelism"
+        )
+
+
+def _load(obj: Stateful, state: Any) -> None:
+    """Load a state that has lost the `_metadata` by which modules recognize the current version of their format."""
+    if isinstance(obj, nn.Module):
+        current = obj.state_dict()
+        current.clear()
+        current.update(state)
+        state = current
+    obj.load_state_dict(state)
+
+
+def _get_parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _is_data_loader(obj: object) -> bool:
+    return isinstance(obj, Iterable) and not isinstance(obj, nn.Module | Mapping)
+
+
+def _list_types(objects: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}: {type(obj).__qualname__}" for name, obj in sorted(objects.items()))
+
+
+def _copy_value(value: Any, reusable: Any) -> Any:
+    """Return a deep copy of nested state that reuses the tensors of `reusable` where they fit."""
+    if isinstance(value, Tensor):
+        fits = isinstance(reusable, Tensor) and (reusable.shape, reusable.dtype) == (value.shape, value.dtype)
+        return reusable.copy_(value.detach()) if fits else value.detach().clone()
+    if isinstance(value, dict):
+        previous, result = reusable if isinstance(reusable, dict) else {}, copy.copy(value)
+        for key, item in value.items():
+            result[key] = _copy_value(item, previous.get(key))
+        return result
+    if isinstance(value, list | tuple):
+        items = reusable if isinstance(reusable, list | tuple) and len(reusable) == len(value) else [None] * len(value)
+        copied = list(map(_copy_value, value, items))
+        return tuple(copied) if isinstance(value, tuple) else copied
+    return value
+
+
+def _is_equal(a: Any, b: Any) -> bool:
+    if isinstance(a, Tensor) and isinstance(b, Tensor):
+        return a.shape == b.shape and (a.numel() > _MAX_COMPARED_ELEMENTS or bool(((a == b) | (a != a)).all()))
+    if isinstance(a, Mapping) and isinstance(b, Mapping):
+        return a.keys() == b.keys() and all(_is_equal(item, b[key]) for key, item in a.items())
+    if isinstance(a, list | tuple) and isinstance(b, list | tuple):
+        return len(a) == len(b) and all(map(_is_equal, a, b))
+    return bool(a is b or a == b)
+
+
+def _digest_state(state: Mapping[str, Any]) -> int:
+    structure, tensors = flatten_state({"state": state})
+    values = [tensor.cpu() for tensor in tensors.get("state", {}).values()]
+    return xxhash.xxh3_64_intdigest(structure, seed=digest_tensors(values)[0]) >> 1

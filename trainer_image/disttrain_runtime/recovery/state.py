@@ -1,0 +1,77 @@
+"""The interface through which `RecoveryEngine` rolls back, transfers and checks the state of its client.
+
+`ObjectState` implements it for the objects of a user's loop, and `StrategyState` for a `Task`.
+
+It rests on the notion of a sync point: the end of a step after which all ranks have consistent state. Training is
+saved, stopped and resumed only at sync points.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.state import CheckpointableState
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.buddy import ShardedState
+
+
+class TrainingState(CheckpointableState):
+    """The state of one rank, which outlives the process group."""
+
+    @property
+    def shards(self) -> ShardedState | None:
+        """The interface for buddy replication if the state is sharded, otherwise None."""
+        return None
+
+    @property
+    def lockstep(self) -> bool:
+        """Whether `RecoveryEngine.before_update` waits for all ranks, so that none updates before all of them can."""
+        return False
+
+    @property
+    def phase_between_steps(self) -> Phase:
+        """The heartbeat phase after a step, which determines how long the agent waits for the next one."""
+        return Phase.LOADING
+
+    @abstractmethod
+    def join(self, group: Group) -> None:
+        """Attach to a new process group. Collective. A rollback or a load follows."""
+
+    def on_load_checkpoint(self, step: int) -> None:
+        """Finish a start from the checkpoint of `step`, or from the initial state if `step` is 0."""
+
+    def begin_training(self, step: int) -> None:
+        """Prepare for a call of the train function, with the state after `step` steps in place on all ranks."""
+
+    def begin_step(self, step: int) -> None:
+        """Prepare for the step with this zero-based index."""
+
+    def end_step(self, completed_steps: int) -> None:
+        """Record that a step has succeeded. This must not communicate, because the step counts only if it returns."""
+
+    def is_sync_step(self, completed_steps: int) -> bool:
+        """Return whether there is a sync point after this many steps. All ranks must give the same answer.
+
+        A state that knows only after the step returns False before it.
+        """
+        return True
+
+    def can_roll_back(self) -> bool:
+        """Return whether `rollback` can restore the last sync point. If not, the rank recovers like a new one."""
+        return True
+
+    @abstractmethod
+    def rollback(self) -> None:
+        """Undo everything since the last sync point."""
+
+    @abstractmethod
+    def replicated_tensors(self) -> Sequence[Tensor]:
+        """Return the tensors that must be finite and bit-identical on all ranks at a sync point."""
+
+    def rank_local_tensors(self) -> Sequence[Tensor]:
+        """Return the tensors that differ between ranks but must be finite at a sync point."""
+        return ()

@@ -1,0 +1,140 @@
+"""Adapts a `Strategy` to the `TrainingState` interface of the recovery engine.
+
+The engine knows nothing about strategies, and a strategy knows nothing about the engine. Besides forwarding calls,
+the adapter adds what makes a step of a `Task` replayable: the sample order and the RNG seeds both follow from the step
+number, so neither has any state to save.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, cast
+
+from torch import Tensor
+from typing_extensions import override
+
+from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.buddy import ShardedState
+from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
+from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.strategies.strategy import Strategy
+from disttrain_runtime.trainer.sampler import SampleOrder
+
+
+class StrategyState(TrainingState):
+    """The model, optimizer and data position of a `Task`."""
+
+    def __init__(self, strategy: Strategy, order: SampleOrder, *, is_elastic: bool = False) -> None:
+        self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
+        self._seed, self._rng_rank = order.seed, 0
+
+    @override
+    def join(self, group: Group) -> None:
+        strategy = self._strategy
+        strategy.join(group)
+        if strategy.is_sharded and not strategy.lockstep:
+            # Scaling up ends a group at any moment and must lose no step. Ranks can disagree on the setting, because
+            # a pod keeps the configuration that it was created with.
+            strategy.lockstep = bool(group.all_reduce_max([self._is_elastic])[0])
+
+    @override
+    def on_load_checkpoint(self, step: int) -> None:
+        self._strategy.reapply_hyperparameters(step)
+
+    @override
+    def begin_training(self, step: int) -> None:
+        self._seed, self._rng_rank = self._strategy.rng_seed(self._order.seed), self._strategy.dp_info.rng_rank
+
+    @override
+    def begin_step(self, step: int) -> None:
+        reseed(self._seed, RngStream.MODEL, step, self._rng_rank)
+
+    @override
+    def sampling(self) -> Sampling:
+        order = self._order
+        return Sampling(seed=order.seed, randomness=RNG_SCHEME, samples=order.samples, batch_size=order.batch_size)
+
+    @override
+    def data_position(self, step: int) -> tuple[int, int]:
+        return self._order.epoch(step), self._order.position(step)
+
+    @property
+    @override
+    def shards(self) -> ShardedState | None:
+        return cast(ShardedState, self._strategy) if self._strategy.is_sharded else None
+
+    # The remaining members only forward to the strategy.
+
+    @property
+    @override
+    def lockstep(self) -> bool:
+        return self._strategy.lockstep
+
+    @property
+    @override
+    def is_sharded(self) -> bool:
+        return self._strategy.is_sharded
+
+    @property
+    @override
+    def has_rank_local_state(self) -> bool:
+        return self._strategy.has_rank_local_state
+
+    @property
+    @override
+    def num_checkpoint_writers(self) -> int:
+        return self._strategy.num_checkpoint_writers
+
+    @property
+    @override
+    def keys_stable_until_update(self) -> frozenset[str]:
+        return self._strategy.keys_stable_until_update
+
+    @override
+    def is_sync_step(self, completed_steps: int) -> bool:
+        return self._strategy.is_sync_step(completed_steps)
+
+    @override
+    def rollback(self) -> None:
+        self._strategy.rollback()
+
+    @override
+    def replicated_tensors(self) -> Sequence[Tensor]:
+        return self._strategy.replicated_tensors()
+
+    @override
+    def rank_local_tensors(self) -> Sequence[Tensor]:
+        return self._strategy.rank_local_tensors()
+
+    @override
+    def forward_mutable_tensors(self) -> Iterable[Tensor]:
+        return self._strategy.forward_mutable_tensors()
+
+    @override
+    def fingerprint(self) -> Fingerprint:
+        return self._strategy.fingerprint()
+
+    @override
+    def state_dict(self) -> Mapping[str, Any]:
+        return self._strategy.state_dict()
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._strategy.load_state_dict(state)
+
+    @override
+    def checkpoint_state(self) -> Mapping[str, Any]:
+        return self._strategy.checkpoint_state()
+
+    @override
+    def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
+        self._strategy.load_checkpoint_state(state)
+
+    @override
+    def broadcast_initial_state(self) -> None:
+        self._strategy.broadcast_initial_state()
+
+    @override
+    def full_state_dict(self) -> Mapping[str, Any]:
+        return self._strategy.full_state_dict()
