@@ -70,7 +70,7 @@ class CheckpointDir:
         write_checkpoint(self.volume, self._fence, SnapshotBuffers().capture(state(step)).finish(), metadata(step))
 
     def _write_parts(self, step: int) -> None:
-        draft = self.volume.open_sharded_draft(make_draft_name(step, step, parts=2))
+        draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
         for part in (0, 1):
             snapshot = SnapshotBuffers().capture({f"part_{part}": half(step, part)}).finish()
             write_shard(draft, part, snapshot, metadata(step), self._fence)

@@ -1,1 +1,1 @@
-"""disttrain for users: API models, SDK and CLI."""
+"""The user-facing packages of disttrain: API models, the Python SDK and the command line."""

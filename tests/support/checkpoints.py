@@ -1,4 +1,4 @@
-"""Small checkpoints to damage."""
+"""Helpers that create small checkpoints and interfere with saves. Importing this module does not import torch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from disttrain_contract.messages import Checkpoint, CheckpointProblem
 
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import (
@@ -20,17 +22,21 @@ from disttrain_runtime.checkpoint.manifest import (
     ParameterShape,
     Sampling,
 )
-from disttrain_runtime.checkpoint.sharded import make_draft_name
+from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
 
+if TYPE_CHECKING:
+    from disttrain_runtime.checkpoint.saver import Saver
+
+DRAFT_NAME = make_draft_name(20, 7, num_shards=2)
 SAMPLING = Sampling(seed=0, randomness="splitmix64-1", samples=100, batch_size=10)
 FINGERPRINT = Fingerprint(parameters=(ParameterShape("w", "float32", (64,)),), optimizer="torch.optim.adamw.AdamW")
 
 
 @dataclass
 class CheckpointDir:
-    """A job's volume with checkpoints on it."""
+    """A job's directory and its fence, with methods that commit test checkpoints."""
 
     volume: Volume
     fence: Fence
@@ -40,11 +46,11 @@ class CheckpointDir:
         return ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
     def metadata(self, step: int, **changes: Any) -> CheckpointMetadata:
-        given: dict[str, Any] = {"job": "mnist", "step": step, "world_size": 1, "epoch": 0, "position": 0}
-        return CheckpointMetadata(**(given | {"sampling": SAMPLING, "fingerprint": FINGERPRINT} | changes))
+        defaults: dict[str, Any] = {"job": "mnist", "step": step, "world_size": 1, "epoch": 0, "position": 0}
+        return CheckpointMetadata(**(defaults | {"sampling": SAMPLING, "fingerprint": FINGERPRINT} | changes))
 
     def save(self, step: int, **changes: Any) -> Path:
-        """A real checkpoint whose weights are all `step`."""
+        """Commit a checkpoint whose weights all equal `step`."""
         import torch
 
         from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
@@ -57,31 +63,44 @@ class CheckpointDir:
             self.volume, self.fence, SnapshotBuffers().capture(state).finish(), self.metadata(step, **changes)
         ).path
 
-    def save_parts(self, step: int) -> Path:
-        """The same weights, written by two ranks, of which each has half."""
+    def save_sharded(self, step: int) -> Path:
+        """Commit the same weights as `save`, in two shards."""
         import torch
 
         from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
         from disttrain_runtime.checkpoint.slices import TensorSlice
 
-        draft = self.volume.open_sharded_draft(make_draft_name(step, step, parts=2))
-        for part in (0, 1):
-            half = TensorSlice(torch.full((32,), float(step)), (32 * part,), (64,))
-            snapshot = SnapshotBuffers().capture({f"part_{part}": {"model": {"w": half}}}).finish()
-            write_shard(draft, part, snapshot, self.metadata(step), self.fence)
+        draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
+        for shard in (0, 1):
+            half = TensorSlice(torch.full((32,), float(step)), (32 * shard,), (64,))
+            snapshot = SnapshotBuffers().capture({f"part_{shard}": {"model": {"w": half}}}).finish()
+            write_shard(draft, shard, snapshot, self.metadata(step), self.fence)
         return commit_sharded(self.volume, self.fence, draft).path
 
 
 def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
-    """Claimed by incarnation 1."""
+    """Create a job's directory and claim it for incarnation 1."""
     volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", 1))
     volume.create()
     fence.claim()
     return CheckpointDir(volume, fence)
 
 
+def write_half(
+    saver: Saver, job: CheckpointDir, rank: int, draft_name: str = DRAFT_NAME
+) -> list[Checkpoint | CheckpointProblem]:
+    """Write the shard of rank 0 or 1 for step 20, with half of the weights, and return the result."""
+    import torch
+
+    from disttrain_runtime.checkpoint.slices import TensorSlice
+
+    half = TensorSlice(torch.full((32,), 20.0 + rank), (32 * rank,), (64,))
+    saver.save({f"part_{rank}": {"model": {"w": half}}}, job.metadata(20), sharded=ShardedTarget(draft_name, rank))
+    return saver.finish()
+
+
 def state_of(value: float) -> dict[str, Any]:
-    """The state of a task whose weights are all the same."""
+    """Return a state dict whose weights all equal `value`."""
     import torch
 
     return {"model": {"w": torch.full((64,), float(value))}}
@@ -89,63 +108,62 @@ def state_of(value: float) -> dict[str, Any]:
 
 @contextmanager
 def block_commits(job: CheckpointDir) -> Iterator[None]:
-    """Somebody holds the lock: a save under way comes as far as its commit, and waits there."""
+    """Hold the fence's lock, so that a save blocks just before its commit."""
     with (job.volume.job_dir / LOCK).open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 def wait_for_draft(job: CheckpointDir) -> None:
-    """Until a save lacks nothing but its commit."""
-    end = time.monotonic() + 60
+    """Wait until a save has written everything and only needs to commit."""
+    deadline = time.monotonic() + 60
     while not list(job.volume.checkpoints.glob(".writing-*/manifest.json")):
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.005)
 
 
 def running(pid: int) -> bool:
-    """The process exists and is no zombie."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
         return False
 
 
-def kill_a_leader_in_mid_save(job: CheckpointDir) -> None:
-    """A rank of its own process commits step 1, and is killed when step 2 lacks nothing but its rename. When this
-    returns, its writer is gone, too."""
-    heard, say = os.pipe()
-    told, tell = os.pipe()
+def kill_rank_zero_during_save(job: CheckpointDir) -> None:
+    """Fork a rank that commits step 1, kill it just before it commits step 2, and wait for its writer to exit."""
+    from_child, to_parent = os.pipe()
+    from_parent, to_child = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
-            _lead(job, told, say)
+            _run_rank_zero(job, from_parent, to_parent)
         finally:
             os._exit(1)
-    os.read(heard, 1)
+    os.read(from_child, 1)
     with block_commits(job):
-        os.write(tell, b".")
-        writer = int(os.read(heard, 20))
+        os.write(to_child, b".")
+        writer = int(os.read(from_child, 20))
         assert running(writer)
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        end = time.monotonic() + 60
+        deadline = time.monotonic() + 60
         while running(writer):
-            assert time.monotonic() < end
+            assert time.monotonic() < deadline
             time.sleep(0.001)
-    for fd in (heard, say, told, tell):
+    for fd in (from_child, to_parent, from_parent, to_child):
         os.close(fd)
 
 
-def _lead(job: CheckpointDir, told: int, say: int) -> None:
+def _run_rank_zero(job: CheckpointDir, from_parent: int, to_parent: int) -> None:
     from disttrain_runtime.checkpoint.saver import Saver
 
     saver = Saver(job.volume, job.fence, keep=2, asynchronous=True, committed=None, rejected=())
     saver.save(state_of(1), job.metadata(1))
     saver.finish()
-    os.write(say, b".")
-    os.read(told, 1)
+    os.write(to_parent, b".")
+    os.read(from_parent, 1)
     saver.save(state_of(2), job.metadata(2))
     wait_for_draft(job)
-    os.write(say, str(saver.writer_pid).encode())
+    os.write(to_parent, str(saver.writer_pid).encode())
     signal.pause()

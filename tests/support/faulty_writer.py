@@ -1,7 +1,6 @@
-"""The real writer process, on a machine where the n-th change to the disk goes wrong.
+"""Runs the real checkpoint writer process with a fault injected at its n-th file system call.
 
-Started as `python faulty_writer.py PLAN ROOT FD RANK`: counts every call that changes a disk, does at the given one what
-the plan says, and is the ordinary writer apart from that.
+Tests set `writer_process.PROGRAM` to `WriterFault(...).program()`.
 """
 
 from __future__ import annotations
@@ -17,72 +16,72 @@ from pathlib import Path
 from typing import Any
 
 CHANGES = ("open", "write", "fsync", "close", "mkdir", "rename", "replace", "rmdir", "unlink")
-"""The calls by which a commit changes the disk, or learns how it went."""
+"""The `os` functions through which a commit changes the disk or learns of an error."""
 SLOW_SECONDS = 1.0
 _rename = os.rename
 
 
 @dataclass(frozen=True)
 class WriterFault:
-    """What happens instead of which call."""
+    """A fault to inject at call number `at`, counting the functions in `calls` from 1."""
 
     at: int
     fault: str
-    """`kill`, `power` (contents and new names that were not flushed are lost, too), `slow`, or the number of an OSError."""
+    """`kill`, `power` (a kill that also loses unsynced data and renames), `slow`, or an errno number."""
     calls: tuple[str, ...] = CHANGES
     persistent: bool = False
-    """All calls from there on, too."""
+    """Whether all later calls fail as well."""
 
     def program(self) -> str:
-        """What to run instead of the writer's own."""
-        text = json.dumps(asdict(self))
-        return f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import faulty_writer; faulty_writer.main({text!r})"
+        """Return the Python program that replaces `writer_process.PROGRAM`."""
+        directory, text = str(Path(__file__).parent), json.dumps(asdict(self))
+        return f"import sys; sys.path.insert(0, {directory!r}); import faulty_writer; faulty_writer.main({text!r})"
 
 
 def main(text: str) -> None:
-    """Spoil `os`, then be the writer."""
-    plan = WriterFault(**json.loads(text))
+    """Patch `os` as the JSON-encoded `WriterFault` describes, and run the writer."""
+    spec = WriterFault(**json.loads(text))
     sys.path.insert(0, sys.argv[1])
     from disttrain_runtime.checkpoint import writer_main
 
-    watch = _Watch(plan)
+    injector = _Injector(spec)
     receive = writer_main.receive
-    writer_main.receive = lambda line: watch.armed(receive(line))  # reading the request is no part of a commit
-    for name in plan.calls:
-        setattr(os, name, watch.over(getattr(os, name)))
+    writer_main.receive = lambda line: injector.arm(receive(line))  # Calls made before the first request do not count.
+    for name in spec.calls:
+        setattr(os, name, injector.wrap(getattr(os, name)))
     writer_main.main(int(sys.argv[2]), int(sys.argv[3]))
 
 
-class _Watch:
-    def __init__(self, plan: WriterFault) -> None:
-        self.plan, self.count, self.on = plan, 0, False
+class _Injector:
+    def __init__(self, spec: WriterFault) -> None:
+        self.spec, self.count, self.is_armed = spec, 0, False
         self._unflushed: dict[int, int] = {}
-        """Files that were created and not flushed yet: inode → a descriptor that follows them through every rename."""
+        """Maps the inode of each unsynced file to a descriptor, which stays valid across renames."""
         self._unflushed_names: list[tuple[Path, Path]] = []
-        """Renames, from and to, whose folder was not flushed yet."""
+        """(source, target) of each rename whose directory has not been synced."""
 
-    def armed(self, request: Any) -> Any:
-        """From the first request on, every call counts."""
-        self.on = True
+    def arm(self, request: Any) -> Any:
+        """Start counting calls, and pass the request through."""
+        self.is_armed = True
         return request
 
-    def over(self, real: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap(self, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not self.on:
+            if not self.is_armed:
                 return real(*args, **kwargs)
             self.count += 1
-            hit = self.count == self.plan.at or (self.plan.persistent and self.count > self.plan.at)
+            hit = self.count == self.spec.at or (self.spec.persistent and self.count > self.spec.at)
             if hit:
-                self._strike()
+                self._inject()
             result = real(*args, **kwargs)
-            if self.plan.fault == "power":
-                self._note(real.__name__, args, result)
+            if self.spec.fault == "power":
+                self._track_unsynced(real.__name__, args, result)
             return result
 
         return call
 
-    def _note(self, name: str, args: tuple[Any, ...], result: Any) -> None:
-        if name == "open" and args[1] & os.O_EXCL:  # the lock is no content, and a copy of its descriptor would hold it
+    def _track_unsynced(self, name: str, args: tuple[Any, ...], result: Any) -> None:
+        if name == "open" and args[1] & os.O_EXCL:  # Skip lock files: a duplicated descriptor would keep the lock.
             self._unflushed[os.fstat(result).st_ino] = os.dup(result)
         elif name == "fsync":
             flushed = os.fstat(args[0]).st_ino
@@ -91,17 +90,17 @@ class _Watch:
         elif name in ("rename", "replace"):
             self._unflushed_names.append((Path(args[0]), Path(args[1])))
 
-    def _strike(self) -> None:
-        if self.plan.fault == "power":
+    def _inject(self) -> None:
+        if self.spec.fault == "power":
             for fd in self._unflushed.values():
                 os.ftruncate(fd, 0)
             for before, after in reversed(self._unflushed_names):
-                if after.exists():  # part of what it held may be gone for good
+                if after.exists():  # Some of its contents may already have been deleted.
                     _rename(after, before)
-        if self.plan.fault in ("kill", "power"):
+        if self.spec.fault in ("kill", "power"):
             os.kill(os.getpid(), signal.SIGKILL)
-        if self.plan.fault == "slow":
+        if self.spec.fault == "slow":
             time.sleep(SLOW_SECONDS)
             return
-        number = int(self.plan.fault)
+        number = int(self.spec.fault)
         raise OSError(number, os.strerror(number))

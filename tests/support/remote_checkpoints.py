@@ -1,4 +1,4 @@
-"""A second tier to damage, and checkpoints to put there; without torch."""
+"""Helpers for tests of remote storage. They do not need torch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import uuid
 from pathlib import Path
 
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.remote.claim import step_of
+from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
@@ -15,7 +15,7 @@ from support.checkpoints import CheckpointDir
 
 
 def memory_store() -> Store:
-    """In this process only."""
+    """Return an empty store that exists only in this process."""
     import fsspec
 
     root = f"/{uuid.uuid4().hex}"
@@ -23,15 +23,15 @@ def memory_store() -> Store:
 
 
 def committed(job: CheckpointDir, step: int) -> Path:
-    """A checkpoint on the volume: whole for everybody who does not look into its tensors."""
-    block = SharedMemory.make(100_000)
-    block.map[:] = bytes([step % 256]) * 100_000
-    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)}
+    """Commit a checkpoint with valid digests but fake tensor data."""
+    memory = SharedMemory.create(100_000)
+    memory.map[:] = bytes([step % 256]) * 100_000
+    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", memory)}
     return write_checkpoint(job.volume, job.fence, Snapshot(files), job.metadata(step)).path
 
 
 def fence_of(job: CheckpointDir, holder: FenceHolder) -> Fence:
-    """Another process's."""
+    """Return the fence of another process for the same directory."""
     return Fence(job.volume.job_dir, holder)
 
 
@@ -45,6 +45,6 @@ def new_volume(job: CheckpointDir, holder: FenceHolder) -> CheckpointDir:
 
 
 def good(store: Store) -> list[int]:
-    """Steps that have a manifest, newest first."""
-    found = store.folders("checkpoints")
-    return sorted((step_of(n) or 0 for n in found if store.exists(f"checkpoints/{n}/manifest.json")), reverse=True)
+    """Return the remote steps that have a manifest, newest first."""
+    names = store.list_directories("checkpoints")
+    return sorted((parse_step(n) or 0 for n in names if store.exists(f"checkpoints/{n}/manifest.json")), reverse=True)

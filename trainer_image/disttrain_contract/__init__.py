@@ -1,1 +1,4 @@
-"""What operator and runtime agree on: names, labels, environment, messages, exit codes. Standard library only."""
+"""Definitions that the operator and the worker runtime share: names, labels, environment, messages and exit codes.
+
+Both the operator image and the trainer image contain this package, so it imports only the standard library.
+"""

@@ -1,7 +1,8 @@
-"""Build a dataclass from JSON that somebody else wrote: every type checked, one kind of error.
+"""Decode untrusted JSON into dataclasses, checking every value against the field's type annotation.
 
-An agent speaks from inside a user's container, so what it sends is untrusted. What passes here can be compared,
-stored and written to Kubernetes without a second look: integers fit 64 bits, floats are finite, text is valid UTF-8.
+An agent runs inside the user's container, so the operator cannot trust its messages. A decoded value is safe to
+compare, store and write to Kubernetes: integers fit in 64 bits, floats are finite and strings are valid UTF-8. Every
+kind of malformed input raises `ValueError`.
 """
 
 from __future__ import annotations
@@ -16,126 +17,136 @@ from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 T = TypeVar("T")
-Reader = Callable[[Any], Any]
+Decoder = Callable[[Any], Any]
 
 INT64 = 2**63
-"""Kubernetes integers have 64 bits; Python's have no end."""
+"""Bound on the magnitude of integers. Kubernetes stores 64 bits, while Python integers are unbounded."""
 
 
 def parse_object(text: str | bytes) -> dict[str, Any]:
-    """A JSON object, or ValueError: also for text that is nested so deep that the parser gives up."""
+    """Parse a JSON object.
+
+    Raises:
+        ValueError: If the text is not valid JSON, is not an object, or is nested too deeply for the parser.
+    """
     try:
         raw = json.loads(text)
     except RecursionError as error:
-        raise ValueError("nested too deep") from error
+        raise ValueError("nested too deeply") from error
     if not isinstance(raw, dict):
         raise ValueError("not a JSON object")
     return raw
 
 
 def build(kind: type[T], raw: object) -> T:
-    """An instance of a dataclass; unknown keys are ignored, missing ones take their default, else ValueError."""
+    """Build an instance of the dataclass `kind` from a parsed JSON object.
+
+    Unknown keys are ignored, and missing keys take the field's default.
+
+    Raises:
+        ValueError: If a value has the wrong type or a field without a default is missing.
+    """
     if not isinstance(raw, dict):
         raise ValueError(f"{kind.__name__}: not an object")
     values = {}
-    for name, read in _readers(cast(Any, kind)).items():
+    for name, decode in _field_decoders(cast(Any, kind)).items():
         if name in raw:
             try:
-                values[name] = read(raw[name])
+                values[name] = decode(raw[name])
             except ValueError as error:
                 raise ValueError(f"{kind.__name__}.{name}: {error}") from error
     try:
         return kind(**values)
-    except TypeError as error:  # a key without a default is missing
+    except TypeError as error:  # A field without a default is missing.
         raise ValueError(f"{kind.__name__}: {error}") from error
 
 
 @cache
-def _readers(kind: Any) -> dict[str, Reader]:
+def _field_decoders(kind: Any) -> dict[str, Decoder]:
     hints = get_type_hints(kind)
-    return {f.name: _reader(hints[f.name]) for f in fields(kind)}
+    return {f.name: _make_decoder(hints[f.name]) for f in fields(kind)}
 
 
-def _reader(hint: Any) -> Reader:
+def _make_decoder(hint: Any) -> Decoder:
     origin, args = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
         (inner,) = (a for a in args if a is not type(None))
-        return _optional_float if inner is float else _optional(_reader(inner))
+        return _decode_optional_float if inner is float else _make_optional_decoder(_make_decoder(inner))
     if origin is tuple:
-        return _tuple(_reader(args[0]))
+        return _make_tuple_decoder(_make_decoder(args[0]))
     if origin is not None and issubclass(origin, Mapping):
-        return _numbers if args[1] is float else _texts
+        return _decode_float_map if args[1] is float else _decode_str_map
     if isinstance(hint, type) and is_dataclass(hint):
         return partial(build, hint)
     if issubclass(hint, Enum):
         return partial(hint)
-    return _SCALARS[hint]
+    return _SCALAR_DECODERS[hint]
 
 
-def _optional(read: Reader) -> Reader:
-    return lambda raw: None if raw is None else read(raw)
+def _make_optional_decoder(decode: Decoder) -> Decoder:
+    return lambda raw: None if raw is None else decode(raw)
 
 
-def _tuple(read: Reader) -> Reader:
+def _make_tuple_decoder(decode: Decoder) -> Decoder:
     def items(raw: Any) -> tuple[Any, ...]:
         if not isinstance(raw, list):
             raise ValueError("not a list")
-        return tuple(read(item) for item in raw)
+        return tuple(decode(item) for item in raw)
 
     return items
 
 
-def _numbers(raw: Any) -> dict[str, float]:
-    """A name → number mapping; what is not finite is left out, as JSON has no word for it."""
+def _decode_float_map(raw: Any) -> dict[str, float]:
+    """Decode a mapping from names to numbers, dropping non-finite values because JSON cannot represent them."""
     if not isinstance(raw, dict):
         raise ValueError("not an object")
-    read = {_text(name): _optional_float(value) for name, value in raw.items()}
-    return {name: value for name, value in read.items() if value is not None}
+    values = {_decode_str(name): _decode_optional_float(value) for name, value in raw.items()}
+    return {name: value for name, value in values.items() if value is not None}
 
 
-def _texts(raw: Any) -> dict[str, str]:
+def _decode_str_map(raw: Any) -> dict[str, str]:
     if not isinstance(raw, dict):
         raise ValueError("not an object")
-    return {_text(name): _text(value) for name, value in raw.items()}
+    return {_decode_str(name): _decode_str(value) for name, value in raw.items()}
 
 
-def _optional_float(raw: Any) -> float | None:
-    """NaN and infinity become None: Kubernetes refuses a status that holds one."""
-    return None if raw is None or not math.isfinite(_number(raw)) else float(raw)
+def _decode_optional_float(raw: Any) -> float | None:
+    """Decode a float. NaN and infinity become None, because Kubernetes rejects a status that contains them."""
+    return None if raw is None or not math.isfinite(_decode_number(raw)) else float(raw)
 
 
-def _float(raw: Any) -> float:
-    if not math.isfinite(_number(raw)):
+def _decode_float(raw: Any) -> float:
+    if not math.isfinite(_decode_number(raw)):
         raise ValueError("not finite")
     return float(raw)
 
 
-def _number(raw: Any) -> float:
+def _decode_number(raw: Any) -> float:
     if isinstance(raw, bool) or not isinstance(raw, int | float):
         raise ValueError("not a number")
     if isinstance(raw, int):
-        _int(raw)
+        _decode_int(raw)
     return raw
 
 
-def _int(raw: Any) -> int:
+def _decode_int(raw: Any) -> int:
     if isinstance(raw, bool) or not isinstance(raw, int):
         raise ValueError("not an integer")
     if not -INT64 <= raw < INT64:
-        raise ValueError("does not fit 64 bits")
+        raise ValueError("does not fit in 64 bits")
     return raw
 
 
-def _bool(raw: Any) -> bool:
+def _decode_bool(raw: Any) -> bool:
     if not isinstance(raw, bool):
-        raise ValueError("not true or false")
+        raise ValueError("not a boolean")
     return raw
 
 
-def _text(raw: Any) -> str:
+def _decode_str(raw: Any) -> str:
     if not isinstance(raw, str):
-        raise ValueError("not text")
+        raise ValueError("not a string")
     return raw if raw.isascii() else raw.encode("utf-8", "replace").decode()
 
 
-_SCALARS: dict[Any, Reader] = {int: _int, float: _float, bool: _bool, str: _text}
+_SCALAR_DECODERS: dict[Any, Decoder] = {int: _decode_int, float: _decode_float, bool: _decode_bool, str: _decode_str}

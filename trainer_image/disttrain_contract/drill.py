@@ -1,4 +1,8 @@
-"""Fire drills: the faults that `disttrain drill` and `spec.drill` can make, and how they speak with who makes them in a pod."""
+"""Types and constants for drills, which inject a fault into a running job to measure its recovery.
+
+A drill is requested by `disttrain drill` or by `spec.drill`. The CLI runs the fault injection module in a worker
+container and parses its output. For `spec.drill`, the operator sends a `DrillRequest` to the agent instead.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,18 @@ from dataclasses import asdict, dataclass
 from enum import IntEnum, StrEnum
 
 MODULE = "disttrain_runtime.agent.fault_injection"
-"""Executed in a worker's container: `python -m disttrain_runtime.agent.fault_injection kill-rank --rank 3`. It prints one line when
-the fault is made."""
+"""The module that injects faults in a worker container, as in `python -m MODULE kill-rank --rank 3`.
+
+It prints one line once the fault has been injected.
+"""
 STEP_SEPARATOR = " after step "
-"""Stands in that line between the rank and its last finished step, when the rank notes its steps."""
+"""Separates the rank from its last completed step in that line, if the rank reports steps."""
 AT_STEP_SECONDS = 60.0
-"""So long a fault waits beside its rank for the step that it is meant for: `--at-step 100`."""
+"""How long the injector waits for the rank to reach the step given by `--at-step`."""
 
 
 class Fault(StrEnum):
-    """What a drill breaks."""
+    """The faults that a drill can inject."""
 
     KILL_RANK = "kill-rank"
     STOP_RANK = "stop-rank"
@@ -29,17 +35,17 @@ class Fault(StrEnum):
 
 
 RANK_FAULTS = frozenset({Fault.KILL_RANK, Fault.STOP_RANK})
-"""Faults that hit a process, and wait beside it until its step is finished."""
+"""Faults that target one rank process. Their injector can wait in the pod for an exact step."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrillRequest:
-    """Operator → agent: break this in your pod, now. Told twice, it is one."""
+    """The operator's request that an agent inject a fault. Repeating the request has no further effect."""
 
     fault: Fault
     rank: int
     at_step: int = 0
-    """As soon as the rank has finished it, if it is one of `RANK_FAULTS`."""
+    """For the faults in `RANK_FAULTS`, the step that the rank must complete first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,48 +61,50 @@ class DrillReport:
 
 
 SPARE, FORK_SERVER = "spare", "fork-server"
-"""Names in /proc/PID/comm of processes that do not train."""
+"""Process names (/proc/PID/comm) of the helper processes that do not train."""
 CONTINUE_RANK = "continue-rank"
-"""Takes `stop-rank` back."""
+"""The injector command that undoes `stop-rank`."""
 PARTITION_SIGNAL, PARTITION_SECONDS = signal.SIGUSR1, 60.0
-"""At this signal an agent hears and says nothing for so long: by far longer than a silent pod is waited for."""
+"""On this signal an agent stops all communication for this long, far beyond the operator's lease timeout."""
 
 
 def process_name(rank: int | None) -> str:
-    """The name in /proc/PID/comm of a rank of ours; None: it has no place yet."""
+    """Return the process name (/proc/PID/comm) of a rank, or that of a spare if `rank` is None."""
     return SPARE if rank is None else f"rank-{rank}"
 
 
 class DrillExitCode(IntEnum):
-    """How the module ends."""
+    """Exit codes of the fault injection module."""
 
     DONE = 0
     IMPOSSIBLE = 1
-    """The fault cannot be made here; stderr says why."""
+    """The fault cannot be injected in this pod. The reason is on stderr."""
     NOT_HERE = 3
-    """The rank is not in this pod: look in the others."""
+    """The rank does not run in this pod, so the caller should try the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrillMarker:
-    """What is written on the job before a fault is made, so that the failure can be told from a real one. It names the
-    incarnation and the pod that it is for: it means nothing for any other failure, and nothing once that one is over."""
+    """A job annotation, written before a fault is injected, that distinguishes the drill from a real failure.
+
+    The marker applies only to a failure of the named pod in the named incarnation, so a stale marker is harmless.
+    """
 
     fault: Fault
     incarnation: int
     pod: str
 
     def encode(self) -> str:
-        """The annotation's value."""
+        """Return the value of the annotation."""
         return json.dumps(asdict(self), separators=(",", ":"))
 
 
 def parse_drill_marker(text: str | None) -> DrillMarker | None:
-    """None for what is none: anybody may write an annotation."""
+    """Parse the drill annotation. Return None if it is absent or malformed, since any user can edit it."""
     try:
-        found = json.loads(text or "")
-        fault, incarnation, pod = Fault(found["fault"]), found["incarnation"], found["pod"]
+        raw = json.loads(text or "")
+        fault, incarnation, pod = Fault(raw["fault"]), raw["incarnation"], raw["pod"]
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
-    whole = isinstance(incarnation, int) and not isinstance(incarnation, bool)
-    return DrillMarker(fault, incarnation, pod) if whole and isinstance(pod, str) else None
+    is_integer = isinstance(incarnation, int) and not isinstance(incarnation, bool)
+    return DrillMarker(fault, incarnation, pod) if is_integer and isinstance(pod, str) else None

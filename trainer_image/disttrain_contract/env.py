@@ -1,4 +1,8 @@
-"""The environment an agent starts in: written by the operator, read by the runtime. Said once, survives the trip."""
+"""The environment variables through which the operator configures an agent, and the agent its ranks.
+
+The operator writes `WorkerEnv.to_env()` into each worker pod, and the agent reads it with `WorkerEnv.from_env()`. Both
+directions are derived from the same dataclasses, so they cannot drift apart.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +17,22 @@ from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 PREFIX = "DISTTRAIN_"
 RUN = PREFIX + "RUN"
 REPORT_FD = PREFIX + "REPORT_FD"
-"""Inherited socket on which a rank sends NDJSON messages to its agent, and hears its `Reconfigure`s. Absent outside a job."""
+"""File descriptor of the socket on which a rank exchanges NDJSON messages with its agent. Unset outside a job."""
 HEARTBEAT_FILE = PREFIX + "HEARTBEAT_FILE"
-"""A file in the agent's memory: where a rank leaves its signs of life, and its stacks when asked for them."""
+"""Path of the agent's in-memory file to which a rank writes its heartbeats and, on request, its stacks."""
 INCARNATION = PREFIX + "INCARNATION"
 SPARE = PREFIX + "SPARE"
-"""Set for a rank that is started ahead of need: its first `Reconfigure` will tell it its place."""
+"""Set for a spare, which is a pre-started rank process. Its first `Reconfigure` message assigns its rank."""
 JOB_DIR = PREFIX + "JOB_DIR"
-"""The job's directory on the checkpoint volume, also given to plain scripts. Absent when the job has no volume."""
+"""The job's directory on the checkpoint volume. Also set for command jobs. Unset if the job has no volume."""
 IMAGE = PREFIX + "IMAGE"
 IMAGE_DIGEST = PREFIX + "IMAGE_DIGEST"
 ENV_HASHES = PREFIX + "ENV_HASHES"
-"""A JSON object with the hash of each literal `spec.env` value. These three variables go into the run record. They are
-not part of RUN, because older images refuse keys that they do not know."""
+"""A JSON object with the hash of each literal `spec.env` value.
+
+This variable, IMAGE and IMAGE_DIGEST go into the run record. They are not part of RUN, because older images reject keys
+that they do not know.
+"""
 
 RESERVED = frozenset(
     {
@@ -36,7 +43,7 @@ RESERVED = frozenset(
         "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID",
     }
 )  # fmt: skip
-"""Names the runtime sets; a job that sets one itself is refused. So is every name that starts with PREFIX."""
+"""Variables that the runtime sets. A job may not set these, nor any variable that starts with PREFIX."""
 
 
 class ResumePolicy(StrEnum):
@@ -49,60 +56,60 @@ class ResumePolicy(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
-    """When and how often state goes to the volume. Exactly one cadence is set."""
+    """Checkpoint settings. Exactly one of `every_steps` and `every_seconds` is set."""
 
     every_steps: int | None = None
     every_seconds: float | None = None
     keep: int = 3
     asynchronous: bool = True
     remote: str | None = None
-    """A second tier: the job's own place in a store, such as `s3://bucket/prefix/namespace/job`."""
+    """The job's URL in remote storage, such as `s3://bucket/prefix/namespace/job`."""
     resume: str = ResumePolicy.IF_UNCHANGED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationConfig:
-    """When the task is evaluated; the end of training is always evaluated if the task has evaluation data."""
+    """Evaluation settings. A task with evaluation data is always evaluated at the end of training as well."""
 
     every_steps: int | None = None
     metric: str | None = None
-    """What tells better from worse; without it there is no best evaluation."""
+    """The metric by which evaluations are ranked. Without it, no best evaluation is tracked."""
     mode: str = "min"
-    """Whether less (min) or more (max) of it is better."""
+    """Whether lower (`min`) or higher (`max`) values of the metric are better."""
     patience: int | None = None
-    """Stop after so many evaluations that were no better; None: never."""
+    """Stop after this many evaluations without improvement. None disables early stopping."""
     min_delta: float = 0.0
-    """What must be gained to be better."""
+    """The smallest change of the metric that counts as an improvement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
-    """What to run and how. `entrypoint` and `command` exclude each other."""
+    """The program that the ranks run, and its settings. `entrypoint` and `command` are mutually exclusive."""
 
     entrypoint: str | None = None
-    """`package.module:build`: a task of ours."""
+    """A function that returns a `Task`, written as `package.module:function`."""
     command: tuple[str, ...] = ()
     """A torchrun-style program, started once per rank."""
     args: tuple[str, ...] = ()
     processes_per_worker: int | None = None
-    """None: one per visible GPU, else one."""
+    """None means one process per visible GPU, or one process if there is no GPU."""
     seed: int = 0
     strategy: StrategyConfig = field(default_factory=StrategyConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
     hang_timeout_seconds: float | None = None
-    """A rank without progress for this long has hung; None: it depends on how long its steps take."""
+    """Time without progress after which a rank counts as hung. None derives it from the rank's step times."""
     buddy_every_steps: int | None = None
-    """Steps between copies of a split model's parts in memory; None: as often as they cost little; 0: never."""
+    """Steps between in-memory copies of a model shard to its buddy. None adapts to their cost; 0 disables them."""
     elastic: bool = False
-    """The group may be given another size while it trains."""
+    """Whether the number of workers may change during training."""
     grace_seconds: float = 30.0
-    """The pod's termination grace period; ranks are given a little less to checkpoint and end."""
+    """The pod's termination grace period. Ranks get slightly less time to save a checkpoint and exit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerEnv:
-    """Who this agent is, whom it calls, and what it runs."""
+    """An agent's configuration: the identity of its pod, the operator's address and the program to run."""
 
     job: str
     job_uid: str
@@ -114,45 +121,56 @@ class WorkerEnv:
     worker_index: int
     workers: int
     operator_url: str
-    """`wss://service.namespace.svc:port`; empty: run alone (no operator), used by tests."""
+    """`wss://service.namespace.svc:port`. If empty, the agent runs without an operator, as it does in tests."""
     operator_ca: str = ""
-    """PEM; empty for a plain ws:// URL."""
+    """The operator's CA certificate in PEM format. Empty for a ws:// URL."""
     checkpoint_mount: str = ""
-    """Empty: the job has no volume."""
+    """Where the checkpoint volume is mounted. Empty if the job has no volume."""
     run: RunConfig
 
     def to_env(self) -> dict[str, str]:
-        """Environment variables; the run is one JSON value."""
+        """Return the environment variables: one per field, with `run` encoded as JSON."""
         flat = asdict(self)
         del flat["run"]
-        run = json.dumps(_asked_for(self.run), sort_keys=True)
+        run = json.dumps(_non_default_fields(self.run), sort_keys=True)
         return {PREFIX + k.upper(): str(v) for k, v in flat.items()} | {RUN: run}
 
     @classmethod
     def from_env(cls, env: Mapping[str, str]) -> WorkerEnv:
-        """The inverse of `to_env`. Raises LookupError that names every missing variable."""
+        """Parse the variables that `to_env` returns.
+
+        Raises:
+            LookupError: If variables are missing. The message lists all of them.
+        """
         names = [f for f in cls.__dataclass_fields__ if f != "run"]
         missing = [name for name in (*(PREFIX + n.upper() for n in names), RUN) if name not in env]
         if missing:
             raise LookupError(f"not started by the operator: {', '.join(missing)} unset")
         text = {n: env[PREFIX + n.upper()] for n in names}
-        whole = {"worker_index": int(text.pop("worker_index")), "workers": int(text.pop("workers"))}
-        return cls(**text, **whole, run=run_from_json(env[RUN]))  # type: ignore[arg-type]
+        integers = {"worker_index": int(text.pop("worker_index")), "workers": int(text.pop("workers"))}
+        return cls(**text, **integers, run=run_from_json(env[RUN]))  # type: ignore[arg-type]
 
 
-def _asked_for(config: Any) -> dict[str, Any]:
-    """Only what is not as it is by default: an image that is older than the operator refuses a name that it does not know, and need not
-    know one that the job does not use. So a default stays as it is from one version to the next."""
-    found = {}
-    for known in fields(config):
-        value, made = getattr(config, known.name), known.default_factory
-        if value != (known.default if made is MISSING else made()):
-            found[known.name] = _asked_for(value) if is_dataclass(value) else value
-    return found
+def _non_default_fields(config: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass that differ from their defaults, recursively.
+
+    An image that is older than the operator rejects unknown keys. Omitting defaults lets it run every job that does not
+    use a newer setting. For the same reason, a default must never change between versions.
+    """
+    values = {}
+    for config_field in fields(config):
+        value, factory = getattr(config, config_field.name), config_field.default_factory
+        if value != (config_field.default if factory is MISSING else factory()):
+            values[config_field.name] = _non_default_fields(value) if is_dataclass(value) else value
+    return values
 
 
 def run_from_json(text: str) -> RunConfig:
-    """Rebuild a RunConfig; what is not named is as by default; unknown keys raise TypeError (operator and image differ in version)."""
+    """Parse a `RunConfig`, using defaults for missing keys.
+
+    Raises:
+        TypeError: If a key is unknown, which means that the operator and the image have different versions.
+    """
     raw = json.loads(text)
     raw["command"], raw["args"] = tuple(raw.get("command", ())), tuple(raw.get("args", ()))
     raw["checkpoint"] = CheckpointConfig(**raw.get("checkpoint", {}))

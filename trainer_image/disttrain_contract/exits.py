@@ -1,29 +1,32 @@
-"""Exit codes of the agent and what they tell the operator."""
+"""Exit codes of the agent, which the operator reads from the status of a terminated container."""
 
 from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """Codes that the agent itself chooses; a failed rank's own code is passed on unchanged."""
+    """Exit codes that the agent chooses itself. The exit code of a failed rank is passed on unchanged."""
 
     DONE = 0
     USER_ERROR = 64
-    """The job cannot work as written (the entry point does not import): restarting cannot help (EX_USAGE)."""
+    """The job cannot run as written, for example because its entry point fails to import (EX_USAGE).
+
+    Restarting does not help.
+    """
     AGENT_ERROR = 70
-    """A defect of ours (EX_SOFTWARE)."""
+    """An internal error of the agent (EX_SOFTWARE)."""
     STORAGE_ERROR = 74
-    """The checkpoint volume cannot be used at start (EX_IOERR)."""
+    """The checkpoint volume is unusable at startup (EX_IOERR)."""
     STOPPED = 143
-    """Told to stop and did (128 + SIGTERM)."""
+    """The agent was asked to stop and did so (128 + SIGTERM)."""
 
 
 def from_signal(signal: int) -> int:
-    """The shell's way to say that a process died of a signal."""
+    """Return the exit code that a shell reports for a process killed by `signal`."""
     return 128 + signal
 
 
 def describe(exit_code: int) -> str:
-    """`exit code 137 (SIGKILL)`: what a person wants to read."""
+    """Format an exit code for a status message, for example `exit code 137 (SIGKILL)`."""
     if exit_code == ExitCode.USER_ERROR:
         return "exit code 64 (the job cannot run as written)"
     if exit_code == ExitCode.STORAGE_ERROR:

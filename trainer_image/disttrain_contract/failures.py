@@ -1,43 +1,43 @@
-"""What can go wrong with a worker, named once: the class is in status, metrics and rules."""
+"""The classification of worker failures, used in the job status, in metrics and in `spec.recovery.rules`."""
 
 from enum import StrEnum
 from typing import Self
 
 
 class FailureClass(StrEnum):
-    """Who or what is to blame. Decides whether the budget is charged and who must act."""
+    """The cause of a failure. It determines whether the failure counts against the job's failure budget."""
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:  # type: ignore[explicit-override]  # standard library only
-        """One that only newer images know: no proof of anything."""
+        """Map a class that only newer images know to OUTAGE, which does not imply a bug in the program."""
         return cls.OUTAGE if isinstance(value, str) else None
 
     CODE = "CodeError"
-    """The user's program raised or exited non-zero."""
+    """The user's program raised an exception or exited with a non-zero code."""
     ENTRYPOINT = "EntrypointError"
-    """The user's program could not be started or imported: never retried."""
+    """The user's program could not be started or imported. Never retried."""
     RUN_CHANGED = "RunChanged"
-    """The checkpoints are from a different run, and `spec.checkpoint.resume` forbids using them: never retried."""
+    """The checkpoints are from a different run, and `spec.checkpoint.resume` forbids using them. Never retried."""
     OOM = "OutOfMemory"
     SIGNAL = "Signal"
     STORAGE = "Storage"
     HANG = "Hang"
-    """A rank made no progress; it was killed."""
+    """A rank made no progress and was killed."""
     NON_FINITE = "NonFinite"
     """The loss or the parameters became NaN or infinite."""
     DIVERGENCE = "Divergence"
-    """A replica was not what the others were."""
+    """The parameters of one replica differed from those of the others."""
     NETWORK = "Network"
-    """The group broke under it: another rank, or the network between them, is to blame."""
+    """A collective failed because of another rank or the network, not because of the rank that reports it."""
     OUTAGE = "Outage"
-    """Something that the program needs did not answer: its data store, a download, a tracker. No proof of a bug."""
+    """An external service did not respond, such as a data store or an experiment tracker. Does not imply a bug."""
     NODE = "Node"
-    """The node is gone, or evicted or preempted the pod. Never charged."""
+    """The node was lost, or the pod was evicted or preempted."""
     POD = "PodLost"
-    """The pod was deleted by somebody. Never charged."""
+    """The pod was deleted."""
     IMAGE = "Image"
     """The image cannot be pulled or the container cannot be created."""
 
 
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD})
-"""Not the job's fault: preemption and node loss do not use up the failure budget."""
+"""Failures that the job did not cause, and that therefore do not count against its failure budget."""

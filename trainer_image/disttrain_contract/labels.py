@@ -1,4 +1,4 @@
-"""API group, labels and annotations. The only place where these strings are written."""
+"""The API group, resource names, labels and annotations. No other module spells out these strings."""
 
 GROUP = "disttrain.dev"
 VERSION = "v1alpha1"
@@ -9,17 +9,17 @@ SINGULAR = "disttrainjob"
 SHORT_NAME = "dtj"
 
 JOB = f"{GROUP}/job"
-"""On every child: the job's name. The operator watches only pods that carry it."""
+"""Label on every child object, with the job's name. The operator watches only pods that have it."""
 WORKER_INDEX = f"{GROUP}/worker-index"
 INCARNATION = f"{GROUP}/incarnation"
-"""The incarnation for which a pod was *created*; its agent may have joined later ones in place."""
+"""Label with the incarnation for which a pod was created. Its agent may since have joined later ones."""
 JOB_UID = f"{GROUP}/job-uid"
-"""Annotation: children of a deleted job of the same name are told apart by it."""
+"""Annotation that distinguishes a job's children from those of a deleted job with the same name."""
 SPEC_GENERATION = f"{GROUP}/generation"
-"""Annotation: the job generation a pod was rendered from."""
+"""Annotation with the generation of the job spec from which a pod was built."""
 
 DRILL = f"{GROUP}/drill"
-"""Annotation of a job: the fire drill that is about to hit it."""
+"""Job annotation with the `DrillMarker` of a running drill, or with the result of a completed one."""
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
 COMPONENT = "app.kubernetes.io/component"

@@ -1,9 +1,12 @@
-"""The stream between agent and operator, and the socket between rank and agent.
+"""Messages between the operator and an agent, and between an agent and its ranks.
 
-Both directions of the stream are level-based: a `Report` is the agent's whole present state, an `Assignment` the
-whole of what its pod should be doing. A message that is lost, doubled, late or out of order changes nothing.
-JSON objects, one per WebSocket text frame (or per line on the socket). Unknown keys are ignored, so that versions can
-differ.
+An agent sends `Report`s to the operator and receives `Assignment`s, one JSON object per WebSocket text frame. Both are
+level-based: a report is the agent's complete current state, and an assignment is the complete desired state of its pod.
+Lost, duplicated, late or reordered messages are therefore harmless.
+
+A rank sends `RankEvent`s to its agent and receives `Reconfigure` messages, one JSON object per line on a socket.
+
+Receivers ignore unknown keys, so that the operator and the trainer image can have different versions.
 """
 
 from __future__ import annotations
@@ -20,34 +23,40 @@ from disttrain_contract.stall import Stall
 
 VERSION = 1
 MAX_MESSAGE_BYTES = 64 * 1024
-"""A report is about 1 KB; anything larger is a mistake or an attack and closes the stream."""
+"""A typical report has about 1 KB. The operator closes the stream on a message that exceeds this limit."""
 MAX_TRACEBACK = 6000
 MAX_TEXT = 1000
-"""Any other text: one line for a condition, a path, a digest."""
+"""Length limit for other strings, such as a condition message, a path or a digest."""
 MAX_AGENT_ERROR = 300
 """An error of the agent itself. It must leave room for a rank's traceback in the termination message."""
 MAX_METRICS = 32
-"""Per report, so that status stays small."""
+"""Limit on the metrics in one report, which keeps the job status small."""
 MAX_METRIC_NAME = 64
 MAX_SKIPPED = 8
-"""Checkpoints that a restore passed over, newest first: enough to see a pattern."""
+"""Limit on the skipped checkpoints that a restore reports, newest first."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
-"""Three missed heartbeats: a busy node misses one, a dead one misses all."""
+"""Three heartbeat intervals, because a busy node can miss one heartbeat."""
 EVAL_LOSS = "evalLoss"
-"""The metric that every evaluation has."""
+"""The name of the metric that every evaluation reports."""
 PROGRESS_SECONDS = 1.0
 REASSIGN_WAIT_SECONDS = 60.0
-"""How long an agent with a failed rank keeps its pod and waits for a newer incarnation before it gives up and exits, on top of the time
-that another pod may take to save and end. Only time in which it has a stream to an operator counts."""
+"""How long an agent with a failed rank waits for a newer incarnation before it exits.
+
+The time that another pod may need to save and stop is added to this. Only time during which the agent is connected to
+an operator counts.
+"""
 SECONDARY_FAILURE_DELAY_SECONDS = 1.0
-"""How long a victim's word is kept back while others of its group, or of its pod, have not spoken. The culprit's death is
-known within milliseconds, but its peers notice its closed connections first, and the news of two agents overtake each other."""
+"""How long a secondary failure is withheld while other ranks of the pod or the group have not reported.
+
+The failure of the first rank is known within milliseconds. However, its peers notice the closed connections even
+earlier, and the reports of two agents can arrive in either order.
+"""
 
 
 class AgentState(StrEnum):
-    """What the ranks of a pod are doing."""
+    """The combined state of the ranks of a pod."""
 
     IDLE = "idle"
     RUNNING = "running"
@@ -57,31 +66,33 @@ class AgentState(StrEnum):
 
 
 UNCHANGED_STEPS_THRESHOLD = 100
-"""So many steps without the smallest change of a parameter are no accident: a warm-up begins with one at a learning rate of 0, and a loss scale is
-found in some fifteen."""
+"""The number of steps without any parameter change after which training is reported as not learning.
+
+A few such steps are normal: learning rate warm-up starts at 0, and finding a loss scale takes about 15 steps.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Straggler:
-    """A rank that holds the others up."""
+    """A rank that slows the group down."""
 
     rank: int
     factor: float
-    """How many times the median rank's time its own part of a step takes, when that was found."""
+    """The rank's compute time per step divided by that of the median rank, at the time of detection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EarlyTermination:
-    """Why training ended well before its last step."""
+    """The reason why training finished successfully before its last step."""
 
     reason: str
-    """CamelCase: TargetEpsilonReached, EarlyStop."""
+    """TargetEpsilonReached or EarlyStop."""
     message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BestMetric:
-    """The best evaluation so far, by the job's own measure."""
+    """The best value of `spec.evaluation.metric` so far, and the step at which it was measured."""
 
     metric: str
     value: float
@@ -90,7 +101,7 @@ class BestMetric:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """Where training is. Rank 0 reports it."""
+    """Training progress, as reported by rank zero."""
 
     step: int
     total_steps: int | None = None
@@ -100,64 +111,67 @@ class Progress:
     metrics: Mapping[str, float] = field(default_factory=dict)
     straggler: Straggler | None = None
     unchanged_since: int | None = None
-    """Not one bit of the parameters has changed since this step, though UNCHANGED_STEPS_THRESHOLD or more were made."""
+    """The step since which the parameters are bitwise unchanged. Set after UNCHANGED_STEPS_THRESHOLD steps."""
     parameters_changed: bool = False
-    """Parameters were seen to change since the group began."""
+    """Whether the parameters have been observed to change since the group was formed."""
     best: BestMetric | None = None
     evaluated: bool = False
-    """The metrics are those of an evaluation since the last restart: one that is missing had no number."""
+    """Whether `metrics` comes from an evaluation since the last restart. If so, a missing metric was not finite."""
     ended: EarlyTermination | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """A committed checkpoint: its manifest exists and verifies."""
+    """A committed checkpoint, which means that its manifest exists and is valid."""
 
     step: int
     digest: str
     path: str
     incarnation: int
     time: str
-    """RFC 3339, from the pod's clock; for people only, nothing is decided by it."""
+    """Commit time in RFC 3339 format, from the pod's clock. For display only; no decision depends on it."""
     bytes: int = 0
     seconds: float = 0.0
     stalled_seconds: float = 0.0
-    """What training has waited for checkpoints in this incarnation, all of them together."""
+    """Total time for which checkpoints have blocked training in this incarnation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointProblem:
-    """Saving failed; training went on."""
+    """A failed attempt to save a checkpoint. Training continues."""
 
     step: int
     reason: str
-    """CamelCase: DiskFull, ReadOnly, IOError, Fenced, WriterDied, StateChanged, PartMissing, NotVerified."""
+    """DiskFull, ReadOnly, IOError, Fenced, WriterDied, StateChanged, PartMissing or NotVerified."""
     message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteCopy:
-    """What became of copying a committed checkpoint to the second tier. Training went on."""
+    """The result of copying a committed checkpoint to remote storage. Training continues if the copy fails."""
 
     step: int
     url: str
     digest: str = ""
     reason: str = ""
-    """Empty: the copy is there and verified. CamelCase: RemoteDenied, RemoteUnreachable, RemoteFenced, MirrorDied…"""
+    """Empty if the copy was verified. Otherwise RemoteDenied, RemoteUnreachable, RemoteFenced, MirrorDied, etc."""
     message: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
-    """What the incarnation started from."""
+    """The state from which an incarnation started."""
 
     step: int
     source: str
-    """`survivor` (the memory of another rank), `buddy` (copies of a split model's parts in memory), `volume`, `remote` (the
-    second tier), or `none` for a fresh start."""
+    """Where the state came from.
+
+    One of `survivor` (the memory of another rank), `buddy` (in-memory copies of model shards), `volume`, `remote`
+    (remote storage) or `none` (a fresh start).
+    """
     digest: str = ""
     skipped: tuple[str, ...] = ()
-    """One sentence for each newer checkpoint that did not verify, and why."""
+    """One message for each newer checkpoint that failed verification."""
     inherited_path: str = ""
     """The checkpoint's path on the volume, if an earlier job wrote it."""
     archive_path: str = ""
@@ -166,40 +180,40 @@ class Restore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """The first failing rank of this pod in this incarnation."""
+    """The first rank failure in this pod and incarnation."""
 
     rank: int
     local_rank: int
     exit_code: int
     failure_class: FailureClass
     message: str
-    """One line: the traceback's last line, or what killed it."""
+    """One line: the last line of the traceback, or the reason why the process was killed."""
     traceback: str = ""
     step: int | None = None
     seconds_ago: float = 0.0
-    """Age of the failure when the report was sent: clocks of two machines are never compared."""
+    """Age of the failure when the report was sent. An age avoids comparing the clocks of two machines."""
     stall: Stall | None = None
-    """Of a hang: where the rank stood, which tells culprits from victims."""
+    """For a hang, where the rank had stopped. It distinguishes the cause from the ranks that waited for it."""
     fenced_by: int | None = None
-    """The incarnation of this job that owns the checkpoint volume, and that this rank is too old to take it from."""
+    """Set if the rank was fenced: the newer incarnation of this job that owns the checkpoint volume."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupAborted:
-    """A rank lives on without a group."""
+    """A rank's notice that its process group failed, and that it is alive and waiting for a new one."""
 
     incarnation: int
-    """Whose group is broken. When the agent has told the rank of a newer one, that is no news and nobody's failure."""
+    """The incarnation of the failed group. It is no failure if the agent has already announced a newer one."""
     failure: Failure
-    """What the rank saw."""
+    """The error that the rank observed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """Agent → operator: the whole present state of one pod."""
+    """The complete current state of one pod, sent by its agent to the operator."""
 
     incarnation: int
-    """The newest it has accepted, 0 before the first; while older ranks are still being stopped, theirs."""
+    """The newest accepted incarnation, or 0 before the first. While older ranks are being stopped, it is theirs."""
     state: AgentState
     processes: int = 1
     progress: Progress | None = None
@@ -209,9 +223,12 @@ class Report:
     restore: Restore | None = None
     failure: Failure | None = None
     stall: Stall | None = None
-    """All ranks of the pod have made no progress for too long; of the one furthest behind. When all wait, with its traceback."""
+    """Set if all ranks of the pod have stalled. It describes the rank that is furthest behind.
+
+    It includes a traceback if all ranks are waiting.
+    """
     waiting: bool | None = None
-    """Whether all ranks of the pod have been waiting for others for a while. None: they show no signs of life to tell by."""
+    """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     drill: DrillReport | None = None
@@ -223,7 +240,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
-    """The group of one incarnation."""
+    """The size and rendezvous address of the group of one incarnation."""
 
     incarnation: int
     workers: int
@@ -231,42 +248,42 @@ class Membership:
     master_addr: str
     master_port: int
     image_digest: str = ""
-    """Of the image in rank 0's pod, for the run record. Empty if it is unknown or not needed."""
+    """Digest of the image in rank zero's pod, for the run record. Empty if it is unknown or not needed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
-    """Operator → agent: the whole of what this pod should do now."""
+    """The complete desired state of one pod, sent by the operator to its agent."""
 
     job_uid: str
     incarnation: int
-    """The job's present incarnation. Ranks of an older one are stopped at once."""
+    """The job's current incarnation. Ranks of an older incarnation are stopped immediately."""
     membership: Membership | None = None
-    """None: not everybody is there yet, wait."""
+    """None while the group is incomplete, in which case the agent waits."""
     stop: str | None = None
-    """A reason: end the ranks (they checkpoint first) and exit."""
+    """If set, the agent lets its ranks save a checkpoint, stops them and exits. The value is the reason."""
     group_rank: int | None = None
-    """The pod's position in the group. None: its worker index, or it is not a member."""
+    """The pod's position in the group. None if it equals the worker index, or if the pod is not a member."""
     planned: bool = False
     """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     drill: DrillRequest | None = None
-    """What the job has planned to happen to this pod in this incarnation."""
+    """A fault from `spec.drill` to inject in this pod during this incarnation."""
     version: int = VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconfigure:
-    """Agent → rank: the incarnation that the rank belongs to now. Its group of any older one is over."""
+    """An agent's message that moves a rank to a new incarnation and ends its group of any older one."""
 
     incarnation: int
     environment: Mapping[str, str] | None = None
-    """The rank's place in the new group, as the variables that a rank is started with. None: hold, and wait for it."""
+    """The rank's environment variables in the new group. If None, the rank waits for a message that has them."""
 
 
 class RankEvent(StrEnum):
-    """What a rank tells its agent."""
+    """The types of message that a rank sends to its agent."""
 
     PROGRESS = "progress"
     CHECKPOINT = "checkpoint"
@@ -274,14 +291,14 @@ class RankEvent(StrEnum):
     REMOTE_COPY = "remoteCopy"
     RESTORE = "restore"
     FAILURE = "failure"
-    """It cannot go on and ends."""
+    """The rank cannot continue and is about to exit."""
     GROUP_ABORTED = "groupAborted"
-    """Its group is broken. It lives, keeps its state and waits for an `Reconfigure`; the body says what it saw."""
+    """The rank's process group failed. The rank keeps its state and waits for a `Reconfigure` message."""
 
 
 RankBody = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Restore | Failure | GroupAborted
 
-BODIES: dict[RankEvent, type[RankBody]] = {
+BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.PROGRESS: Progress,
     RankEvent.CHECKPOINT: Checkpoint,
     RankEvent.CHECKPOINT_PROBLEM: CheckpointProblem,
@@ -293,52 +310,52 @@ BODIES: dict[RankEvent, type[RankBody]] = {
 
 
 def encode(message: Report | Assignment) -> str:
-    """One frame."""
+    """Encode a message as one WebSocket text frame."""
     return json.dumps(asdict(message), separators=(",", ":"))
 
 
 def encode_rank_message(event: RankEvent, body: RankBody) -> bytes:
-    """One line on the rank's socket."""
+    """Encode a rank's message as one line."""
     return json.dumps({"event": event, "body": asdict(body)}, separators=(",", ":")).encode() + b"\n"
 
 
 def decode_rank_message(line: bytes | str) -> tuple[RankEvent, RankBody]:
-    """Raises ValueError when it is not one of ours."""
+    """Decode one line from a rank. Raises ValueError if it is malformed."""
     raw = parse_object(line)
     event = RankEvent(str(raw.get("event")))
-    return event, build(BODIES[event], raw.get("body"))
+    return event, build(BODY_TYPES[event], raw.get("body"))
 
 
-def encode_reconfigure(order: Reconfigure) -> bytes:
-    """One line on the rank's socket."""
-    return json.dumps(asdict(order), separators=(",", ":")).encode() + b"\n"
+def encode_reconfigure(message: Reconfigure) -> bytes:
+    """Encode a message to a rank as one line."""
+    return json.dumps(asdict(message), separators=(",", ":")).encode() + b"\n"
 
 
 def decode_reconfigure(line: bytes | str) -> Reconfigure:
-    """Raises ValueError when it is not one of ours."""
+    """Decode one line from the agent. Raises ValueError if it is malformed."""
     return build(Reconfigure, parse_object(line))
 
 
 def decode_report(text: str | bytes) -> Report:
-    """Raises ValueError: an agent is never trusted to be well-formed, nor to be brief."""
+    """Decode and truncate a report from an untrusted agent. Raises ValueError if it is malformed."""
     try:
         return truncate_report(build(Report, parse_object(text)))
-    except RecursionError as error:  # it could just be parsed, and no more be talked about
-        raise ValueError("nested too deep") from error
+    except RecursionError as error:  # A value can be shallow enough to parse but too deep to format in an error.
+        raise ValueError("nested too deeply") from error
 
 
 def decode_assignment(text: str | bytes) -> Assignment:
-    """Raises ValueError when malformed."""
+    """Decode an assignment. Raises ValueError if it is malformed."""
     return build(Assignment, parse_object(text))
 
 
 def truncate_report(report: Report) -> Report:
-    """The same report with every text and list cut to its limit, so that it fits one frame and a status."""
+    """Truncate every string and list in a report to its limit, so that it fits in a frame and in the status."""
     progress, restore, failure = report.progress, report.restore, report.failure
     checkpoint, problem, copy = report.checkpoint, report.checkpoint_problem, report.remote_copy
     if progress is not None:
-        few = list(progress.metrics.items())[:MAX_METRICS]
-        progress = replace(progress, metrics={name[:MAX_METRIC_NAME]: value for name, value in few})
+        metrics = list(progress.metrics.items())[:MAX_METRICS]
+        progress = replace(progress, metrics={name[:MAX_METRIC_NAME]: value for name, value in metrics})
         if (best := progress.best) is not None:
             progress = replace(progress, best=replace(best, metric=best.metric[:MAX_METRIC_NAME]))
         if (end := progress.ended) is not None:
@@ -360,7 +377,7 @@ def truncate_report(report: Report) -> Report:
         restore = replace(restore, skipped=skipped, **texts)
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
-        failure = replace(failure, stall=_brief(failure.stall), **texts)
+        failure = replace(failure, stall=_truncate_stall(failure.stall), **texts)
     return replace(
         _truncate_agent_errors(report),
         progress=progress,
@@ -369,7 +386,7 @@ def truncate_report(report: Report) -> Report:
         remote_copy=copy,
         restore=restore,
         failure=failure,
-        stall=_brief(report.stall),
+        stall=_truncate_stall(report.stall),
     )
 
 
@@ -380,41 +397,44 @@ def _truncate_agent_errors(report: Report) -> Report:
     return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])
 
 
-def _brief(stall: Stall | None) -> Stall | None:
+def _truncate_stall(stall: Stall | None) -> Stall | None:
     return replace(stall, traceback=stall.traceback[-MAX_TRACEBACK:]) if stall is not None else None
 
 
 def encode_within(report: Report, limit: int) -> str:
-    """A report in so many bytes: a frame, or what the kubelet keeps. The one-line cause of a failure goes last."""
+    """Encode a report in at most `limit` bytes, for a WebSocket frame or a termination message.
+
+    Details are dropped until the report fits. The one-line cause of a failure is shortened last.
+    """
     text = ""
-    for shorter in _shorter(truncate_report(report)):
-        text = encode(shorter)
-        if len(text) <= limit:  # JSON text is ASCII: one byte a character
+    for candidate in _shrink_report(truncate_report(report)):
+        text = encode(candidate)
+        if len(text) <= limit:  # The JSON is ASCII, so each character is one byte.
             break
     return text
 
 
-def _shorter(report: Report) -> Iterator[Report]:
-    """The report, then with less and less in it."""
+def _shrink_report(report: Report) -> Iterator[Report]:
+    """Yield the report, followed by progressively smaller versions of it."""
     yield report
-    lean = report
+    reduced = report
     for keep in (1500, 500, 0):
         if report.failure is not None:
             traceback = report.failure.traceback[-keep:] if keep else ""
-            lean = replace(report, failure=replace(report.failure, traceback=traceback))
-            yield lean
-    if lean.restore is not None:
-        lean = replace(lean, restore=replace(lean.restore, skipped=()))
-    if lean.progress is not None:
-        lean = replace(lean, progress=replace(lean.progress, metrics={}, evaluated=False))
-    yield lean
-    lean = Report(
+            reduced = replace(report, failure=replace(report.failure, traceback=traceback))
+            yield reduced
+    if reduced.restore is not None:
+        reduced = replace(reduced, restore=replace(reduced.restore, skipped=()))
+    if reduced.progress is not None:
+        reduced = replace(reduced, progress=replace(reduced.progress, metrics={}, evaluated=False))
+    yield reduced
+    reduced = Report(
         incarnation=report.incarnation,
         state=report.state,
         processes=report.processes,
-        failure=lean.failure,
+        failure=reduced.failure,
         terminating=report.terminating,
     )
-    yield lean
-    if lean.failure is not None:
-        yield replace(lean, failure=replace(lean.failure, message=lean.failure.message[:100]))
+    yield reduced
+    if reduced.failure is not None:
+        yield replace(reduced, failure=replace(reduced.failure, message=reduced.failure.message[:100]))

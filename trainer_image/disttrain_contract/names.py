@@ -1,7 +1,7 @@
-"""Deterministic names: asking twice for the same child is the same request."""
+"""Names of a job's child objects. They are deterministic, so creating a child is idempotent."""
 
 MAX_JOB_NAME = 52
-"""A pod is `{job}-{index}` and its host name has at most 63 characters; the rest is room for `-checkpoints`."""
+"""A pod is named `{job}-{index}`, and a host name has at most 63 characters. This leaves room for the suffix."""
 
 CONTAINER = "trainer"
 TOKEN_AUDIENCE = "disttrain.dev/operator"
@@ -9,15 +9,15 @@ STREAM_PATH = "/v1/stream"
 
 
 def pod_name(job: str, worker_index: int) -> str:
-    """`mnist-2`: worker 2 of job mnist."""
+    """Return the name of a worker pod, for example `mnist-2` for worker 2 of job `mnist`."""
     return f"{job}-{worker_index}"
 
 
 def service_name(job: str) -> str:
-    """The headless Service that gives the pods their DNS names."""
+    """Return the name of the headless Service that gives the pods their DNS names."""
     return job
 
 
 def claim_name(job: str) -> str:
-    """The claim made for a job that asks for a size instead of naming a claim."""
+    """Return the name of the PersistentVolumeClaim created for `spec.checkpoint.volume.size`."""
     return f"{job}-checkpoints"

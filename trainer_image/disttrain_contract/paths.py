@@ -1,4 +1,4 @@
-"""Mount points and file names inside a worker pod and on the checkpoint volume."""
+"""Mount points inside a worker pod, and the layout of a job's directory on the checkpoint volume."""
 
 from pathlib import PurePosixPath
 
@@ -6,22 +6,22 @@ CHECKPOINT_MOUNT = PurePosixPath("/checkpoints")
 TOKEN_DIR = PurePosixPath("/var/run/secrets/disttrain")
 TOKEN_FILE = TOKEN_DIR / "token"
 SCRATCH = PurePosixPath("/scratch")
-"""An emptyDir: HOME, TMPDIR and caches, so that the root file system stays read-only."""
+"""An emptyDir volume for HOME, TMPDIR and caches, so that the root file system can be read-only."""
 SHARED_MEMORY = PurePosixPath("/dev/shm")
 TERMINATION_LOG = PurePosixPath("/dev/termination-log")
 TERMINATION_LOG_BYTES = 4096
-"""The kubelet keeps no more than this."""
+"""The kubelet truncates a termination message to this size."""
 
 FENCE = "fence.json"
 CHECKPOINTS = "checkpoints"
 LOGS = "logs"
 MANIFEST = "manifest.json"
 METRICS = "metrics.jsonl"
-"""Loss and evaluations so far, one JSON object a line."""
+"""The history of loss and evaluation results, with one JSON object per line."""
 TENSORBOARD = "tensorboard"
-"""The same for TensorBoard."""
+"""The same history as TensorBoard event files."""
 PRIVACY = "privacy.json"
-"""What a private run has spent, and the secret that its noise comes from."""
+"""The privacy ledger: the privacy budget spent so far and the secret seed of the noise."""
 RUN_RECORD = "run.json"
 """The entry point, arguments, image and environment hashes of the run that owns the checkpoints."""
 PREVIOUS_RUNS = "previous"
@@ -29,20 +29,23 @@ PREVIOUS_RUNS = "previous"
 
 
 def job_dir(mount: PurePosixPath, job: str) -> PurePosixPath:
-    """All that a job keeps on the volume. A job of the same name finds it again."""
+    """Return the job's directory on the volume. A later job with the same name uses the same directory."""
     return mount / job
 
 
 def step_dir_name(step: int) -> str:
-    """`step-00000010`; zero padded so that names sort like numbers."""
+    """Return the name of a checkpoint directory, such as `step-00000010`. The padding makes names sort by step."""
     return f"step-{step:08d}"
 
 
 def log_file(job_directory: PurePosixPath, incarnation: int, rank: int) -> PurePosixPath:
-    """Where the agent keeps a copy of what a rank printed."""
+    """Return the file to which the agent copies the output of a rank."""
     return job_directory / LOGS / f"incarnation-{incarnation:04d}" / f"rank-{rank}.log"
 
 
 def stacks_file(job_directory: PurePosixPath, incarnation: int, worker: int | str) -> PurePosixPath:
-    """Where a worker's agent keeps the stacks of its ranks when one hangs, or all wait until their group is ended. One each: NFS cannot append."""
+    """Return the file to which an agent writes the stacks of its ranks after a hang or a deadlock.
+
+    Each worker has its own file, because appending to a shared file is not atomic on NFS.
+    """
     return log_file(job_directory, incarnation, 0).with_name(f"stacks-{worker}.txt")

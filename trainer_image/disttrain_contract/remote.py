@@ -1,6 +1,6 @@
-"""Where a second tier of checkpoints may be."""
+"""The URLs that `spec.checkpoint.remote` accepts for remote storage."""
 
 SCHEMES = ("s3", "gs", "az", "abfs", "file")
-"""Plain stores of bytes. fsspec knows many more, some of which load code or pickles; those are refused."""
+"""Plain object stores and file systems. Other fsspec protocols are rejected, as some load code or pickles."""
 URL_PATTERN = rf"^({'|'.join(SCHEMES)})://[A-Za-z0-9._/@=+-]+$"
-"""No query, no `::` chain, no user:password: options and credentials come from the environment."""
+"""Excludes queries, `::` chains and `user:password`. Options and credentials come from the environment."""

@@ -1,7 +1,8 @@
-"""A rank that makes no progress: what is known about it, and which of several is to blame. Pure.
+"""Describe ranks that make no progress, and decide which of them caused a hang.
 
-When one rank of a group hangs, all others hang soon after: they wait for it inside a collective. Nobody says so; it
-is read from where each of them stands.
+When one rank hangs, the others soon block in a collective while waiting for it. The cause is therefore inferred from
+the step and phase in which each rank stopped. The agent applies these functions to the ranks of its pod, and the
+operator to the whole group. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,75 +13,84 @@ from enum import IntEnum
 
 
 class Phase(IntEnum):
-    """What a rank is doing, in the order in which it happens after a step is finished: the smallest is behind."""
+    """What a rank is doing. The phases of a step are in execution order, so a lower value means further behind."""
 
     STARTING = 0
-    """Imports, building, restoring."""
+    """Importing modules, building the task and restoring state."""
     COORDINATING = 1
     SAVING = 2
     EVALUATING = 3
     REPORTING = 4
     LOADING = 5
     SYNCHRONIZING = 6
-    """From the call of the model until the model itself runs: buffers come from rank 0."""
+    """Between the call of the model and its forward pass, while buffers are broadcast from rank zero."""
     FORWARD = 7
     BACKWARD = 8
-    """Gradients are exchanged meanwhile."""
+    """Includes the gradient reduction that overlaps with the backward pass."""
     UPDATING = 9
     RECONFIGURING = 10
-    """Out of its group, waiting for the next one: the operator's turn, however long it takes."""
+    """Waiting for the operator to assign a new group. This phase has no time limit."""
     RENDEZVOUS = 11
-    """Looking for the others of its group: they may still be building, or never come."""
+    """Waiting for the other ranks of the group, which may still be starting or may never arrive."""
     STATE_TRANSFER = 12
-    """In its group; the state of those who have it is on its way to those who have none."""
+    """Transferring state from the ranks that have it to those that do not."""
     EXCHANGING = 13
-    """At a meeting of ranks that train by themselves in between: the others may be many steps behind, and whole models travel."""
+    """At a sync point of a local-update method. Other ranks may be many steps behind, and full models are sent."""
 
     @property
     def label(self) -> str:
-        """For people."""
+        """The name of the phase in messages."""
         return self.name.lower()
 
 
-HANG_TIMEOUT_HINT = "; if that may take so long, set spec.recovery.hangTimeoutSeconds, and suspend and resume the job"
+HANG_TIMEOUT_HINT = (
+    "; if this duration is normal, set spec.recovery.hangTimeoutSeconds, then suspend and resume the job"
+)
 COLLECTIVE_PHASES = frozenset(
     {
         Phase.STARTING, Phase.COORDINATING, Phase.REPORTING, Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.RECONFIGURING,
         Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING,
     }
 )  # fmt: skip
-"""Phases in which a rank may be waiting for another one."""
+"""Phases in which a rank may be blocked waiting for another rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stall:
-    """A rank without progress."""
+    """The state of a rank that has stopped making progress."""
 
     step: int
-    """Finished steps."""
+    """The number of completed steps."""
     phase: Phase
     seconds: float
-    """Without a change of step or phase."""
+    """Time since the step or the phase last changed."""
     stopped: bool = False
-    """By SIGSTOP: state T."""
+    """Whether the process was stopped by a signal (state T)."""
     busy: bool = False
-    """Its main thread computes all the time; one that waits for another rank does not."""
+    """Whether the main thread uses the CPU continuously. A rank that waits for another one does not."""
     rank: int | None = None
-    """Told when all ranks of a pod wait, with the next: a failure says both beside its stall."""
+    """Set, along with `traceback`, when all ranks of a pod are waiting. A `Failure` has its own fields for both."""
     traceback: str = ""
-    """Where it waits."""
+    """The stack at which the rank is waiting."""
 
     @property
     def is_waiting(self) -> bool:
-        """It may well be a victim: nothing says that it could go on."""
+        """Whether the rank appears to be blocked on another rank, rather than being the cause of the hang."""
         return self.phase in COLLECTIVE_PHASES and not self.stopped and not self.busy
 
 
 def blame_key(stall: Stall) -> tuple[bool, bool, int, int]:
-    """The smaller, the more to blame: stopped, then not waiting for anybody, then the furthest behind."""
+    """Return a sort key that puts the most likely cause of a hang first.
+
+    Stopped ranks come first, then ranks that are not waiting for others, then the ranks that are furthest behind.
+    """
     return (not stall.stopped, stall.is_waiting, stall.step, stall.phase)
 
 
 def is_deadlocked(stalls: Sequence[Stall | None]) -> bool:
-    """Nobody in the whole group works and nobody is behind alone: a collective that cannot end."""
+    """Return whether every rank of the group is waiting, so that no collective can complete.
+
+    Args:
+        stalls: One entry per worker, with None for a worker that reports no stall.
+    """
     return bool(stalls) and all(s is not None and s.is_waiting for s in stalls)

@@ -1,4 +1,7 @@
-"""A command that is torchrun itself: how it is known, and how it is told its place. Pure."""
+"""Support for jobs whose `spec.command` is torchrun itself.
+
+torchrun starts the ranks of its pod, so the agent runs it once per pod and passes it the rendezvous options.
+"""
 
 from __future__ import annotations
 
@@ -11,28 +14,35 @@ _LAUNCHERS = frozenset({"torch.distributed.run", "torch.distributed.launch"})
 
 
 def is_torchrun(command: Sequence[str]) -> bool:
-    """torchrun starts the ranks of a pod by itself: it is started once, as `torchrun …` or `python -m …run …`."""
-    return _options_at(command) is not None
+    """Return whether the command is `torchrun ...` or `python -m torch.distributed.run ...` (or `.launch`)."""
+    return _find_options_index(command) is not None
 
 
-def add_torchrun_options(command: Sequence[str], place: Mapping[str, str]) -> tuple[str, ...]:
-    """torchrun's command with what `torchrun_env` says in front of the user's own options, which win. From its environment its ranks
-    would have it, too, and a torchrun that one of these starts, for an evaluation, would take it for its own."""
-    at = _options_at(command) or 0
-    options = (f"--{name.removeprefix('PET_').lower()}={value}" for name, value in place.items())
-    return (*command[:at], *options, *command[at:])
+def add_torchrun_options(command: Sequence[str], settings: Mapping[str, str]) -> tuple[str, ...]:
+    """Insert rendezvous options into a torchrun command, before the user's options so that those take precedence.
+
+    The values are passed as options because ranks would inherit PET_* environment variables. A nested torchrun that a
+    rank starts, for example for evaluation, would then try to join the training group.
+
+    Args:
+        command: A command for which `is_torchrun` is true.
+        settings: The result of `torchrun_env`.
+    """
+    index = _find_options_index(command) or 0
+    options = (f"--{name.removeprefix('PET_').lower()}={value}" for name, value in settings.items())
+    return (*command[:index], *options, *command[index:])
 
 
-def _options_at(command: Sequence[str]) -> int | None:
-    """Where torchrun's options begin. None: it is another program."""
+def _find_options_index(command: Sequence[str]) -> int | None:
+    """Return the index at which torchrun's options begin, or None if the command is not torchrun."""
     if command and PurePosixPath(command[0]).name == "torchrun":
         return 1
-    at = command.index("-m") + 2 if "-m" in command else 0
-    return at if 0 < at <= len(command) and command[at - 1] in _LAUNCHERS else None
+    index = command.index("-m") + 2 if "-m" in command else 0
+    return index if 0 < index <= len(command) and command[index - 1] in _LAUNCHERS else None
 
 
 def torchrun_env(members: Membership, worker_index: int) -> dict[str, str]:
-    """What tells a torchrun where it belongs."""
+    """Return the rendezvous settings of one worker, keyed by torchrun's environment variable names."""
     return {
         "PET_NNODES": str(members.workers),
         "PET_NPROC_PER_NODE": str(members.processes_per_worker),

@@ -1,4 +1,4 @@
-"""The API: pydantic models, the one source of the CRD and of its documentation."""
+"""Pydantic models of the DistTrainJob API. The CRD and its `kubectl explain` text are generated from them."""
 
 from disttrain.api.job import DistTrainJob, to_wire
 from disttrain.api.spec import DistTrainJobSpec

@@ -1,6 +1,7 @@
-"""Models → CustomResourceDefinition: structural schema, CEL rules, printer columns.
+"""Generate the CustomResourceDefinition from the API models: structural schema, CEL rules and printer columns.
 
-`python -m disttrain.api.crd` prints the YAML; `make crd` writes it into `crds/`. A test regenerates and compares.
+`python -m disttrain.api.crd` prints the YAML, and `make crd` writes it to `crds/`. A test checks that the committed
+file is up to date.
 """
 
 from __future__ import annotations
@@ -29,48 +30,57 @@ PRINTER_COLUMNS = (
     ("ETA", "integer", ".status.progress.etaSeconds", 1),
     ("Incarnation", "integer", ".status.incarnation", 1),
 )
-DROPPED = frozenset({"title", "const", "$defs", "additionalProperties"})
+UNSUPPORTED_KEYWORDS = frozenset({"title", "const", "$defs", "additionalProperties"})
 
 
 class SchemaError(Exception):
-    """A model says something that a structural schema cannot; the developer must change the model."""
+    """A model uses a type that a Kubernetes structural schema cannot express."""
 
 
 def structural(model: type[BaseModel], path: str = "") -> Schema:
-    """The OpenAPI v3 schema of a model, with everything inlined and Kubernetes' own extensions. `path` begins its messages."""
+    """Return the structural OpenAPI v3 schema of a model, with references inlined and markers translated.
+
+    Args:
+        model: The API model.
+        path: The model's path in the object, such as `spec`. It prefixes field names in validation messages.
+    """
     raw = model.model_json_schema(by_alias=True, mode="validation")
-    return _node(raw, raw.get("$defs", {}), path)
+    return _convert_node(raw, raw.get("$defs", {}), path)
 
 
-def _node(raw: Schema, defs: Schema, path: str) -> Schema:
+def _convert_node(raw: Schema, defs: Schema, path: str) -> Schema:
     raw = _resolve(raw, defs)
     if raw.get("x-kubernetes-int-or-string"):
-        # A quantity: the API server accepts 2 and "2"; anyOf is how kube writes that.
-        kept = {k: raw[k] for k in ("description", "pattern", "maxLength") if k in raw}
-        return kept | {"x-kubernetes-int-or-string": True, "anyOf": [{"type": "integer"}, {"type": "string"}]}
+        # Kubernetes requires this exact anyOf for a value that may be an integer or a string.
+        keywords = {k: raw[k] for k in ("description", "pattern", "maxLength") if k in raw}
+        return keywords | {"x-kubernetes-int-or-string": True, "anyOf": [{"type": "integer"}, {"type": "string"}]}
     node = {
         k: v
         for k, v in raw.items()
-        if k not in DROPPED and not k.startswith("x-disttrain-") and k not in ("anyOf", "properties", "items")
+        if k not in UNSUPPORTED_KEYWORDS
+        and not k.startswith("x-disttrain-")
+        and k not in ("anyOf", "properties", "items")
     }
     if "const" in raw:
         node["enum"] = [raw["const"]]
-    for bound in ("Minimum", "Maximum"):  # draft 2020 numbers → OpenAPI 3.0 booleans
+    for bound in ("Minimum", "Maximum"):  # JSON Schema 2020 uses numbers here, OpenAPI 3.0 booleans.
         if (limit := node.pop(f"exclusive{bound}", None)) is not None:
             node |= {bound.lower(): limit, f"exclusive{bound}": True}
     if "properties" in raw:
-        node["properties"] = {name: _node(child, defs, f"{path}.{name}") for name, child in raw["properties"].items()}
-        if found := [*node.get(schema.RULES, []), *_field_rules(raw, defs, path)]:
-            node[schema.RULES] = found
+        node["properties"] = {
+            name: _convert_node(child, defs, f"{path}.{name}") for name, child in raw["properties"].items()
+        }
+        if cel_rules := [*node.get(schema.RULES, []), *_field_rules(raw, defs, path)]:
+            node[schema.RULES] = cel_rules
     if "items" in raw:
-        node["items"] = _node(raw["items"], defs, f"{path}[]")
+        node["items"] = _convert_node(raw["items"], defs, f"{path}[]")
     if isinstance(values := raw.get("additionalProperties"), dict):
-        node["additionalProperties"] = _node(values, defs, f"{path}{{}}")
+        node["additionalProperties"] = _convert_node(values, defs, f"{path}{{}}")
     return node
 
 
 def _resolve(raw: Schema, defs: Schema) -> Schema:
-    """Follow references, drop the null branch of optionals, merge what the field says over what the type says."""
+    """Inline references and unwrap optionals. Keywords of the field override those of its type."""
     if "$ref" in raw:
         target = defs[raw["$ref"].rsplit("/", 1)[1]]
         return _resolve({**target, **{k: v for k, v in raw.items() if k != "$ref"}}, defs)
@@ -80,52 +90,60 @@ def _resolve(raw: Schema, defs: Schema) -> Schema:
         if len(branches) == 1:
             return _resolve({**branches[0], **rest}, defs)
         if {b.get("type") for b in branches} == {"integer", "string"}:
-            return {**rest, "x-kubernetes-int-or-string": True, **_word_of(branches)}
-        raise SchemaError(f"a union that a structural schema cannot say: {raw['anyOf']}")
+            return {**rest, "x-kubernetes-int-or-string": True, **_string_pattern(branches)}
+        raise SchemaError(f"a structural schema cannot express this union: {raw['anyOf']}")
     return {k: v for k, v in raw.items() if not (k == "default" and v is None)}
 
 
-def _word_of(branches: list[Schema]) -> Schema:
-    """`int | Literal["auto"]`: the only string allowed, as a pattern (patterns do not touch integers)."""
-    words = [b.get("const") or "|".join(b.get("enum", [])) for b in branches if b.get("type") == "string"]
-    return {"pattern": f"^({words[0]})$"} if words and words[0] else {}
+def _string_pattern(branches: list[Schema]) -> Schema:
+    """Return a pattern for the strings that `int | Literal[...]` allows. Patterns do not apply to integers."""
+    values = [b.get("const") or "|".join(b.get("enum", [])) for b in branches if b.get("type") == "string"]
+    return {"pattern": f"^({values[0]})$"} if values and values[0] else {}
 
 
 def _field_rules(raw: Schema, defs: Schema, path: str) -> Iterator[Schema]:
-    """Rules that a field asks for but that only its parent can check (a missing field has no rules of its own)."""
+    """Yield the rules for the markers on an object's fields.
+
+    They are attached to the object, because Kubernetes does not evaluate the rules of an absent field.
+    """
     for name, child in raw["properties"].items():
-        full = f"{path}.{name}".lstrip(".")
+        field_path = f"{path}.{name}".lstrip(".")
         if child.get(schema.NOT_IMPLEMENTED):
-            yield {"rule": f"!has(self.{name})", "message": f"not implemented yet: {full}", "fieldPath": f".{name}"}
-        if allowed := child.get(schema.IMPLEMENTED):
-            words = ", ".join(str(a) for a in allowed)
-            test = " || ".join(f"self.{name} == {_literal(a)}" for a in allowed)
             yield {
-                "rule": f"!has(self.{name}) || {test}",
-                "message": f"not implemented yet: {full} other than {words}",
+                "rule": f"!has(self.{name})",
+                "message": f"not implemented yet: {field_path}",
                 "fieldPath": f".{name}",
             }
-        if frozen := child.get(schema.IMMUTABLE):
-            yield _unchanged(name, full, frozen if isinstance(frozen, str) else None)
+        if allowed := child.get(schema.IMPLEMENTED):
+            values = ", ".join(str(a) for a in allowed)
+            test = " || ".join(f"self.{name} == {_cel_literal(a)}" for a in allowed)
+            yield {
+                "rule": f"!has(self.{name}) || {test}",
+                "message": f"not implemented yet: {field_path} other than {values}",
+                "fieldPath": f".{name}",
+            }
+        if marker := child.get(schema.IMMUTABLE):
+            yield _immutability_rule(name, field_path, marker if isinstance(marker, str) else None)
 
 
-def _unchanged(name: str, full: str, without: str | None) -> Schema:
-    """`without`: the field that lifts the rule."""
+def _immutability_rule(name: str, field_path: str, without: str | None) -> Schema:
+    """Return the rule that makes a field immutable, unless the sibling field `without` is set."""
     rule = f"has(self.{name}) == has(oldSelf.{name}) && (!has(self.{name}) || self.{name} == oldSelf.{name})"
-    unless = f" without {full.removesuffix(name)}{without}" if without else ""
+    unless = f" without {field_path.removesuffix(name)}{without}" if without else ""
     return {
         "rule": f"has(self.{without}) || ({rule})" if without else rule,
-        "message": f"{full} cannot be changed after creation{unless}: delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume)",
+        "message": f"{field_path} cannot be changed after creation{unless}. Delete the job and apply it again; "
+        "its checkpoints are kept (see spec.checkpoint.resume).",
         "fieldPath": f".{name}",
     }
 
 
-def _literal(value: str | int) -> str:
+def _cel_literal(value: str | int) -> str:
     return f"'{value}'" if isinstance(value, str) else str(value)
 
 
 def crd() -> Schema:
-    """The whole CustomResourceDefinition."""
+    """Return the CustomResourceDefinition."""
     spec, status = structural(DistTrainJobSpec, "spec"), structural(DistTrainJobStatus, "status")
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
@@ -141,20 +159,21 @@ def crd() -> Schema:
             "versions": [
                 {
                     "name": labels.VERSION, "served": True, "storage": True,
-                    # scale: a PodDisruptionBudget with maxUnavailable or a percentage asks for it, and allows no eviction without.
+                    # A PodDisruptionBudget with maxUnavailable or a percentage allows no eviction unless the pods'
+                    # owner has the scale subresource.
                     "subresources": {
                         "status": {},
                         "scale": {"specReplicasPath": ".spec.workers", "statusReplicasPath": ".status.workers.ready"},
                     },
-                    "additionalPrinterColumns": [_column(*c) for c in PRINTER_COLUMNS],
-                    "schema": {"openAPIV3Schema": _root(spec, status)},
+                    "additionalPrinterColumns": [_printer_column(*c) for c in PRINTER_COLUMNS],
+                    "schema": {"openAPIV3Schema": _root_schema(spec, status)},
                 }
             ],
         },
     }  # fmt: skip
 
 
-def _root(spec: Schema, status: Schema) -> Schema:
+def _root_schema(spec: Schema, status: Schema) -> Schema:
     return {
         "type": "object",
         "description": job.DistTrainJob.__doc__,
@@ -170,7 +189,7 @@ def _root(spec: Schema, status: Schema) -> Schema:
     }
 
 
-def _column(name: str, kind: str, path: str, priority: int) -> Schema:
+def _printer_column(name: str, kind: str, path: str, priority: int) -> Schema:
     column = {"name": name, "type": kind, "jsonPath": path}
     return column | ({"priority": priority} if priority else {})
 
@@ -179,7 +198,7 @@ HEADER = "# Generated by `make crd` from the models in operator/disttrain/api. D
 
 
 def crd_yaml() -> str:
-    """The file in `crds/`."""
+    """Return the contents of the file in `crds/`."""
     return HEADER + yaml.safe_dump(crd(), sort_keys=False, width=120)
 
 

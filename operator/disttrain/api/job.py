@@ -1,4 +1,4 @@
-"""The object itself: metadata, spec, status."""
+"""The top-level DistTrainJob object: metadata, spec and status."""
 
 from __future__ import annotations
 
@@ -12,21 +12,29 @@ from disttrain.api.status import DistTrainJobStatus
 from disttrain_contract import labels, names
 
 NAME_RULES = (
-    Rule(f"size(self.metadata.name) <= {names.MAX_JOB_NAME}", f"metadata.name must have at most {names.MAX_JOB_NAME} characters: pods are named NAME-INDEX and their host names have at most 63"),
-    Rule("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')", "metadata.name must start with a letter and hold only a-z, 0-9 and '-': it names a Service too"),
-)  # fmt: skip
+    Rule(
+        f"size(self.metadata.name) <= {names.MAX_JOB_NAME}",
+        f"metadata.name must have at most {names.MAX_JOB_NAME} characters, because pods are named "
+        "NAME-INDEX and a host name has at most 63. Use a shorter name.",
+    ),
+    Rule(
+        "self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')",
+        "metadata.name must start with a letter and contain only a-z, 0-9 and '-', because it is also the "
+        "name of a Service.",
+    ),
+)
 
 
-LabelText = Annotated[str, Field(max_length=63, pattern=r"^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$")]
+LabelValue = Annotated[str, Field(max_length=63, pattern=r"^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$")]
 
 
 class Metadata(BaseModel):
-    """ObjectMeta. What the server sets is kept as it is."""
+    """Kubernetes ObjectMeta. Fields that the API server sets are passed through unchanged."""
 
     model_config = ConfigDict(extra="forbid", populate_by_name=True)
     name: str
     namespace: str | None = None
-    labels: dict[str, LabelText] | None = None
+    labels: dict[str, LabelValue] | None = None
     annotations: dict[str, str] | None = None
     generate_name: str | None = Field(None, alias="generateName")
     finalizers: list[str] | None = None
@@ -56,5 +64,5 @@ assert labels.API_VERSION == "disttrain.dev/v1alpha1" and labels.KIND == "DistTr
 
 
 def to_wire(model: BaseModel) -> dict[str, Any]:
-    """As it is written to the API server: camelCase, nothing that was not set."""
+    """Serialize a model for the API server, with camelCase keys and without None values."""
     return model.model_dump(by_alias=True, exclude_none=True, mode="json")

@@ -1,4 +1,7 @@
-"""The parts of a worker pod that a job may choose. What is not here cannot be asked for: no host paths, no privileges."""
+"""Models of the worker pod settings that a job may choose.
+
+Settings that are not listed here, such as host paths and privileges, cannot be requested.
+"""
 
 from __future__ import annotations
 
@@ -14,36 +17,40 @@ AnnotationValue = Annotated[str, Field(max_length=8192)]
 
 
 class Resources(ApiModel):
-    """Compute of one worker, as in a container: `limits: {cpu: 4, memory: 16Gi, nvidia.com/gpu: 1}`."""
+    """Compute resources of one worker, such as `limits: {cpu: 4, memory: 16Gi, nvidia.com/gpu: 1}`."""
 
-    requests: dict[str, Quantity] | None = Field(None, max_length=16, description="What is reserved on the node.")
+    requests: dict[str, Quantity] | None = Field(None, max_length=16, description="Resources to reserve on the node.")
     limits: dict[str, Quantity] | None = Field(
-        None, max_length=16, description="What may not be exceeded; GPUs are asked for here."
+        None, max_length=16, description="Maximum resources that the worker may use. Request GPUs here."
     )
 
 
 class KeyRef(ApiModel):
-    """One key of a ConfigMap or Secret of this namespace."""
+    """A key of a ConfigMap or Secret in the job's namespace."""
 
-    name: DnsName = Field(description="Name of the object.")
-    key: Annotated[str, Field(max_length=253)] = Field(description="The key.")
-    optional: bool | None = Field(None, description="Start also when it does not exist.")
+    name: DnsName = Field(description="Name of the ConfigMap or Secret.")
+    key: Annotated[str, Field(max_length=253)] = Field(description="The key to select.")
+    optional: bool | None = Field(
+        None, description="If true, the pod starts even if the object or the key does not exist."
+    )
 
 
 class FieldRef(ApiModel):
     """A field of the pod."""
 
-    field_path: Annotated[str, Field(max_length=253)] = Field(description="Such as metadata.name or status.podIP.")
+    field_path: Annotated[str, Field(max_length=253)] = Field(
+        description="Path of the field, such as metadata.name or status.podIP."
+    )
 
 
 class EnvSource(ApiModel):
-    """Where a value comes from: exactly one."""
+    """The source of an environment variable's value. Exactly one field must be set."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
             Rule(
                 "[has(self.configMapKeyRef), has(self.secretKeyRef), has(self.fieldRef)].filter(x, x).size() == 1",
-                "set exactly one source",
+                "set exactly one of configMapKeyRef, secretKeyRef and fieldRef",
             )
         )
     )
@@ -53,14 +60,14 @@ class EnvSource(ApiModel):
 
 
 class EnvVar(ApiModel):
-    """One environment variable."""
+    """An environment variable."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(Rule("!(has(self.value) && has(self.valueFrom))", "set value or valueFrom, not both"))
     )
-    name: EnvName = Field(description="Its name.")
-    value: Annotated[str, Field(max_length=32768)] | None = Field(None, description="Its value.")
-    value_from: EnvSource | None = Field(None, description="Where its value comes from.")
+    name: EnvName = Field(description="Name of the variable.")
+    value: Annotated[str, Field(max_length=32768)] | None = Field(None, description="Literal value of the variable.")
+    value_from: EnvSource | None = Field(None, description="Source of the value. Cannot be combined with value.")
 
 
 class ClaimSource(ApiModel):
@@ -70,85 +77,107 @@ class ClaimSource(ApiModel):
 
 
 class ConfigMapSource(ApiModel):
-    """A ConfigMap as files."""
+    """A ConfigMap mounted as files."""
 
     name: DnsName = Field(description="Name of the ConfigMap.")
 
 
 class SecretSource(ApiModel):
-    """A Secret as files."""
+    """A Secret mounted as files."""
 
     secret_name: DnsName = Field(description="Name of the Secret.")
 
 
 class EmptyDirSource(ApiModel):
-    """Scratch space that goes with the pod."""
+    """A temporary directory that is deleted with the pod."""
 
-    medium: Literal["", "Memory"] | None = Field(None, description="Memory for a tmpfs.")
-    size_limit: Quantity | None = Field(None, description="Its size.")
+    medium: Literal["", "Memory"] | None = Field(None, description="Set to Memory to use a tmpfs.")
+    size_limit: Quantity | None = Field(None, description="Maximum size of the directory.")
 
 
 class Volume(ApiModel):
-    """A volume and where it is mounted. There are no host paths."""
+    """A volume and its mount point. hostPath volumes are not supported."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("[has(self.persistentVolumeClaim), has(self.configMap), has(self.secret), has(self.emptyDir)].filter(x, x).size() == 1", "set exactly one of persistentVolumeClaim, configMap, secret, emptyDir"),
-            Rule("!(self.mountPath in ['/dev/shm', '/scratch', '/tmp', '/var/run/secrets/disttrain'])", "the runtime mounts volumes of its own at /dev/shm, /scratch, /tmp and /var/run/secrets/disttrain: choose another mountPath; spec.sharedMemory is the size of /dev/shm"),
-            Rule("!(self.name in ['checkpoints', 'scratch', 'shared-memory', 'token'])", "checkpoints, scratch, shared-memory and token are names of the runtime's own volumes: choose another"),
+            Rule(
+                "[has(self.persistentVolumeClaim), has(self.configMap), has(self.secret), "
+                "has(self.emptyDir)].filter(x, x).size() == 1",
+                "set exactly one of persistentVolumeClaim, configMap, secret and emptyDir",
+            ),
+            Rule(
+                "!(self.mountPath in ['/dev/shm', '/scratch', '/tmp', '/var/run/secrets/disttrain'])",
+                "mountPath cannot be /dev/shm, /scratch, /tmp or /var/run/secrets/disttrain, because the runtime "
+                "mounts its own volumes there. Choose another mountPath. To resize /dev/shm, set "
+                "spec.sharedMemory.",
+            ),
+            Rule(
+                "!(self.name in ['checkpoints', 'scratch', 'shared-memory', 'token'])",
+                "checkpoints, scratch, shared-memory and token are reserved for the runtime's volumes. Choose "
+                "another name.",
+            ),
         )
-    )  # fmt: skip
-    name: DnsLabel = Field(description="Its name.")
-    mount_path: Annotated[str, Field(max_length=512, pattern=r"^/[^:]*$")] = Field(description="Where it is mounted.")
-    # No default: within a list that is a difference to Argo CD.
-    read_only: bool | None = Field(None, description="Mount it read-only.")
-    sub_path: Annotated[str, Field(max_length=512)] | None = Field(None, description="A path inside the volume.")
-    persistent_volume_claim: ClaimSource | None = Field(None, description="An existing claim.")
+    )
+    name: DnsLabel = Field(description="Name of the volume.")
+    mount_path: Annotated[str, Field(max_length=512, pattern=r"^/[^:]*$")] = Field(
+        description="Path in the container at which the volume is mounted."
+    )
+    # No default: Argo CD reports a defaulted field inside a list as a permanent difference.
+    read_only: bool | None = Field(None, description="If true, the volume is mounted read-only.")
+    sub_path: Annotated[str, Field(max_length=512)] | None = Field(
+        None, description="Path within the volume to mount instead of its root."
+    )
+    persistent_volume_claim: ClaimSource | None = Field(None, description="An existing PersistentVolumeClaim.")
     config_map: ConfigMapSource | None = Field(None, description="A ConfigMap.")
     secret: SecretSource | None = Field(None, description="A Secret.")
-    empty_dir: EmptyDirSource | None = Field(None, description="Scratch space.")
+    empty_dir: EmptyDirSource | None = Field(None, description="A temporary directory that is deleted with the pod.")
 
 
 class Toleration(ApiModel):
-    """As in a pod."""
+    """A toleration, as in a pod spec."""
 
     key: Annotated[str, Field(max_length=316)] | None = Field(
-        None, description="The taint's key; unset with Exists: all."
+        None, description="The taint key. If unset and operator is Exists, all keys match."
     )
-    operator: Literal["Exists", "Equal"] | None = Field(None, description="Equal if unset.")
+    operator: Literal["Exists", "Equal"] | None = Field(None, description="Exists or Equal. Defaults to Equal.")
     value: LabelValue | None = Field(None, description="The taint's value.")
     effect: Literal["NoSchedule", "PreferNoSchedule", "NoExecute"] | None = Field(
-        None, description="The taint's effect; unset: all."
+        None, description="The taint effect. If unset, all effects match."
     )
     toleration_seconds: int | None = Field(None, description="How long a NoExecute taint is tolerated.")
 
 
 class PodSecurity(ApiModel):
-    """User and groups of the container; everything else is fixed to the `restricted` Pod Security Standard."""
+    """User and groups of the container. All other settings follow the `restricted` Pod Security Standard."""
 
-    run_as_user: int | None = Field(None, ge=1, description="User id; never 0.")
-    run_as_group: int | None = Field(None, ge=0, description="Group id.")
+    run_as_user: int | None = Field(None, ge=1, description="User ID of the container. Cannot be 0.")
+    run_as_group: int | None = Field(None, ge=0, description="Group ID of the container.")
     fs_group: int | None = Field(None, ge=0, description="Group that owns mounted volumes.")
-    supplemental_groups: list[int] | None = Field(None, max_length=32, description="More groups.")
+    supplemental_groups: list[int] | None = Field(None, max_length=32, description="Additional group IDs.")
 
 
 class PodTemplate(ApiModel):
-    """Settings of the worker pods beyond the fields of the job."""
+    """Additional settings of the worker pods."""
 
-    labels: dict[str, LabelValue] | None = Field(None, max_length=32, description="More labels.")
-    annotations: dict[str, AnnotationValue] | None = Field(None, max_length=32, description="More annotations.")
-    image_pull_secrets: list[DnsName] | None = Field(None, max_length=8, description="Names of pull secrets.")
+    labels: dict[str, LabelValue] | None = Field(None, max_length=32, description="Additional pod labels.")
+    annotations: dict[str, AnnotationValue] | None = Field(
+        None, max_length=32, description="Additional pod annotations."
+    )
+    image_pull_secrets: list[DnsName] | None = Field(
+        None, max_length=8, description="Names of the Secrets used to pull the image."
+    )
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] | None = Field(
-        None, description="Kubernetes' own default if unset."
+        None, description="Image pull policy. If unset, the Kubernetes default applies."
     )
     service_account_name: DnsName | None = Field(
         None,
-        description="Service account of the workers. Its Kubernetes token is not mounted; only one for the operator's stream is.",
+        description="Service account of the workers. Its API token is not mounted. Workers get only a token for "
+        "connecting to the operator.",
     )
-    affinity: Affinity | None = Field(None, description="As in a pod.")
-    scheduler_name: DnsName | None = Field(None, description="Another scheduler.")
-    runtime_class_name: DnsName | None = Field(None, description="RuntimeClass, such as nvidia.")
+    affinity: Affinity | None = Field(None, description="Scheduling constraints, as in a pod spec.")
+    scheduler_name: DnsName | None = Field(None, description="Scheduler to use instead of the default one.")
+    runtime_class_name: DnsName | None = Field(None, description="RuntimeClass of the pods, such as nvidia.")
     termination_grace_period_seconds: int = Field(
-        30, ge=2, le=86400, description="Time from SIGTERM to SIGKILL; the workers save a checkpoint in it."
+        30, ge=2, le=86400, description="Seconds between SIGTERM and SIGKILL. Workers save a checkpoint in this time."
     )
-    security_context: PodSecurity | None = Field(None, description="User and groups.")
+    security_context: PodSecurity | None = Field(None, description="User and groups of the container.")

@@ -1,4 +1,4 @@
-"""`spec.recovery`: what counts as a failure, what is done about it, and how often."""
+"""Models of `spec.recovery`: failure rules, the failure budget and hang detection."""
 
 from __future__ import annotations
 
@@ -26,77 +26,96 @@ FailureReason = Literal[
 
 
 class RecoveryRule(ApiModel):
-    """The first rule that matches a failure decides."""
+    """The action to take for failures that match a condition."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
             Rule(
                 "[has(self.onExitCodes), has(self.onReason), has(self.onLog)].filter(x, x).size() == 1",
-                "set exactly one of onExitCodes, onReason, onLog",
+                "set exactly one of onExitCodes, onReason and onLog",
             )
         )
     )
     on_exit_codes: list[Annotated[int, Field(ge=1, le=255)]] | None = Field(
-        None, min_length=1, max_length=64, description="Exit codes of a rank."
+        None, min_length=1, max_length=64, description="Matches if the failed rank exited with one of these codes."
     )
-    on_reason: FailureReason | None = Field(None, description="Class of the failure, as in status.recovery.last.class.")
+    on_reason: FailureReason | None = Field(
+        None, description="Matches failures of this class, as shown in status.recovery.last.class."
+    )
     on_log: str | None = Field(
-        None, max_length=256, description="A pattern in the log.", json_schema_extra=not_implemented()
+        None,
+        max_length=256,
+        description="Matches if the log contains this pattern.",
+        json_schema_extra=not_implemented(),
     )
     action: Literal["Fail", "RestartWorker", "RestartGroup", "Ignore"] = Field(
-        description="Fail: the job fails at once. RestartGroup: charge the budget and restart. Ignore: restart without charging the budget. "
-        "RestartWorker: restart the failed worker alone.",
+        description="Fail ends the job immediately. RestartGroup restarts all workers and counts the failure against "
+        "the "
+        "budget. Ignore restarts them without counting it. RestartWorker restarts only the failed worker.",
         json_schema_extra=only("Fail", "RestartGroup", "Ignore"),
     )
 
 
 class Budget(ApiModel):
-    """How many failures a job may have."""
+    """Limits the number of failures from which a job recovers."""
 
     failures: int = Field(
         5,
         ge=0,
         le=1000,
-        description="How many failures the job survives; the next one ends it. Node loss, preemption and deleted pods do not count.",
+        description="Number of failures from which the job recovers. The next one fails the job. Node loss, preemption "
+        "and pod deletion do not count.",
     )
     window_seconds: int | None = Field(
-        None, ge=1, le=MAX_SECONDS, description="Only failures within this time count; all of them if unset."
+        None,
+        ge=1,
+        le=MAX_SECONDS,
+        description="Only failures within this many seconds count. If unset, all failures count.",
     )
     refill_on_progress: bool = Field(
         True,
-        description="A newer committed checkpoint forgives the failures before it, and so does an hour without one.",
+        description="If true, earlier failures stop counting once a newer checkpoint is committed, or after an hour "
+        "without a failure.",
     )
 
 
 class Recovery(ApiModel):
-    """What to do when workers fail."""
+    """How the job responds to worker failures."""
 
     rules: list[RecoveryRule] | None = Field(
-        None, max_length=32, description="Tried in order; without a match: RestartGroup, and Fail for EntrypointError."
+        None,
+        max_length=32,
+        description="Rules that are tried in order; the first match applies. Without a match, the action is Fail for "
+        "EntrypointError and RestartGroup otherwise.",
     )
     budget: Budget = Field(
-        default_factory=lambda: Budget.model_validate({}), description="How many failures a job may have."
+        default_factory=lambda: Budget.model_validate({}),
+        description="Limits the number of failures from which the job recovers.",
     )
     avoid_unhealthy_nodes: bool = Field(
         True,
-        description="New pods prefer nodes on which no job has failed of late through what may be the node's fault. "
-        "false: they go wherever there is room. May be changed at any time.",
+        description="If true, new pods prefer nodes without recent failures, in any job, "
+        "that the node may have caused. "
+        "Can be changed at any time.",
     )
     hang_timeout_seconds: int | None = Field(
         None,
         ge=1,
-        description="A rank of a task that makes no progress within a step for this long has hung: its stack is kept, and it is killed. If unset: "
-        "1.8 s or five times the 99th percentile of its steps, whichever is longer, and 60 s while it loads data. "
-        "Starting, the first steps, saving and evaluating are given more time. A command hangs when none of its ranks, nor any process that they "
-        "started, has computed or printed anything for this long; not seen where waiting keeps a processor busy, as on most GPUs. If unset, the "
-        "only hang noticed in a command is a rank stopped by SIGSTOP, after 1.8 s. Pods that are there keep the value that they were made with: "
-        "suspend the job and resume it.",
+        description="Seconds without progress after which a rank counts as hung. "
+        "Its stack is saved and it is killed. For "
+        "entrypoint jobs, the default is the larger of 1.8 s and five times the 99th percentile of the step "
+        "time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more time. A "
+        "command job counts as hung when none of its ranks or their child processes has used CPU or written "
+        "output for this long. This misses hangs that busy-wait, as on most GPUs. If unset, the only hang "
+        "detected in a command job is a rank stopped by SIGSTOP, after 1.8 s. Existing pods keep their value, "
+        "so suspend and resume the job to apply a change.",
     )
     buddy_every_steps: int | None = Field(
         None,
         ge=0,
-        description="A rank of a split model (strategy.parallelism) leaves a copy of its part in the memory of another worker every so many "
-        "steps, unless replicas hold that part anyway. If unset: as often as it costs less than 3 % of the time. 0: never, "
-        "and a rank that dies sends all back to the volume. Needs four times a part's memory on each rank. "
-        "Pods that are there keep the value that they were made with.",
+        description="Steps between in-memory copies of each model shard (strategy.parallelism) to another worker, its "
+        "buddy. Shards that replicas already hold are not copied. By default, copies are made as often as "
+        "possible while costing less than 3 % of the training time. 0 disables them, so that all ranks "
+        "restore from the volume after a failure. Each rank needs memory for four times its shard. Existing "
+        "pods keep their value.",
     )

@@ -1,7 +1,7 @@
-"""Markers on the API models that JSON Schema has no words for: CEL rules, list kinds, what is not built yet.
+"""The base class of the API models, shared field types, and markers for what JSON Schema cannot express.
 
-They travel in pydantic's `json_schema_extra` under `x-disttrain-*` keys and are turned into Kubernetes' extensions by
-`disttrain.api.crd`.
+The markers declare CEL rules, immutable fields and unimplemented fields. They are stored in pydantic's
+`json_schema_extra`, and `disttrain.api.crd` translates them into Kubernetes validation rules.
 """
 
 from __future__ import annotations
@@ -18,53 +18,57 @@ IMMUTABLE = "x-disttrain-immutable"
 RULES = "x-kubernetes-validations"
 
 MAX_SECONDS = 2**31 - 1
-"""Sixty-eight years. Beyond what dates can say, sums of them fail."""
+"""Limit on durations, about 68 years. Larger values can overflow date arithmetic."""
 MAX_WORKERS = 1024
-"""The largest group: names, seats and counts in status are bounded by it."""
+"""Limit on the size of a group, which also bounds the lists in the status."""
 
 
 class ApiModel(BaseModel):
-    """Base of every API type: camelCase on the wire, unknown fields are errors, values never change."""
+    """Base class of all API types. Models are immutable, use camelCase in JSON and reject unknown fields."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One CEL rule with the sentence a user sees when it does not hold."""
+    """A CEL validation rule, with the message that the user sees when it fails."""
 
     rule: str
     message: str
     field_path: str | None = None
 
     def to_schema(self) -> dict[str, str]:
-        """As `x-kubernetes-validations` wants it."""
-        found = {"rule": self.rule, "message": self.message}
-        return found | ({"fieldPath": self.field_path} if self.field_path else {})
+        """Return the rule as an entry of `x-kubernetes-validations`."""
+        entry = {"rule": self.rule, "message": self.message}
+        return entry | ({"fieldPath": self.field_path} if self.field_path else {})
 
 
-def rules(*found: Rule) -> dict[str, Any]:
-    """For `ConfigDict(json_schema_extra=…)` or `Field(json_schema_extra=…)`."""
-    return {RULES: [r.to_schema() for r in found]}
+def rules(*cel_rules: Rule) -> dict[str, Any]:
+    """Return the `json_schema_extra` that attaches CEL rules to a model or a field."""
+    return {RULES: [rule.to_schema() for rule in cel_rules]}
 
 
 def not_implemented() -> dict[str, Any]:
-    """The field is part of the API but has no behaviour yet: setting it is refused at apply time, never ignored."""
+    """Mark a field as not implemented, so that the API server rejects it instead of silently accepting it."""
     return {NOT_IMPLEMENTED: True}
 
 
 def only(*values: str | int) -> dict[str, Any]:
-    """Of the field's values only these have behaviour yet; the others are refused at apply time."""
+    """Mark all values of a field except `values` as not implemented."""
     return {IMPLEMENTED: list(values)}
 
 
 def immutable(*, without: str | None = None) -> dict[str, Any]:
-    """May not change after creation; `without`: unless this other field of the same object is set."""
+    """Mark a field as immutable after creation.
+
+    Args:
+        without: A sibling field that, when set, allows this field to change.
+    """
     return {IMMUTABLE: without or True}
 
 
-def _as_text(value: object) -> object:
-    """`cpu: 4` is a number in YAML and stays one in the API server."""
+def _quantity_to_str(value: object) -> object:
+    """Convert an integer quantity to a string. The API server keeps `cpu: 4` as a number."""
     return str(value) if type(value) is int else value
 
 
@@ -75,9 +79,9 @@ Quantity = Annotated[
         pattern=r"^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$",
         json_schema_extra={"x-kubernetes-int-or-string": True},
     ),
-    BeforeValidator(_as_text),
+    BeforeValidator(_quantity_to_str),
 ]
-"""A Kubernetes resource quantity: `500m`, `2`, `4Gi`."""
+"""A Kubernetes resource quantity, such as `500m`, `2` or `4Gi`."""
 
 DnsLabel = Annotated[str, Field(max_length=63, pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")]
 DnsName = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")]

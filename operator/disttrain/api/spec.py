@@ -1,4 +1,7 @@
-"""`DistTrainJob.spec`: what a user asks for. Field descriptions are the text of `kubectl explain`."""
+"""Models of `DistTrainJob.spec`, and the CEL rules that validate combinations of its fields.
+
+Field descriptions become the text of `kubectl explain`.
+"""
 
 from __future__ import annotations
 
@@ -26,201 +29,381 @@ from disttrain_contract.drill import Fault
 from disttrain_contract.remote import URL_PATTERN
 
 MAX_PROCESSES = 64
-"""Ranks in one pod: four times the GPUs of today's largest machines."""
+"""Limit on the ranks in one pod: four times the GPU count of today's largest machines."""
 
 
 class RuntimeRef(ApiModel):
-    """A template made by an administrator."""
+    """A reference to a template that an administrator provides."""
 
     kind: Literal["TrainRuntime", "ClusterTrainRuntime"] = Field(
-        description="TrainRuntime (of this namespace) or ClusterTrainRuntime."
+        description="TrainRuntime (in the job's namespace) or ClusterTrainRuntime."
     )
     name: DnsName = Field(description="Name of the template.")
 
 
 class Elastic(ApiModel):
-    """How far the group may shrink when pods are lost, and how far spec.workers may be changed while the job runs."""
+    """Bounds on the number of workers of an elastic job."""
 
     min_workers: int = Field(
         ge=1,
         le=MAX_WORKERS,
-        description="With at least this many workers the job goes on while lost ones are made again.",
+        description="Training continues with at least this many workers while lost pods are replaced.",
     )
-    max_workers: int = Field(ge=1, le=MAX_WORKERS, description="spec.workers may be raised to this.")
+    max_workers: int = Field(ge=1, le=MAX_WORKERS, description="The highest value that spec.workers may be set to.")
 
 
 class CheckpointVolume(ApiModel):
-    """Where checkpoints live: a claim that exists, or one made for the job."""
+    """The checkpoint volume: an existing claim, or one that is created for the job."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("has(self.claimName) != has(self.size)", "set exactly one of claimName (an existing claim) and size (a claim is made for the job)"),
-            Rule("!has(self.claimName) || (!has(self.storageClassName) && !has(self.accessModes))", "storageClassName and accessModes belong to a claim made for the job: set them with size, not with claimName"),
+            Rule(
+                "has(self.claimName) != has(self.size)",
+                "set exactly one of claimName (to use an existing claim) and size (to create a claim)",
+            ),
+            Rule(
+                "!has(self.claimName) || (!has(self.storageClassName) && !has(self.accessModes))",
+                "storageClassName and accessModes apply only to a claim that is created for the job. Remove them, "
+                "or replace claimName with size.",
+            ),
         )
-    )  # fmt: skip
-    claim_name: DnsName | None = Field(None, description="An existing PersistentVolumeClaim of this namespace.")
+    )
+    claim_name: DnsName | None = Field(None, description="An existing PersistentVolumeClaim in the job's namespace.")
     size: Quantity | None = Field(
         None,
-        description="Make a claim of this size, named JOB-checkpoints. It is kept when the job is deleted: remove it with "
-        "`kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same name continues from it.",
+        description="Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is deleted; "
+        "remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same "
+        "name continues from it.",
     )
     storage_class_name: DnsName | None = Field(
-        None, description="StorageClass of the claim that is made; the cluster's default if unset."
+        None, description="StorageClass of the created claim. Defaults to the cluster's default class."
     )
     access_modes: list[Literal["ReadWriteOnce", "ReadWriteMany", "ReadWriteOncePod"]] | None = Field(
         None,
         min_length=1,
         max_length=3,
-        description="Access modes of the claim that is made; [ReadWriteMany] if unset, so that workers may sit on any node. "
-        "Without ReadWriteMany all run on one node.",
+        description="Access modes of the created claim. Defaults to [ReadWriteMany], "
+        "which lets workers run on any node. "
+        "Without ReadWriteMany, all workers run on one node.",
     )
 
 
 class CheckpointSpec(ApiModel):
-    """When state is saved, and how much is kept."""
+    """Where and how often checkpoints are saved, and how many are kept."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule(
-                "!(has(self.everySteps) && has(self.everySeconds))", "set one of everySteps and everySeconds, not both"
-            )
+            Rule("!(has(self.everySteps) && has(self.everySeconds))", "set either everySteps or everySeconds, not both")
         )
     )
     volume: CheckpointVolume = Field(description="The volume that holds checkpoints and logs.")
     every_steps: int | None = Field(
-        None, ge=1, description="Save after this many steps. Default: every 60 seconds instead."
+        None, ge=1, description="Steps between checkpoints. By default, a checkpoint is saved every 60 seconds."
     )
     every_seconds: int | None = Field(
         None,
         ge=1,
-        description="Save when this many seconds have passed, at the next step boundary; less often where training would wait for saves more than a tenth of the time.",
+        description="Seconds between checkpoints, which are saved at the next step boundary. "
+        "The interval grows if saving "
+        "would block training for more than a tenth of the time.",
     )
     keep: int = Field(
         3,
         ge=1,
         le=1000,
-        description="How many committed checkpoints stay. The newest always does; with 2 or more, so does the last one that was read back and verified.",
+        description="Number of committed checkpoints to keep. The newest is always kept. With 2 or more, "
+        "so is the last "
+        "one that was read back and verified.",
     )
     asynchronous: bool = Field(
-        True, alias="async", description="Training stalls for a memory copy only; files are written in the background."
+        True,
+        alias="async",
+        description="If true, training blocks only while the state is copied in memory, and files are written in the "
+        "background.",
     )
     remote: str | None = Field(
         None,
         max_length=1024,
         pattern=URL_PATTERN,
-        description="A second tier: every committed checkpoint is also copied below this place (s3, gs, az, abfs or file), in "
-        "NAMESPACE/JOB, and fetched from there when the volume has none that verifies. Credentials and endpoint come from spec.env. "
-        "Not with strategy.privacy.",
+        description="URL of remote storage (s3, gs, az, abfs or file). Every committed checkpoint is copied to "
+        "URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Set credentials "
+        "and the endpoint in spec.env. Cannot be combined with strategy.privacy.",
     )
     # No schema default: the API server would fill it in for command jobs too, where any value is refused.
     resume: Literal["IfUnchanged", "Always", "Never"] | None = Field(
         None,
-        description="What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs). IfUnchanged, the default: "
-        "continue from them if entrypoint, args, image, image digest and literal env values are the same, and otherwise fail with "
-        "reason RunChanged. Always: continue from them. Never: keep them under another name and start from step 0. "
-        "It has no effect on recoveries of a running job.",
+        description="What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs). "
+        "IfUnchanged, the default, continues from them if entrypoint, args, image, image digest and literal "
+        "env values are the same, and otherwise fails with reason RunChanged. Always continues from them. "
+        "Never keeps them under another name and starts from step 0. This field has no effect on recoveries "
+        "of a running job.",
     )
 
 
 class EarlyStop(ApiModel):
-    """When to end training because it gains nothing more."""
+    """Stops training when the evaluation metric no longer improves."""
 
-    patience: int = Field(ge=1, le=10_000, description="Stop after this many evaluations in a row that were no better.")
-    min_delta: float = Field(0.0, ge=0, description="What the metric must gain to count as better.")
+    patience: int = Field(
+        ge=1, le=10_000, description="Stop after this many consecutive evaluations without improvement."
+    )
+    min_delta: float = Field(0.0, ge=0, description="The smallest change of the metric that counts as an improvement.")
 
 
 class Evaluation(ApiModel):
-    """When a task is evaluated while it trains (entrypoint jobs), and what follows from it."""
+    """Evaluation during training (entrypoint jobs)."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("!has(self.earlyStop) || (has(self.metric) && has(self.everySteps))", "evaluation.earlyStop needs evaluation.metric, which says what is better, and evaluation.everySteps"),
-            Rule("!has(self.mode) || self.mode == 'min' || has(self.metric)", "evaluation.mode belongs to evaluation.metric: name the metric"),
+            Rule(
+                "!has(self.earlyStop) || (has(self.metric) && has(self.everySteps))",
+                "evaluation.earlyStop compares periodic evaluations. Set evaluation.metric and evaluation.everySteps.",
+            ),
+            Rule(
+                "!has(self.mode) || self.mode == 'min' || has(self.metric)",
+                "evaluation.mode has no effect without evaluation.metric. Set the metric or remove the mode.",
+            ),
         )
-    )  # fmt: skip
+    )
     every_steps: int | None = Field(
-        None, ge=1, description="Evaluate after this many steps. The end of training is always evaluated."
+        None, ge=1, description="Steps between evaluations. The model is always evaluated at the end of training."
     )
     metric: Annotated[str, Field(min_length=1, max_length=64)] | None = Field(
         None,
-        description="The metric that tells better from worse: evalLoss, or one of the task's. The checkpoint of the best evaluation is kept beside the newest ones.",
+        description="The metric by which evaluations are ranked: evalLoss or one of the task's metrics. "
+        "The checkpoint of "
+        "the best evaluation is kept in addition to the newest ones.",
     )
-    mode: Literal["min", "max"] = Field("min", description="Whether less or more of the metric is better.")
-    early_stop: EarlyStop | None = Field(None, description="End training well when it gains nothing more.")
+    mode: Literal["min", "max"] = Field("min", description="Whether lower (min) or higher (max) values are better.")
+    early_stop: EarlyStop | None = Field(
+        None, description="Finish training successfully when the metric no longer improves."
+    )
 
 
 class PlannedDrill(ApiModel):
-    """One fault that happens to this job on purpose."""
+    """A fault that is injected into the job to test its recovery."""
 
     fault: Literal[Fault.KILL_RANK, Fault.STOP_RANK, Fault.PARTITION, Fault.KILL_POD] = Field(
-        description="kill-rank (SIGKILL), stop-rank (SIGSTOP: it hangs), partition (the rank's worker is cut off) or kill-pod. Others, "
-        "such as a full disk: `disttrain drill`."
+        description="kill-rank (SIGKILL), stop-rank (SIGSTOP, which simulates a hang), "
+        "partition (disconnects the rank's "
+        "worker) or kill-pod. Use `disttrain drill` for other faults, such as a full disk."
     )
-    rank: int = Field(0, ge=0, description="The rank that is hit, or the one whose pod is.")
-    at_step: int = Field(0, ge=0, description="Once this step is finished, and the drill before is recovered from.")
+    rank: int = Field(
+        0, ge=0, description="The target rank. For partition and kill-pod, the target is this rank's pod."
+    )
+    at_step: int = Field(
+        0,
+        ge=0,
+        description="The fault is injected once this step is complete and the job has recovered from the previous "
+        "drill.",
+    )
 
 
-NO_CADENCE = (
+_DEFAULT_CHECKPOINT_SCHEDULE = (
     "!has(self.checkpoint.everySteps)",
     "!has(self.checkpoint.everySeconds)",
     "(!has(self.checkpoint.keep) || self.checkpoint.keep == 3)",
     "(!has(self.checkpoint.async) || self.checkpoint.async)",
 )
-"""A volume and nothing else. Defaults are let through: the API server has filled them in before its rules are asked, and into the
-jobs that are stored already."""
-_SHARED = "(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))"
-_GRID = "(self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline) ? self.strategy.parallelism.pipeline.stages : 1))"
-_HYBRID = "(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard == 'hybrid')"
-_SHARDED = _HYBRID.replace("'hybrid'", "'full'")
-_SMALLER = "(has(self.strategy) && has(self.strategy.compression) && has(self.strategy.compression.method) && self.strategy.compression.method != 'none')"
-_SERVERS = "(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))"
-_GPU = "self.resources.limits['nvidia.com/gpu']"
-_GIVEN = "has(self.processesPerWorker) && type(self.processesPerWorker) != string"
-"""In CEL: it is a number."""
-_PROCESSES = f"({_GIVEN} ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && 'nvidia.com/gpu' in self.resources.limits && string({_GPU}).matches('^[1-9][0-9]?$') ? int(string({_GPU})) : 1)"
-"""In CEL: the ranks of a worker. auto is one for each GPU that it asks for, else one."""
-_COUNTED = f"({_GIVEN} || !has(self.resources) || !has(self.resources.limits) || self.resources.limits.all(k, k == 'nvidia.com/gpu' || !k.contains('gpu')))"
-"""In CEL: no limit says in other words how many GPUs the pod will see."""
-_AUTO = "auto is one for each nvidia.com/gpu in resources.limits, else one"
-_BY_WORKER = "(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit) && self.strategy.privacy.unit == 'worker')"
+"""True if only the volume is set. Defaults must pass, because the API server applies them before it runs the rules."""
 
-_LAUNCHERS = Rule("size(self) == 0 || !(self[0] in ['accelerate', 'deepspeed'])", "accelerate and deepspeed start a process for each GPU, and so does the operator: use command: [python, train.py]; the script finds its place in RANK, WORLD_SIZE and LOCAL_RANK, as they would tell it")  # fmt: skip
-_DISTINCT = Rule("self.all(v, self.exists_one(w, w.name == v.name) && self.exists_one(w, w.mountPath == v.mountPath))", "spec.volumes has two of one name or one mountPath: each needs its own")  # fmt: skip
-"""Of one field, and said there: a job that was stored before there was such a rule can still be suspended, which changes another field."""
+# CEL fragments for the rules below.
+_IS_MODEL_PARALLEL = (
+    "(has(self.strategy) && has(self.strategy.parallelism)"
+    " && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))"
+)
+_MODEL_PARALLEL_SIZE = (
+    "(self.strategy.parallelism.tensor"
+    " * (has(self.strategy.parallelism.pipeline) ? self.strategy.parallelism.pipeline.stages : 1))"
+)
+_IS_HYBRID = (
+    "(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard)"
+    " && self.strategy.parallelism.shard == 'hybrid')"
+)
+_IS_FULLY_SHARDED = _IS_HYBRID.replace("'hybrid'", "'full'")
+_HAS_COMPRESSION = (
+    "(has(self.strategy) && has(self.strategy.compression) && has(self.strategy.compression.method)"
+    " && self.strategy.compression.method != 'none')"
+)
+_HAS_SERVERS = (
+    "(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))"
+)
+_GPU_LIMIT = "self.resources.limits['nvidia.com/gpu']"
+_HAS_PROCESS_COUNT = "has(self.processesPerWorker) && type(self.processesPerWorker) != string"
+_PROCESSES = (
+    f"({_HAS_PROCESS_COUNT} ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)"
+    f" && 'nvidia.com/gpu' in self.resources.limits && string({_GPU_LIMIT}).matches('^[1-9][0-9]?$')"
+    f" ? int(string({_GPU_LIMIT})) : 1)"
+)
+"""The number of ranks per worker, with `auto` resolved from the GPU limit."""
+_IS_RANK_COUNT_KNOWN = (
+    f"({_HAS_PROCESS_COUNT} || !has(self.resources) || !has(self.resources.limits)"
+    " || self.resources.limits.all(k, k == 'nvidia.com/gpu' || !k.contains('gpu')))"
+)
+"""False if `auto` depends on another kind of GPU resource, so that the number of ranks is known only in the pod."""
+_AUTO_NOTE = "auto is one per nvidia.com/gpu in resources.limits, or one without GPUs"
+_HAS_WORKER_PRIVACY = (
+    "(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit)"
+    " && self.strategy.privacy.unit == 'worker')"
+)
+
+# These two rules are attached to their fields, not to the spec. The API server skips the rules of an unchanged field,
+# so a job that was stored before the rule existed can still be suspended.
+_NO_LAUNCHER_RULE = Rule(
+    "size(self) == 0 || !(self[0] in ['accelerate', 'deepspeed'])",
+    "spec.command cannot be accelerate or deepspeed, because the operator already starts one process "
+    "per GPU. Use command: [python, train.py]. RANK, WORLD_SIZE and LOCAL_RANK are set as those "
+    "launchers set them.",
+)
+_UNIQUE_VOLUMES_RULE = Rule(
+    "self.all(v, self.exists_one(w, w.name == v.name) && self.exists_one(w, w.mountPath == v.mountPath))",
+    "spec.volumes has a duplicate name or mountPath. Give each volume its own name and mountPath.",
+)
 
 SPEC_RULES = (
-    Rule("!has(self.strategy) || !has(self.strategy.privacy) || (has(self.entrypoint) && has(self.checkpoint))", "strategy.privacy needs an entrypoint, whose samples the runtime draws, and spec.checkpoint: without a volume a restart would forget what was spent"),
-    Rule("!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)", "spec.checkpoint.remote and strategy.privacy exclude each other: a copy of a checkpoint is of use only with privacy.json, and that holds the secret behind all noise, so it never leaves the volume; leave remote out"),
-    Rule(f"!{_BY_WORKER} || !has(self.elastic)", "strategy.privacy.unit worker counts what each worker has told about its part of the data, and with another number of workers the parts would be others: leave elastic out"),
-    Rule(f"!{_BY_WORKER} || {_HYBRID} || ({_GIVEN} && self.processesPerWorker <= ({_SHARED} ? {_GRID} : 1))", "strategy.privacy.unit worker hides what one replica of the model has trained on, and a worker may not hold several: set processesPerWorker to 1, or to tensor × pipeline.stages at most (auto is one for each GPU)"),
-    Rule("!has(self.elastic) || (self.elastic.minWorkers <= self.workers && self.workers <= self.elastic.maxWorkers)", "spec.workers must be between spec.elastic.minWorkers and spec.elastic.maxWorkers"),
-    Rule(f"!{_SHARDED} || !has(self.elastic) || has(self.checkpoint)", "with strategy.parallelism.shard full another number of workers cuts the model anew, from a checkpoint: set spec.checkpoint, or leave elastic out, else each change would start training again from step 0"),
-    Rule(f"!{_SHARED} || !{_COUNTED} || self.workers * {_PROCESSES} % {_GRID} == 0", f"tensor × pipeline.stages must divide workers × processesPerWorker, the number of ranks ({_AUTO})"),
-    Rule(f"!{_SHARED} || !{_COUNTED} || !({_SHARDED} || {_SMALLER}) || {_GRID} == 1 || self.workers * {_PROCESSES} != {_GRID}", f"strategy.{NO_REPLICAS} ({_AUTO})"),
-    Rule(f"!{_SERVERS} || !{_COUNTED} || self.strategy.synchronization.servers <= (has(self.elastic) ? self.elastic.maxWorkers : self.workers) * {_PROCESSES}", f"strategy.{TOO_MANY_SERVERS} ({_AUTO})"),
-    Rule(f"!{_HYBRID} || !{_COUNTED} || {_PROCESSES} >= 2 * self.strategy.parallelism.tensor", f"strategy.parallelism.shard hybrid cuts the model over the ranks of a worker: set processesPerWorker to 2 or more, 2 × tensor with tensor ({_AUTO}), or shard: full"),
-    Rule(f"!{_HYBRID} || !{_COUNTED} || {_PROCESSES} % self.strategy.parallelism.tensor == 0", f"strategy.parallelism.shard: hybrid keeps a whole model, or stage, in each worker: tensor must divide processesPerWorker ({_AUTO})"),
-    Rule(f"!{_HYBRID} || !has(self.strategy.parallelism.pipeline) || self.workers % self.strategy.parallelism.pipeline.stages == 0", "with strategy.parallelism.shard: hybrid each worker is one stage of the pipeline: pipeline.stages must divide workers"),
-    Rule("has(self.entrypoint) != (has(self.command) && size(self.command) > 0)", "set exactly one of entrypoint (package.module:build) and command (a torchrun-style program)"),
-    Rule("self.workers == 1 || !has(self.command) || !(self.command + (has(self.args) ? self.args : [])).exists(w, w == '--standalone') || !self.command.exists(w, w.endsWith('torchrun') || w == 'torch.distributed.run')", "torchrun --standalone knows one node only, and each worker would train a model of its own: leave out --standalone and --nnodes; torchrun is told its place"),
-    Rule("!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != '/checkpoints')", "with spec.checkpoint its volume is mounted at /checkpoints: choose another mountPath in spec.volumes"),
-    Rule("!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)", "spec.checkpoint.remote belongs to jobs with an entrypoint: a plain command saves its state by itself"),
-    Rule("!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)", "spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints: remove the field"),
-    Rule("!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != 'partition')", "spec.drill cuts off a worker (partition), and with workers: 1 nobody would miss it: set 2 or more, or take stop-rank"),
-    Rule(f"!has(self.drill) || !{_COUNTED} || [(has(self.elastic) ? self.elastic.maxWorkers : self.workers) * {_PROCESSES}].all(ranks, self.drill.all(d, d.rank < ranks))", f"spec.drill names a rank that the job never has: ranks count from 0 to workers × processesPerWorker - 1 ({_AUTO})"),
-    Rule("!has(self.drill) || has(self.entrypoint)", "spec.drill strikes after steps, and only jobs with an entrypoint tell theirs: use `disttrain drill`"),
-    Rule("!has(self.evaluation) || has(self.entrypoint)", "spec.evaluation belongs to jobs with an entrypoint: a plain command evaluates by itself"),
-    Rule("!has(self.strategy) || has(self.entrypoint)", "spec.strategy belongs to jobs with an entrypoint: a plain command spreads the work and exchanges gradients by itself"),
-    Rule("!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && has(self.strategy.parallelism)", "spec.recovery.buddyEverySteps copies the parts of a model that spec.strategy.parallelism cuts; without it every rank has the whole model in memory already"),
-    Rule("!has(self.seed) || self.seed == 0 || has(self.entrypoint)", "spec.seed belongs to jobs with an entrypoint: hand a plain command its seed with spec.args or spec.env"),
-    Rule(f"!has(self.checkpoint) || has(self.entrypoint) || ({' && '.join(NO_CADENCE)})", "spec.checkpoint.everySteps, everySeconds, keep and async belong to jobs with an entrypoint: a plain command saves by itself, when it wants and as much as it wants; spec.checkpoint.volume is its place"),
-    Rule(f"!has(self.processesPerWorker) || type(self.processesPerWorker) == string || (self.processesPerWorker >= 1 && self.processesPerWorker <= {MAX_PROCESSES})", f"spec.processesPerWorker must be auto or a number from 1 to {MAX_PROCESSES}"),
-    Rule(f"!has(self.env) || self.env.all(e, !e.name.startsWith('{env.PREFIX}') && !(e.name in {sorted(env.RESERVED)}))", "spec.env sets a name that the runtime sets itself (RANK, WORLD_SIZE, MASTER_ADDR, PET_*, DISTTRAIN_*…): remove it"),
-)  # fmt: skip
+    Rule(
+        "!has(self.strategy) || !has(self.strategy.privacy) || (has(self.entrypoint) && has(self.checkpoint))",
+        "strategy.privacy needs spec.entrypoint, because the runtime must draw the samples, and "
+        "spec.checkpoint, because the spent privacy budget must survive restarts. Set both fields.",
+    ),
+    Rule(
+        "!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)",
+        "spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires "
+        "privacy.json, which holds the secret noise seed and never leaves the volume. Remove "
+        "spec.checkpoint.remote.",
+    ),
+    Rule(
+        f"!{_HAS_WORKER_PRIVACY} || !has(self.elastic)",
+        "strategy.privacy.unit worker accounts for each worker's share of the data, and resizing the job "
+        "would change the shares. Remove spec.elastic.",
+    ),
+    Rule(
+        f"!{_HAS_WORKER_PRIVACY} || {_IS_HYBRID} || ({_HAS_PROCESS_COUNT} && "
+        f"self.processesPerWorker <= ({_IS_MODEL_PARALLEL} ? {_MODEL_PARALLEL_SIZE} : 1))",
+        "strategy.privacy.unit worker protects the data of one model replica, so a worker cannot hold "
+        "several replicas. Set processesPerWorker to 1, or to at most tensor × pipeline.stages (auto is "
+        "one per GPU).",
+    ),
+    Rule(
+        "!has(self.elastic) || (self.elastic.minWorkers <= self.workers && self.workers <= self.elastic.maxWorkers)",
+        "spec.workers must be between spec.elastic.minWorkers and spec.elastic.maxWorkers",
+    ),
+    Rule(
+        f"!{_IS_FULLY_SHARDED} || !has(self.elastic) || has(self.checkpoint)",
+        "spec.elastic with strategy.parallelism.shard: full reshards the model from a checkpoint, so "
+        "without one each resize would restart from step 0. Set spec.checkpoint or remove spec.elastic.",
+    ),
+    Rule(
+        f"!{_IS_MODEL_PARALLEL} || !{_IS_RANK_COUNT_KNOWN} || "
+        f"self.workers * {_PROCESSES} % {_MODEL_PARALLEL_SIZE} == 0",
+        f"tensor × pipeline.stages must divide workers × processesPerWorker, the number of ranks ({_AUTO_NOTE})",
+    ),
+    Rule(
+        f"!{_IS_MODEL_PARALLEL} || !{_IS_RANK_COUNT_KNOWN} || !({_IS_FULLY_SHARDED} || {_HAS_COMPRESSION}) || "
+        f"{_MODEL_PARALLEL_SIZE} == 1 || self.workers * {_PROCESSES} != {_MODEL_PARALLEL_SIZE}",
+        f"strategy.{NO_REPLICAS} ({_AUTO_NOTE})",
+    ),
+    Rule(
+        f"!{_HAS_SERVERS} || !{_IS_RANK_COUNT_KNOWN} || self.strategy.synchronization.servers <= "
+        f"(has(self.elastic) ? self.elastic.maxWorkers : self.workers) * {_PROCESSES}",
+        f"strategy.{TOO_MANY_SERVERS} ({_AUTO_NOTE})",
+    ),
+    Rule(
+        f"!{_IS_HYBRID} || !{_IS_RANK_COUNT_KNOWN} || {_PROCESSES} >= 2 * self.strategy.parallelism.tensor",
+        "strategy.parallelism.shard: hybrid shards the model across the ranks of one worker. Set "
+        f"processesPerWorker to at least 2 × tensor ({_AUTO_NOTE}), or use shard: full.",
+    ),
+    Rule(
+        f"!{_IS_HYBRID} || !{_IS_RANK_COUNT_KNOWN} || {_PROCESSES} % self.strategy.parallelism.tensor == 0",
+        "with strategy.parallelism.shard: hybrid, each worker holds a full model or stage, so tensor must "
+        f"divide processesPerWorker ({_AUTO_NOTE})",
+    ),
+    Rule(
+        f"!{_IS_HYBRID} || !has(self.strategy.parallelism.pipeline) || "
+        "self.workers % self.strategy.parallelism.pipeline.stages == 0",
+        "with strategy.parallelism.shard: hybrid, each worker is one pipeline stage, so pipeline.stages "
+        "must divide workers",
+    ),
+    Rule(
+        "has(self.entrypoint) != (has(self.command) && size(self.command) > 0)",
+        "set exactly one of entrypoint (package.module:build) and command (a torchrun-style program)",
+    ),
+    Rule(
+        "self.workers == 1 || !has(self.command) || !(self.command + (has(self.args) ? self.args : [])).exists(w, "
+        "w == '--standalone') || !self.command.exists(w, w.endsWith('torchrun') || w == 'torch.distributed.run')",
+        "torchrun --standalone supports only one node, so each worker would train a separate model. "
+        "Remove --standalone and --nnodes from spec.command and spec.args; the rendezvous options are "
+        "added for you.",
+    ),
+    Rule(
+        "!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != '/checkpoints')",
+        "spec.volumes cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. "
+        "Choose another mountPath.",
+    ),
+    Rule(
+        "!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)",
+        "spec.checkpoint.remote applies only to jobs with an entrypoint, because a command saves its own "
+        "checkpoints. Remove the field.",
+    ),
+    Rule(
+        "!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)",
+        "spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own "
+        "checkpoints. Remove the field.",
+    ),
+    Rule(
+        "!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != 'partition')",
+        "spec.drill contains a partition, which needs at least 2 workers. Raise spec.workers or use stop-rank.",
+    ),
+    Rule(
+        f"!has(self.drill) || !{_IS_RANK_COUNT_KNOWN} || [(has(self.elastic) ? self.elastic.maxWorkers : "
+        f"self.workers) * {_PROCESSES}].all(ranks, self.drill.all(d, d.rank < ranks))",
+        "spec.drill targets a rank that does not exist. Use a rank from 0 to workers × processesPerWorker "
+        f"- 1 ({_AUTO_NOTE}).",
+    ),
+    Rule(
+        "!has(self.drill) || has(self.entrypoint)",
+        "spec.drill applies only to jobs with an entrypoint, because a command does not report steps. Use "
+        "`disttrain drill` instead.",
+    ),
+    Rule(
+        "!has(self.evaluation) || has(self.entrypoint)",
+        "spec.evaluation applies only to jobs with an entrypoint, because a command runs its own "
+        "evaluation. Remove the field.",
+    ),
+    Rule(
+        "!has(self.strategy) || has(self.entrypoint)",
+        "spec.strategy applies only to jobs with an entrypoint, because a command distributes its own "
+        "training. Remove the field.",
+    ),
+    Rule(
+        "!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && "
+        "has(self.strategy.parallelism)",
+        "spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every "
+        "rank already holds the full model. Remove the field.",
+    ),
+    Rule(
+        "!has(self.seed) || self.seed == 0 || has(self.entrypoint)",
+        "spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.",
+    ),
+    Rule(
+        f"!has(self.checkpoint) || has(self.entrypoint) || ({' && '.join(_DEFAULT_CHECKPOINT_SCHEDULE)})",
+        "spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint, "
+        "because a command saves its own checkpoints. Set only spec.checkpoint.volume.",
+    ),
+    Rule(
+        "!has(self.processesPerWorker) || type(self.processesPerWorker) == string || "
+        f"(self.processesPerWorker >= 1 && self.processesPerWorker <= {MAX_PROCESSES})",
+        f"spec.processesPerWorker must be auto or a number from 1 to {MAX_PROCESSES}",
+    ),
+    Rule(
+        f"!has(self.env) || self.env.all(e, !e.name.startsWith('{env.PREFIX}') && !(e.name in {sorted(env.RESERVED)}))",
+        "spec.env sets a name that is reserved for the runtime (such as RANK, WORLD_SIZE, MASTER_ADDR, "
+        "PET_* or DISTTRAIN_*). Remove the variable.",
+    ),
+)
 
 
 class DistTrainJobSpec(ApiModel):
-    """What to train, on how many workers, and what to do when something fails."""
+    """The program to train, its workers, and how the job responds to failures."""
 
     model_config = ConfigDict(json_schema_extra=rules(*SPEC_RULES))
 
@@ -229,48 +412,82 @@ class DistTrainJobSpec(ApiModel):
         json_schema_extra=immutable(),
     )
     runtime_ref: RuntimeRef | None = Field(
-        None, description="Take defaults from an administrator's template.", json_schema_extra=not_implemented()
+        None, description="A template from which the job takes its defaults.", json_schema_extra=not_implemented()
     )
     entrypoint: Annotated[str, Field(max_length=512, pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$")] | None = Field(
         None,
-        description="package.module:build, a function that returns a disttrain Task; the runtime gives loop, sampler, checkpoints, evaluation.",
+        description="A function that returns a disttrain Task, written as package.module:function. "
+        "The runtime provides "
+        "the training loop, sampling, checkpoints and evaluation. Set either entrypoint or command.",
         json_schema_extra=immutable(),
     )
     command: list[Annotated[str, Field(max_length=4096)]] | None = Field(
-        None, max_length=64, description="Any torchrun-style program, started once per rank with RANK, WORLD_SIZE, MASTER_ADDR… set. Not run in a shell; $(NAME) is replaced by that variable, in args, too.", json_schema_extra=immutable() | rules(_LAUNCHERS)
-    )  # fmt: skip
-    args: list[Annotated[str, Field(max_length=4096)]] | None = Field(
-        None, max_length=256, description="Arguments of the entry point or the command.", json_schema_extra=immutable()
+        None,
+        max_length=64,
+        description="A torchrun-style program that is started once per rank, with RANK, WORLD_SIZE, MASTER_ADDR and "
+        "related variables set. It does not run in a shell. $(NAME) is replaced by the value of that "
+        "variable, here and in args.",
+        json_schema_extra=immutable() | rules(_NO_LAUNCHER_RULE),
     )
-    workers: int = Field(1, ge=1, le=MAX_WORKERS, description="Number of worker pods in the group.", json_schema_extra=immutable(without="elastic"))  # fmt: skip
+    args: list[Annotated[str, Field(max_length=4096)]] | None = Field(
+        None, max_length=256, description="Arguments for the entry point or the command.", json_schema_extra=immutable()
+    )
+    workers: int = Field(
+        1,
+        ge=1,
+        le=MAX_WORKERS,
+        description="Number of worker pods in the group.",
+        json_schema_extra=immutable(without="elastic"),
+    )
     processes_per_worker: int | Literal["auto"] = Field(
         "auto",
-        description="Ranks in each worker pod; auto: one per GPU, or one without GPU.",
+        description="Number of ranks in each worker pod. auto means one per GPU, or one if there is no GPU.",
         json_schema_extra=immutable(),
     )
-    seed: int = Field(0, ge=0, le=2**31 - 1, description="Seed of sample order, initialisation and randomness (entrypoint jobs).", json_schema_extra=immutable())  # fmt: skip
+    seed: int = Field(
+        0,
+        ge=0,
+        le=2**31 - 1,
+        description="Seed for the sample order, model initialization and other randomness (entrypoint jobs).",
+        json_schema_extra=immutable(),
+    )
     elastic: Elastic | None = Field(
         None,
-        description="Let the group go on smaller when a pod is lost and no standby is ready, and grow back to spec.workers when it "
-        "is there again. Also lets spec.workers be changed while the job runs. The global batch and the order of samples stay "
-        "the same; a task's learning rate needs no change. May be changed at any time.",
+        description="Lets training continue with fewer workers when a pod is lost and no standby is ready, "
+        "and grow back "
+        "to spec.workers when the pod is replaced. Also allows changing spec.workers while the job runs. The "
+        "global batch and the sample order stay the same, so a task needs no learning rate change. Can be "
+        "changed at any time.",
     )
     standby: int | None = Field(
         None,
         ge=0,
         le=64,
-        description="Spare pods that wait with torch imported. When a worker's pod is lost, one of them takes its place at once and "
-        "a new standby is made behind it. They ask for the same resources as workers. May be changed at any time.",
+        description="Number of idle pods that wait with torch already imported. When a worker pod is lost, a standby "
+        "replaces it immediately and a new standby is created. Standbys request the same resources as "
+        "workers. Can be changed at any time.",
     )
     resources: Resources | None = Field(
         None, description="CPU, memory and GPUs of each worker, as in a container.", json_schema_extra=immutable()
     )
     shared_memory: Quantity | None = Field(
-        None, description="Size of /dev/shm; it counts as memory of the pod. Default: half the memory limit, or 1Gi without a limit.", json_schema_extra=immutable()
-    )  # fmt: skip
-    volumes: list[Volume] | None = Field(None, max_length=16, description="More volumes for the workers, with their mount paths.", json_schema_extra=immutable() | rules(_DISTINCT))  # fmt: skip
+        None,
+        description="Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, "
+        "or 1Gi if "
+        "there is no limit.",
+        json_schema_extra=immutable(),
+    )
+    volumes: list[Volume] | None = Field(
+        None,
+        max_length=16,
+        description="Additional volumes for the workers, with their mount paths.",
+        json_schema_extra=immutable() | rules(_UNIQUE_VOLUMES_RULE),
+    )
     env: list[EnvVar] | None = Field(
-        None, max_length=128, description="More environment variables.", json_schema_extra=immutable()
+        None,
+        max_length=128,
+        description="Additional environment variables for the workers.",
+        json_schema_extra=immutable(),
     )
     node_selector: dict[str, Annotated[str, Field(max_length=63)]] | None = Field(
         None, max_length=32, description="Labels that a worker's node must have.", json_schema_extra=immutable()
@@ -282,49 +499,65 @@ class DistTrainJobSpec(ApiModel):
         None, description="PriorityClass of the workers.", json_schema_extra=immutable()
     )
     pod_template: PodTemplate | None = Field(
-        None, description="The few other pod settings that a job may choose.", json_schema_extra=immutable()
+        None, description="Additional settings of the worker pods.", json_schema_extra=immutable()
     )
     strategy: Strategy | None = Field(
         None,
-        description="How the model and the work are spread, and how replicas stay in step.",
+        description="How the model is parallelized and how its replicas are synchronized (entrypoint jobs).",
         json_schema_extra=immutable(),
     )
     checkpoint: CheckpointSpec | None = Field(
         None,
-        description="Save state to a volume. Without it a failure that no rank survives starts training again from step 0.",
+        description="Saves checkpoints to a volume. Without it, training restarts from step 0 after a failure that no "
+        "rank survives.",
         json_schema_extra=immutable(),
     )
     recovery: Recovery = Field(
-        default_factory=lambda: Recovery.model_validate({}), description="What to do when workers fail."
+        default_factory=lambda: Recovery.model_validate({}), description="How the job responds to worker failures."
     )
-    evaluation: Evaluation | None = Field(None, description="Evaluate while training.", json_schema_extra=immutable())
+    evaluation: Evaluation | None = Field(
+        None, description="Evaluation during training (entrypoint jobs).", json_schema_extra=immutable()
+    )
     drill: list[PlannedDrill] | None = Field(
         None,
         max_length=16,
-        description="For test clusters: faults that are made on purpose while the job trains, one after the other, each once. "
-        "status.drills tells what was measured. The operator must allow it (chart value allowDrills).",
+        description="Faults to inject during training, intended for test clusters. Each is injected once, in order, "
+        "and "
+        "its result appears in status.drills. Requires the chart value allowDrills.",
         json_schema_extra=immutable(),
     )
     suspend: bool = Field(
-        False, description="true: workers save a checkpoint and their pods are removed; false: the job goes on from it."
+        False,
+        description="If true, the workers save a checkpoint and their pods are deleted. Set it back to false to resume "
+        "from that checkpoint.",
     )
     active_deadline_seconds: int | None = Field(
-        None, ge=1, le=MAX_SECONDS, description="The job fails when it has been active (not suspended) for longer."
+        None, ge=1, le=MAX_SECONDS, description="The job fails if it is active (not suspended) for longer than this."
     )
     startup_deadline_seconds: int | None = Field(
-        None, ge=1, le=MAX_SECONDS, description="The job fails when it has never reached Running within this time."
+        None,
+        ge=1,
+        le=MAX_SECONDS,
+        description="The job fails if it does not reach Running for the first time within this time.",
     )
     ttl_seconds_after_finished: int | None = Field(
         None,
         ge=0,
         le=MAX_SECONDS,
-        description="Delete the job this long after it finished. The checkpoint claim stays.",
+        description="The job is deleted this many seconds after it finishes. The checkpoint claim is kept.",
     )
     clean_pod_policy: Literal["Running", "All", "None"] = Field(
         "Running",
-        description="Which pods are removed when the job finishes: the running ones (finished ones keep their logs), All, or None.",
+        description="Which pods are deleted when the job finishes: "
+        "Running (terminated pods are kept for their logs), All "
+        "or None.",
     )
-    queue_name: DnsName | None = Field(None, description="Kueue queue.", json_schema_extra=not_implemented())
+    queue_name: DnsName | None = Field(
+        None, description="Name of the Kueue queue.", json_schema_extra=not_implemented()
+    )
     managed_by: Annotated[str, Field(max_length=63)] | None = Field(
-        None, description="Who reconciles this job; the operator leaves it alone unless this is unset or disttrain.dev/operator.", json_schema_extra=immutable()
-    )  # fmt: skip
+        None,
+        description="The controller that reconciles this job. The operator ignores the job unless this is unset or "
+        "disttrain.dev/operator.",
+        json_schema_extra=immutable(),
+    )

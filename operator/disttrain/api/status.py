@@ -1,4 +1,4 @@
-"""`DistTrainJob.status`: what the operator has seen. Written by the operator only, once a pass."""
+"""Models of `DistTrainJob.status`. Only the operator writes the status, at most once per reconciliation."""
 
 from __future__ import annotations
 
@@ -16,211 +16,238 @@ Seconds = Annotated[float, Field(ge=0, le=2**53)]
 
 
 class Condition(ApiModel):
-    """metav1.Condition."""
+    """A standard Kubernetes condition (metav1.Condition)."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, RemoteCopied, RestoreVerified, Straggler, Learning, Suspended, Succeeded or Failed."
+        description="Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, "
+        "RemoteCopied, "
+        "RestoreVerified, Straggler, Learning, Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
-        None, ge=0, description="The generation of the spec that this was seen for."
+        None, ge=0, description="The generation of the spec on which the condition is based."
     )
-    last_transition_time: Time = Field(description="When status last changed.")
+    last_transition_time: Time = Field(description="When the status of the condition last changed.")
     reason: Annotated[str, Field(max_length=1024)] = Field(
-        description="One CamelCase word; the event of the same moment carries it too."
+        description="The cause in CamelCase. The corresponding event has the same reason."
     )
-    message: Text = Field(description="What happened, and what to do.")
+    message: Text = Field(description="A description of what happened and what to do about it.")
 
 
 class Workers(ApiModel):
     """Counts of worker pods."""
 
-    desired: int = Field(0, description="As asked for.")
+    desired: int = Field(0, description="The value of spec.workers.")
     ready: int = Field(0, description="Pods whose agent is connected.")
     active: int = Field(0, description="Pods whose ranks are training.")
-    succeeded: int = Field(0, description="Workers whose ranks all ended with exit code 0.")
-    failed: int = Field(0, description="Workers that are failed now.")
-    standby: int | None = Field(None, description="Connected pods that wait for a place (spec.standby).")
+    succeeded: int = Field(0, description="Workers whose ranks all exited with code 0.")
+    failed: int = Field(0, description="Workers that are currently failed.")
+    standby: int | None = Field(None, description="Connected standby pods (spec.standby).")
     summary: str | None = Field(None, description="ready/desired, for the printer column.")
 
 
 class StandbyStatus(ApiModel):
-    """Standbys that died while they waited. They are made again with back-off; the group and its budget are not touched."""
+    """Failures of idle standby pods. They are recreated with backoff and do not count against the budget."""
 
-    failures: int | None = Field(None, description="How many in a row; ten quiet minutes end the row.")
-    failed_at: Time | None = Field(None, description="When the last one was found dead.")
-    cause: Text | None = Field(None, description="Why it died.")
+    failures: int | None = Field(
+        None, description="Number of consecutive failures. It resets after ten minutes without one."
+    )
+    failed_at: Time | None = Field(None, description="When the last failure was detected.")
+    cause: Text | None = Field(None, description="The cause of the last failure.")
 
 
 class BestEvaluation(ApiModel):
-    """The best evaluation by spec.evaluation.metric."""
+    """The best evaluation according to spec.evaluation.metric."""
 
-    metric: str = Field(description="Its name.")
-    value: float = Field(description="What it was.")
-    step: int = Field(description="After which step. The checkpoint of that step is kept.")
+    metric: str = Field(description="Name of the metric.")
+    value: float = Field(description="Best value of the metric.")
+    step: int = Field(description="The step at which it was measured. Its checkpoint is kept.")
 
 
 class TrainingEnd(ApiModel):
-    """Why training ended, well, before its last step."""
+    """The reason why training finished successfully before its last step."""
 
     reason: str = Field(description="EarlyStop or TargetEpsilonReached.")
-    message: Text = Field(description="The sentence.")
+    message: Text = Field(description="A human-readable explanation.")
 
 
 class ProgressStatus(ApiModel):
-    """Where training is, as rank 0 says. Updated every few seconds."""
+    """Training progress as reported by rank 0, updated every few seconds."""
 
-    step: int = Field(0, description="Finished steps.")
-    total_steps: int | None = Field(None, description="Steps of the whole training.")
-    epoch: int | None = Field(None, description="Passes over the data, from 0.")
+    step: int = Field(0, description="Number of completed steps.")
+    total_steps: int | None = Field(None, description="Total number of steps to train.")
+    epoch: int | None = Field(None, description="The current epoch, counted from 0.")
     loss: float | None = Field(None, description="Training loss.")
-    samples_per_second: float | None = Field(None, description="Samples per second, all ranks together.")
-    eta_seconds: int | None = Field(None, description="Time to the last step at the present speed.")
+    samples_per_second: float | None = Field(None, description="Throughput of all ranks combined.")
+    eta_seconds: int | None = Field(None, description="Estimated time until the last step, at the current speed.")
     metrics: dict[str, float] | None = Field(
-        None, max_length=64, description="Latest evaluation, and what the strategy measures of itself."
+        None, max_length=64, description="Results of the latest evaluation, and metrics that the strategy reports."
     )
     best: BestEvaluation | None = Field(
         None,
-        description="The best evaluation, if spec.evaluation.metric says what is best. With spec.checkpoint the checkpoint of its step is kept.",
+        description="The best evaluation, if spec.evaluation.metric is set. With spec.checkpoint, "
+        "the checkpoint of its "
+        "step is kept.",
     )
-    ended: TrainingEnd | None = Field(None, description="Why training ended before its last step, if it did.")
+    ended: TrainingEnd | None = Field(None, description="Set if training finished before its last step.")
 
 
 class CommittedCheckpoint(ApiModel):
-    """A checkpoint that is safely on the volume."""
+    """A checkpoint that has been completely written to the volume."""
 
-    step: int = Field(description="It holds the state after this step.")
-    digest: str = Field(description="SHA-256 of its manifest, which holds the digests of all its files.")
-    time: str | None = Field(None, description="When it was committed.")
-    path: str | None = Field(None, description="Where it is on the volume.")
-    incarnation: int | None = Field(None, description="Which incarnation wrote it.")
-    size: int | None = Field(None, alias="bytes", description="Its size on the volume.")
-    seconds: float | None = Field(None, description="How long the write took.")
+    step: int = Field(description="The step after which the state was saved.")
+    digest: str = Field(description="SHA-256 digest of the manifest, which lists the digests of all files.")
+    time: str | None = Field(None, description="When the checkpoint was committed.")
+    path: str | None = Field(None, description="Path of the checkpoint on the volume.")
+    incarnation: int | None = Field(None, description="The incarnation that wrote the checkpoint.")
+    size: int | None = Field(None, alias="bytes", description="Size of the checkpoint in bytes.")
+    seconds: float | None = Field(None, description="Time taken to write the checkpoint.")
     stalled_seconds: float | None = Field(
-        None, description="How long training has waited for checkpoints in that incarnation, all together."
+        None, description="Total time for which checkpoints have blocked training in that incarnation."
     )
 
 
 class CheckpointStatus(ApiModel):
-    """What could be restored."""
+    """The checkpoints from which the job can restore."""
 
-    last_committed: CommittedCheckpoint | None = Field(None, description="The newest one.")
+    last_committed: CommittedCheckpoint | None = Field(None, description="The newest committed checkpoint.")
     inherited_step: int | None = Field(
         None,
-        description="The step of an earlier job's checkpoint from which training went on. Set until this job has committed one itself.",
+        description="Step of the earlier job's checkpoint from which this job resumed. "
+        "Set until this job commits its own "
+        "checkpoint.",
     )
     inherited_path: Text | None = Field(
-        None, description="Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps."
+        None,
+        description="Path of the inherited checkpoint. If this job had no steps left to train, "
+        "it holds the final model.",
     )
     lost_steps: int | None = Field(
         None,
-        description="Of a job that is suspended or has failed: finished steps that are in no checkpoint. 0: the last one was saved in time. "
-        "Of a job that runs: finished steps that its last resize made it run again.",
+        description="For a suspended or failed job, the completed steps that no checkpoint contains; 0 means that the "
+        "last step was saved. For a running job, the completed steps that had to be repeated after its last "
+        "resize.",
     )
     resized_at_step: int | None = Field(
-        None, description="While a resized group runs steps again: the last one that was told before."
+        None, description="The last step reported before a resize. Set while the resized group repeats steps."
     )
 
 
 class RecoveryEvent(ApiModel):
-    """One failure and the way out of it."""
+    """A failure and the recovery from it."""
 
     incarnation: int | None = Field(None, description="The incarnation that failed.")
-    cause: Text | None = Field(None, description="The first failing rank's own words.")
-    failure_class: str | None = Field(None, alias="class", description="CodeError, OutOfMemory, Signal, Node, …")
-    rank: int | None = Field(None, description="The first failing rank.")
-    pod: str | None = Field(None, description="Its pod.")
-    node: str | None = Field(None, description="Its node.")
-    exit_code: int | None = Field(None, description="Its exit code.")
-    traceback: Text | None = Field(None, description="The end of its traceback.")
-    failed_at: Time | None = Field(None, description="When the operator heard of it.")
-    step: int | None = Field(None, description="The last step seen before it.")
-    restored_step: int | None = Field(None, description="The step that training went on from.")
+    cause: Text | None = Field(None, description="The error message of the first rank that failed.")
+    failure_class: str | None = Field(
+        None, alias="class", description="Class of the failure, such as CodeError, OutOfMemory, Signal or Node."
+    )
+    rank: int | None = Field(None, description="The first rank that failed.")
+    pod: str | None = Field(None, description="The pod that failed.")
+    node: str | None = Field(None, description="The node on which the pod ran.")
+    exit_code: int | None = Field(None, description="Exit code of the rank.")
+    traceback: Text | None = Field(None, description="The last part of the rank's traceback.")
+    failed_at: Time | None = Field(None, description="When the operator learned of the failure.")
+    step: int | None = Field(None, description="The last step reported before the failure.")
+    restored_step: int | None = Field(None, description="The step from which training continued.")
     source: str | None = Field(
         None,
-        description="Where the state came from: survivor (the memory of a living rank), buddy (copies of a split model's parts in memory), volume, remote (checkpoint.remote), or none for step 0.",
+        description="Where the state was restored from: survivor (the memory of a surviving rank), buddy (in-memory "
+        "copies of model shards), volume, remote (spec.checkpoint.remote) or none (step 0).",
     )
-    detect_seconds: float | None = Field(None, description="From the failure to the operator's decision.")
+    detect_seconds: float | None = Field(None, description="Time from the failure to the operator's decision.")
     recover_seconds: float | None = Field(
-        None, description="From the failure to the first new step; of a command, until its ranks run."
+        None, description="Time from the failure to the first new step or, for a command job, until its ranks run."
     )
-    lost_steps: int | None = Field(None, description="Finished steps that had to be run again.")
+    lost_steps: int | None = Field(None, description="Completed steps that had to be repeated.")
     drill: Annotated[str, Field(max_length=64)] | None = Field(
-        None, description="The fault of the fire drill that it was (disttrain drill, spec.drill); unset: it was none."
+        None, description="The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill)."
     )
 
 
 class NodeFailure(ApiModel):
-    """A failure that speaks against the node on which it happened."""
+    """A failure that counts against the node on which it happened."""
 
-    node: Annotated[str, Field(max_length=253)] = Field(description="The node.")
+    node: Annotated[str, Field(max_length=253)] = Field(description="Name of the node.")
     failure_class: Annotated[str, Field(max_length=64)] = Field(
         alias="class",
-        description="Node (it was lost), or what may be its fault: Signal, Hang, Storage, Divergence. Others steer this job alone.",
+        description="Class of the failure. Node, Signal, Hang, Storage and Divergence affect the scheduling of all "
+        "jobs. "
+        "Other classes affect only this job.",
     )
-    at: Time = Field(description="When.")
+    at: Time = Field(description="When the failure happened.")
 
 
 class RecoveryStatus(ApiModel):
-    """Failures so far."""
+    """The job's failure history."""
 
-    count: int = Field(0, description="Restarts of the group.")
-    last: RecoveryEvent | None = Field(None, description="The newest one.")
+    count: int = Field(0, description="Number of times that the group was restarted.")
+    last: RecoveryEvent | None = Field(None, description="The most recent failure.")
     charged: list[Time] | None = Field(
-        None, max_length=1001, description="When the failures happened that count against the budget."
+        None, max_length=1001, description="Times of the failures that currently count against spec.recovery.budget."
     )
-    charged_step: int | None = Field(None, description="Newest committed step at the last of them.")
+    charged_step: int | None = Field(
+        None, description="The newest committed step at the time of the last counted failure."
+    )
     without_progress: int | None = Field(
         None,
-        description="How many charged failures in a row have come without any progress. The back-off follows from it.",
+        description="Number of consecutive counted failures without progress. It determines the restart backoff.",
     )
     node_failures: list[NodeFailure] | None = Field(
         None,
         max_length=64,
-        description="The last failures that speak against a node. Those of all jobs together mark nodes, which new pods then avoid.",
+        description="Recent failures that count against a node. The operator combines them across jobs to decide which "
+        "nodes new pods should avoid.",
     )
 
 
 class Goodput(ApiModel):
-    """Where the job's time went, in seconds. `current` has been running since `since` and is not in the sums yet."""
+    """A breakdown of the job's time. The totals exclude the interval that began at `since`."""
 
-    current: str | None = Field(None, description="What the time is spent on now.")
-    since: Time | None = Field(None, description="Since when.")
+    current: str | None = Field(None, description="The category to which time is currently attributed.")
+    since: Time | None = Field(None, description="When the current category began.")
     ratio: float | None = Field(
-        None, description="Productive share of all time but suspended time, once the job has ended."
+        None, description="Productive time divided by all time that was not suspended. Set once the job has finished."
     )
     queued_seconds: float | None = Field(
-        None, description="Not admitted yet, or a worker pod finds no room in the cluster."
+        None, description="Time spent waiting for admission or for pods to be scheduled."
     )
-    suspended_seconds: float | None = Field(None, description="Suspended.")
-    starting_seconds: float | None = Field(None, description="Pods, images, imports, up to the first step.")
+    suspended_seconds: float | None = Field(None, description="Time spent suspended.")
+    starting_seconds: float | None = Field(
+        None, description="Time spent starting pods, pulling images and importing, up to the first step."
+    )
     productive_seconds: float | None = Field(
-        None, description="New steps; of a command, all the time that its ranks run."
+        None, description="Time spent on new steps. For a command job, all time during which its ranks run."
     )
-    checkpoint_stall_seconds: float | None = Field(None, description="Training waited for a checkpoint.")
-    detecting_seconds: float | None = Field(None, description="From a failure to the operator's knowledge of it.")
-    recovering_seconds: float | None = Field(None, description="From there until state is restored and steps are made.")
-    recomputing_seconds: float | None = Field(None, description="Steps that had been finished before a failure.")
+    checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
+    detecting_seconds: float | None = Field(
+        None, description="Time between failures and their detection by the operator."
+    )
+    recovering_seconds: float | None = Field(
+        None, description="Time from detection until the state is restored and training continues."
+    )
+    recomputing_seconds: float | None = Field(
+        None, description="Time spent repeating steps that were lost in a failure."
+    )
 
 
 class DrillResult(ApiModel):
-    """A fire drill, and what was measured of it."""
+    """The measured result of a drill."""
 
-    fault: Fault = Field(description="What was broken.")
-    where: Text = Field(description="The rank, pod or disk that was hit.")
-    step: Steps = Field(description="The last step that was known when the fault was made.")
-    recovered: bool = Field(description="Whether the job went on in time.")
-    failure_class: Text | None = Field(None, alias="class", description="What the operator said it was.")
-    cause: Text | None = Field(None, description="The same in a sentence.")
-    detect_seconds: Seconds | None = Field(None, description="From the fault until the API said so.")
-    recover_seconds: Seconds | None = Field(None, description="From there to the first new step.")
-    source: Text | None = Field(None, description="Where the state came from; unset: nothing had to be restored.")
-    lost_steps: Steps | None = Field(None, description="Finished steps that had to be run again.")
+    fault: Fault = Field(description="The injected fault.")
+    where: Text = Field(description="The rank, pod or disk that the fault targeted.")
+    step: Steps = Field(description="The last known step when the fault was injected.")
+    recovered: bool = Field(description="Whether the job recovered in time.")
+    failure_class: Text | None = Field(None, alias="class", description="How the operator classified the failure.")
+    cause: Text | None = Field(None, description="The operator's description of the failure.")
+    detect_seconds: Seconds | None = Field(None, description="Time from the fault until the job status showed it.")
+    recover_seconds: Seconds | None = Field(None, description="Time from then to the first new step.")
+    source: Text | None = Field(None, description="Where the state was restored from. Unset if no restore was needed.")
+    lost_steps: Steps | None = Field(None, description="Completed steps that had to be repeated.")
     incarnation: Steps | None = Field(
-        None, description="Of a drill of spec.drill: the incarnation that it ended. Unset: disttrain drill has made it."
+        None, description="For spec.drill, the incarnation that the fault ended. Unset for disttrain drill."
     )
-    pod: Text | None = Field(None, description="The same: the pod that was hit.")
-    rank: Steps | None = Field(None, description="The same: the rank.")
+    pod: Text | None = Field(None, description="For spec.drill, the target pod.")
+    rank: Steps | None = Field(None, description="For spec.drill, the target rank.")
     injected: bool | None = Field(
         None,
         description="Whether a fault of spec.drill happened. If false, cause gives the reason, and where and step are "
@@ -229,47 +256,59 @@ class DrillResult(ApiModel):
 
 
 class DistTrainJobStatus(ApiModel):
-    """What the operator has seen."""
+    """The state of the job, as observed by the operator."""
 
-    observed_generation: int | None = Field(None, description="The generation of the spec that this status is for.")
-    state: str | None = Field(None, description="One word for people; programs read the conditions.")
+    observed_generation: int | None = Field(
+        None, description="The generation of the spec on which this status is based."
+    )
+    state: str | None = Field(None, description="A one-word summary for display. Programs should read the conditions.")
     conditions: list[Condition] | None = Field(
         None,
         max_length=32,
-        description="The truth, one per type.",
+        description="The current conditions of the job, one per type.",
         json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]},
     )
-    incarnation: int | None = Field(None, description="The n-th group of workers; raised by every restart.")
+    incarnation: int | None = Field(
+        None, description="Number of the current worker group. It increases with every restart."
+    )
     attempts: int | None = Field(
         None,
-        description="Failures that were charged to spec.recovery.budget, since the beginning. What counts of them now is in recovery.charged.",
+        description="Total number of failures that were ever counted against spec.recovery.budget. "
+        "Those that still count "
+        "are listed in recovery.charged.",
     )
     start_time: Time | None = Field(None, description="When the job last became active.")
-    first_run_time: Time | None = Field(None, description="When all workers ran for the first time.")
-    completion_time: Time | None = Field(None, description="When it finished.")
-    restart_after: Time | None = Field(None, description="Back-off: the next incarnation starts no earlier.")
+    first_run_time: Time | None = Field(None, description="When all workers were first running.")
+    completion_time: Time | None = Field(None, description="When the job finished.")
+    restart_after: Time | None = Field(
+        None, description="End of the restart backoff. The next incarnation does not start earlier."
+    )
     replacing: list[Annotated[str, Field(max_length=64)]] | None = Field(
         None, max_length=4096, description="UIDs of failed pods that are being replaced."
     )
     members: list[int] | None = Field(
         None,
         max_length=MAX_WORKERS,
-        description="Which pod holds which place in the group of this incarnation: the n-th entry is the worker index of the pod "
-        "with group rank n, so [0, 3, 2] says that pod JOB-3 has taken the place of JOB-1. Pods that are not listed stand by.",
+        description="Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, "
+        "2] means "
+        "that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.",
     )
     finished: list[int] | None = Field(
         None,
         max_length=MAX_WORKERS,
-        description="Worker indices whose ranks have all ended well in this incarnation. Their pods may go while others still work.",
+        description="Indices of the workers whose ranks all succeeded in this incarnation. Their pods may be deleted "
+        "while other workers still run.",
     )
-    standby: StandbyStatus | None = Field(None, description="The trouble that standbys have had; none as a rule.")
+    standby: StandbyStatus | None = Field(None, description="Recent failures of standby pods. Usually absent.")
     workers: Workers | None = Field(None, description="Counts of worker pods.")
-    progress: ProgressStatus | None = Field(None, description="Where training is.")
-    checkpoint: CheckpointStatus | None = Field(None, description="What could be restored.")
-    recovery: RecoveryStatus | None = Field(None, description="Failures so far.")
-    goodput: Goodput | None = Field(None, description="Where the job's time went.")
+    progress: ProgressStatus | None = Field(None, description="Training progress.")
+    checkpoint: CheckpointStatus | None = Field(None, description="The checkpoints from which the job can restore.")
+    recovery: RecoveryStatus | None = Field(None, description="The job's failure history.")
+    goodput: Goodput | None = Field(
+        None, description="A breakdown of the job's time into productive time and overhead."
+    )
     drills: list[DrillResult] | None = Field(
         None,
         max_length=64,
-        description="Fire drills, oldest first: those of spec.drill, and the last of disttrain drill.",
+        description="Results of drills, oldest first: those of spec.drill and the most recent ones of disttrain drill.",
     )

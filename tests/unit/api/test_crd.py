@@ -1,4 +1,4 @@
-"""The CRD is generated, and it says everything that the API server needs to refuse nonsense."""
+"""Tests for the generated CRD: its schema and its CEL validation rules."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ def messages() -> str:
     return "\n".join(rule["message"] for _, node in walk(root()) for rule in node.get(schema.RULES, []))
 
 
-def test_the_file_in_crds_is_what_the_models_say() -> None:
+def test_crd_file_is_up_to_date() -> None:
     assert CRDS.read_text() == crd.crd_yaml(), "run `make crd` and commit the difference"
 
 
-def test_every_field_explains_itself() -> None:
+def test_every_field_has_description() -> None:
     silent = [p for p, n in walk(root()) if not n.get("description") and "[]" not in p.rsplit(".", 1)[-1]]
     assert set(silent) <= {".apiVersion", ".kind", ".metadata"}
 
 
-def test_the_schema_is_structural_no_reference_no_union_of_objects_no_null() -> None:
+def test_schema_is_structural() -> None:
     for path, node in walk(root()):
         assert not {"$ref", "$defs", "oneOf", "nullable", "title", "const"} & node.keys(), path
         assert "anyOf" not in node or node.get("x-kubernetes-int-or-string"), path
         assert not [k for k in node if k.startswith("x-disttrain")], path
 
 
-def test_lists_and_maps_that_users_write_are_bounded() -> None:
+def test_spec_lists_and_strings_are_bounded() -> None:
     spec = root()["properties"]["spec"]
     for path, node in walk(spec):
         if node.get("type") == "array":
@@ -65,7 +65,7 @@ def test_lists_and_maps_that_users_write_are_bounded() -> None:
         "spec.recovery.rules[].onLog", "spec.recovery.rules[].action",
     ],
 )  # fmt: skip
-def test_what_has_no_behaviour_yet_is_refused_by_name(field: str) -> None:
+def test_unimplemented_field_is_rejected(field: str) -> None:
     assert f"not implemented yet: {field}" in messages()
 
 
@@ -78,7 +78,7 @@ def test_what_has_no_behaviour_yet_is_refused_by_name(field: str) -> None:
         ({"workers": 4, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, {"workers": 3}, False),
     ],
 )
-def test_the_number_of_workers_may_change_only_while_the_job_is_elastic(old: dict, new: dict, allowed: bool) -> None:
+def test_workers_is_mutable_only_when_elastic(old: dict, new: dict, allowed: bool) -> None:
     rules = root()["properties"]["spec"][schema.RULES]
     (rule,) = [r for r in rules if "oldSelf.workers" in r["rule"]]
     assert evaluate(rule["rule"], {"self": new, "oldSelf": old}) is allowed
@@ -98,26 +98,28 @@ def test_the_number_of_workers_may_change_only_while_the_job_is_elastic(old: dic
         ("bucket", False),
     ],
 )
-def test_a_second_tier_is_a_plain_place_without_credentials(url: str, allowed: bool) -> None:
+def test_remote_url_pattern(url: str, allowed: bool) -> None:
     remote = root()["properties"]["spec"]["properties"]["checkpoint"]["properties"]["remote"]
     assert bool(re.search(remote["pattern"], url)) is allowed
 
 
 @pytest.mark.parametrize(("job", "allowed"), [({"entrypoint": "a:b"}, True), ({"command": ["python"]}, False)])
-def test_a_second_tier_belongs_to_jobs_whose_state_we_save(job: dict, allowed: bool) -> None:
-    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "checkpoint.remote belongs" in r["message"]]
+def test_remote_requires_entrypoint(job: dict, allowed: bool) -> None:
+    (rule,) = [
+        r for r in root()["properties"]["spec"][schema.RULES] if "checkpoint.remote applies only" in r["message"]
+    ]
     assert evaluate(rule["rule"], {"self": job | {"checkpoint": {"remote": "s3://b"}}}) is allowed
 
 
 @pytest.mark.parametrize(("workers", "allowed"), [(1, False), (2, True), (4, True), (5, False)])
-def test_the_number_of_workers_is_between_the_bounds(workers: int, allowed: bool) -> None:
+def test_workers_within_elastic_bounds(workers: int, allowed: bool) -> None:
     (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "minWorkers" in r["rule"]]
     spec = {"workers": workers, "elastic": {"minWorkers": 2, "maxWorkers": 4}}
     assert evaluate(rule["rule"], {"self": spec}) is allowed
 
 
 PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
-"""With the default that the API server fills in before it asks the rules."""
+"""Includes the default unit, which the API server applies before it evaluates the rules."""
 
 
 @pytest.mark.parametrize(
@@ -141,7 +143,7 @@ PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta"
         ({"synchronization": {"staticGraph": True}}, "they wait for their noise"),
     ],
 )
-def test_privacy_goes_with_what_leaves_a_samples_gradient_whole(strategy: dict, because: str | None) -> None:
+def test_sample_privacy_combinations(strategy: dict, because: str | None) -> None:
     found = root()["properties"]["spec"]["properties"]["strategy"][schema.RULES]
     broken = [r["message"] for r in found if not evaluate(r["rule"], {"self": {"privacy": PRIVACY, **strategy}})]
     ours = [message for message in broken if "privacy" in message]
@@ -166,9 +168,7 @@ def test_privacy_goes_with_what_leaves_a_samples_gradient_whole(strategy: dict, 
         ({"synchronization": {"method": "diLoCo"}, "parallelism": {"shard": "full"}}, "take shard: hybrid"),
     ],
 )
-def test_privacy_of_workers_goes_with_methods_that_average_and_keep_the_rest_to_themselves(
-    strategy: dict, because: str | None
-) -> None:
+def test_worker_privacy_combinations(strategy: dict, because: str | None) -> None:
     found = root()["properties"]["spec"]["properties"]["strategy"][schema.RULES]
     whole = {"privacy": {**PRIVACY, "unit": "worker"}, **strategy}
     broken = [r["message"] for r in found if not evaluate(r["rule"], {"self": whole})]
@@ -180,15 +180,13 @@ def test_privacy_of_workers_goes_with_methods_that_average_and_keep_the_rest_to_
     [
         ("worker", {"processesPerWorker": 1}, None),
         ("sample", {"processesPerWorker": 4, "elastic": {}}, None),
-        ("worker", {"processesPerWorker": 2}, "a worker may not hold several"),
-        ("worker", {"processesPerWorker": "auto"}, "a worker may not hold several"),
-        ("worker", {}, "a worker may not hold several"),
-        ("worker", {"processesPerWorker": 1, "elastic": {}}, "leave elastic out"),
+        ("worker", {"processesPerWorker": 2}, "a worker cannot hold several"),
+        ("worker", {"processesPerWorker": "auto"}, "a worker cannot hold several"),
+        ("worker", {}, "a worker cannot hold several"),
+        ("worker", {"processesPerWorker": 1, "elastic": {}}, "Remove spec.elastic"),
     ],
 )
-def test_a_worker_that_hides_is_one_replica_with_one_part_of_the_data(
-    unit: str, rest: dict, because: str | None
-) -> None:
+def test_worker_privacy_requires_one_fixed_replica_per_worker(unit: str, rest: dict, because: str | None) -> None:
     rules = [r for r in root()["properties"]["spec"][schema.RULES] if "strategy.privacy.unit" in r["rule"]]
     assert len(rules) == 2
     strategy = {"privacy": {**PRIVACY, "unit": unit}}
@@ -213,8 +211,8 @@ GPUS = {"resources": {"limits": {"cpu": "4", "nvidia.com/gpu": 2}}}
         ({}, False),
     ],
 )
-def test_a_model_is_cut_inside_workers_only_where_a_worker_has_several_ranks(rest: dict, allowed: bool) -> None:
-    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "shard hybrid" in r["message"]]
+def test_hybrid_shard_requires_several_ranks_per_worker(rest: dict, allowed: bool) -> None:
+    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "shard: hybrid shards" in r["message"]]
     spec = {"strategy": {"parallelism": {"tensor": 1, "shard": "hybrid"}}, **rest}
     assert evaluate(rule["rule"], {"self": spec}) is allowed
     for shard in ("full", "none"):
@@ -223,8 +221,8 @@ def test_a_model_is_cut_inside_workers_only_where_a_worker_has_several_ranks(res
 
 
 @pytest.mark.parametrize(("tensor", "allowed"), [(1, True), (2, True), (4, False)])
-def test_ranks_that_share_all_layers_leave_nothing_to_cut_inside_a_worker(tensor: int, allowed: bool) -> None:
-    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "shard hybrid" in r["message"]]
+def test_hybrid_shard_requires_more_ranks_than_tensor(tensor: int, allowed: bool) -> None:
+    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "shard: hybrid shards" in r["message"]]
     spec = {"strategy": {"parallelism": {"tensor": tensor, "shard": "hybrid"}}, "processesPerWorker": 4}
     assert evaluate(rule["rule"], {"self": spec}) is allowed
 
@@ -246,8 +244,8 @@ def test_ranks_that_share_all_layers_leave_nothing_to_cut_inside_a_worker(tensor
         ({"tensor": 2}, {"resources": {"limits": {"nvidia.com/gpu.shared": 2}}}, True),
     ],
 )
-def test_three_workers_have_a_rank_for_each_part_of_the_model(parallelism: dict, rest: dict, allowed: bool) -> None:
-    """Also where nobody says how many ranks a worker has: it follows from its GPUs."""
+def test_model_parallel_size_divides_ranks(parallelism: dict, rest: dict, allowed: bool) -> None:
+    """With processesPerWorker: auto, the number of ranks follows from the GPU limit."""
     (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "the number of ranks" in r["message"]]
     assert evaluate(rule["rule"], {"self": {"workers": 3, "strategy": {"parallelism": parallelism}, **rest}}) is allowed
 
@@ -264,10 +262,8 @@ def test_three_workers_have_a_rank_for_each_part_of_the_model(parallelism: dict,
         ("interleaved1f1b", 3, 8, True),
     ],
 )
-def test_a_schedule_says_how_many_microbatches_it_goes_with(
-    schedule: str, stages: int, microbatches: int, allowed: bool
-) -> None:
-    """The same that the ranks' schedules would say, minutes later."""
+def test_schedule_constrains_microbatches(schedule: str, stages: int, microbatches: int, allowed: bool) -> None:
+    """The rules must match the checks that the pipeline schedules make at run time."""
     node = root()["properties"]["spec"]["properties"]["strategy"]["properties"]["parallelism"]["properties"]["pipeline"]
     pipeline = {"stages": stages, "schedule": schedule, "microbatches": microbatches}
     assert all(evaluate(r["rule"], {"self": pipeline}) for r in node[schema.RULES]) is allowed
@@ -284,7 +280,7 @@ def test_a_schedule_says_how_many_microbatches_it_goes_with(
         ({"tensor": 1, "sequence": True}, False),
     ],
 )
-def test_sequences_are_divided_over_ranks_that_share_layers(parallelism: dict, allowed: bool) -> None:
+def test_sequence_requires_tensor_parallelism(parallelism: dict, allowed: bool) -> None:
     strategy = root()["properties"]["spec"]["properties"]["strategy"]
     (rule,) = [r for r in strategy[schema.RULES] if "parallelism.sequence divides" in r["message"]]
     assert evaluate(rule["rule"], {"self": {"parallelism": parallelism}}) is allowed
@@ -298,7 +294,7 @@ def test_sequences_are_divided_over_ranks_that_share_layers(parallelism: dict, a
         ({"command": ["x"], "checkpoint": {}}, False),
     ],
 )
-def test_privacy_needs_a_volume_and_a_task(rest: dict, allowed: bool) -> None:
+def test_privacy_requires_entrypoint_and_checkpoint(rest: dict, allowed: bool) -> None:
     (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "strategy.privacy needs" in r["message"]]
     assert evaluate(rule["rule"], {"self": {"strategy": {"privacy": PRIVACY}, **rest}}) is allowed
 
@@ -312,9 +308,9 @@ def test_privacy_needs_a_volume_and_a_task(rest: dict, allowed: bool) -> None:
         ({"accumulate": 2}, {"remote": "s3://b"}, True),
     ],
 )
-def test_no_second_tier_gets_the_secret_behind_the_noise(strategy: dict, checkpoint: dict, allowed: bool) -> None:
-    """And without it, nobody could go on from what lies there."""
-    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "privacy exclude" in r["message"]]
+def test_privacy_excludes_remote_storage(strategy: dict, checkpoint: dict, allowed: bool) -> None:
+    """A remote checkpoint is useless without the noise seed, which never leaves the volume."""
+    (rule,) = [r for r in root()["properties"]["spec"][schema.RULES] if "remote cannot be combined" in r["message"]]
     assert evaluate(rule["rule"], {"self": {"strategy": strategy, "checkpoint": checkpoint}}) is allowed
 
 
@@ -328,12 +324,12 @@ def test_no_second_tier_gets_the_secret_behind_the_noise(strategy: dict, checkpo
         ({"everySteps": 5, "mode": "max"}, False),
     ],
 )
-def test_an_early_end_needs_a_measure_and_occasions(evaluation: dict, allowed: bool) -> None:
+def test_early_stop_requires_metric_and_interval(evaluation: dict, allowed: bool) -> None:
     found = root()["properties"]["spec"]["properties"]["evaluation"][schema.RULES]
     assert all(evaluate(r["rule"], {"self": evaluation}) for r in found) is allowed
 
 
-def test_the_printer_columns() -> None:
+def test_printer_columns() -> None:
     columns = crd.crd()["spec"]["versions"][0]["additionalPrinterColumns"]
     assert [c["name"] for c in columns if not c.get("priority")] == [
         "State",
@@ -345,24 +341,24 @@ def test_the_printer_columns() -> None:
     ]
 
 
-def test_conditions_are_a_map_by_type_so_that_writers_do_not_overwrite_each_other() -> None:
+def test_conditions_are_keyed_by_type() -> None:
     conditions = root()["properties"]["status"]["properties"]["conditions"]
     assert (conditions["x-kubernetes-list-type"], conditions["x-kubernetes-list-map-keys"]) == ("map", ["type"])
 
 
-def test_a_model_that_a_structural_schema_cannot_say_is_an_error_for_us() -> None:
+def test_unsupported_union_raises_schema_error() -> None:
     class Bad(schema.ApiModel):
         either: list[str] | dict[str, str] = Field(description="no")
 
-    with pytest.raises(crd.SchemaError, match="cannot say"):
+    with pytest.raises(crd.SchemaError, match="cannot express"):
         crd.structural(Bad)
 
 
-def test_it_is_one_valid_yaml_document() -> None:
+def test_crd_file_is_valid_yaml() -> None:
     assert yaml.safe_load(CRDS.read_text())["metadata"]["name"] == "disttrainjobs.disttrain.dev"
 
 
-def test_no_list_of_the_spec_has_defaults_inside() -> None:
-    """Argo CD compares lists as a whole: what the API server fills in there is a difference for ever. Drills are for test clusters."""
+def test_no_defaults_inside_spec_lists() -> None:
+    """Argo CD reports a default inside a list as a permanent difference. Drills are exempt as a test feature."""
     inside = [path for path, node in walk(root()) if "default" in node and "[]" in path and path.startswith(".spec")]
     assert [path for path in inside if not path.startswith(".spec.drill")] == []

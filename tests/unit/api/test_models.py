@@ -1,4 +1,4 @@
-"""The models accept what the design shows and name what is wrong with the rest."""
+"""Tests for parsing and validating jobs with the API models."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ def with_spec(**more) -> dict:
     return {**MINIMAL, "spec": {**MINIMAL["spec"], **more}}
 
 
-def test_a_job_needs_little() -> None:
+def test_minimal_job_gets_defaults() -> None:
     job = DistTrainJob.model_validate(MINIMAL)
     assert (job.spec.workers, job.spec.processes_per_worker, job.spec.recovery.budget.failures) == (1, "auto", 5)
 
 
-def test_a_job_survives_the_trip() -> None:
+def test_job_round_trip() -> None:
     job = DistTrainJob.model_validate(with_spec(workers=3, checkpoint={"volume": {"size": "1Gi"}, "everySteps": 10}))
     assert DistTrainJob.model_validate(to_wire(job)) == job
 
 
 @pytest.mark.parametrize(
-    ("spec", "where"),
+    ("spec", "field"),
     [
         ({"worker": 3}, "worker"),
         ({"workers": 0}, "workers"),
@@ -39,7 +39,7 @@ def test_a_job_survives_the_trip() -> None:
     ],
     ids=["unknown field", "no workers", "wrong type", "not an entry point"],
 )
-def test_nonsense_is_named(spec: dict, where: str) -> None:
+def test_validation_error_names_field(spec: dict, field: str) -> None:
     with pytest.raises(ValidationError) as caught:
         DistTrainJob.model_validate(with_spec(**spec))
-    assert where in caught.value.errors()[0]["loc"]
+    assert field in caught.value.errors()[0]["loc"]

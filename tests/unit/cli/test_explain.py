@@ -83,19 +83,19 @@ def test_where_a_split_model_goes_on_from_is_said(cli: Cli, file: File, recovery
 @pytest.mark.parametrize(
     ("spec", "says"),
     [
-        ({"recovery": {"buddyEverySteps": 5}}, "without it every rank has the whole model in memory already"),
+        ({"recovery": {"buddyEverySteps": 5}}, "every rank already holds the full model"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2}, "pipeline.stages must divide workers"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}}, "pipeline.split names the layer at each cut"),
-        ({"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1}, "set processesPerWorker to 2 or more"),
+        ({"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1}, "Set processesPerWorker to at least 2"),
         ({"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2}, "tensor must divide processesPerWorker"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to pipeline.stages or more"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "set pipeline.microbatches"),
         ({"activeDeadlineSeconds": 10**14}, "less than or equal to 2147483647"),
-        ({"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]}, "spec.sharedMemory is the size of /dev/shm"),
-        ({"volumes": [{"name": n, "mountPath": "/a", "emptyDir": {}} for n in "xy"]}, "two of one name or one mountPath"),
+        ({"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]}, "To resize /dev/shm, set spec.sharedMemory"),
+        ({"volumes": [{"name": n, "mountPath": "/a", "emptyDir": {}} for n in "xy"]}, "duplicate name or mountPath"),
         ({"strategy": {"parallelism": {"tensor": 2}}, "processesPerWorker": 1}, "must divide workers × processesPerWorker"),
-        ({"strategy": {"parallelism": {"tensor": 2}}}, "auto is one for each nvidia.com/gpu in resources.limits, else one"),
-        ({"strategy": {"parallelism": {"shard": "full"}}, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, "set spec.checkpoint"),
+        ({"strategy": {"parallelism": {"tensor": 2}}}, "auto is one per nvidia.com/gpu in resources.limits"),
+        ({"strategy": {"parallelism": {"shard": "full"}}, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, "Set spec.checkpoint"),
     ],
 )  # fmt: skip
 def test_a_split_that_makes_no_sense_is_refused_with_the_reason(
@@ -111,7 +111,7 @@ def test_a_split_that_makes_no_sense_is_refused_with_the_reason(
 def test_a_plain_command_splits_its_model_by_itself(cli: Cli, file: File) -> None:
     done = cli("explain", "-f", file(job(strategy={"parallelism": {"shard": "full"}})))
     assert done.code == 2
-    assert "spec.strategy belongs to jobs with an entrypoint" in done.err
+    assert "spec.strategy applies only to jobs with an entrypoint" in done.err
 
 
 def test_standbys_are_made_too_and_take_the_place_of_a_lost_pod(explained: Callable[..., str]) -> None:
@@ -292,7 +292,7 @@ def test_every_way_to_stay_in_step_is_accepted(cli: Cli, file: File, how: dict[s
         ),
         ({"command": []}, "spec: set exactly one of entrypoint"),
         ({"entrypoint": "a:b"}, "spec: set exactly one of entrypoint"),
-        ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name that the runtime sets itself"),
+        ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name that is reserved for the runtime"),
         ({"elastic": {"minWorkers": 4, "maxWorkers": 5}}, "spec.workers must be between spec.elastic.minWorkers and"),
         ({"queueName": "q"}, "spec.queueName: not implemented yet: spec.queueName"),
         (synchronized(method="gossip", maxStaleness=2), "maxStaleness is for parameterServer and asyncRing"),
@@ -320,7 +320,7 @@ def test_every_way_to_stay_in_step_is_accepted(cli: Cli, file: File, how: dict[s
             "there is nobody left to average with",
         ),
         ({"checkpoint": {"volume": {"size": "1Gi", "claimName": "x"}}}, "set exactly one of claimName"),
-        *((ignored, f"{field} belong") for field, ignored in OF_A_TASK),
+        *((ignored, f"{field} appl") for field, ignored in OF_A_TASK),
     ],
 )
 def test_what_the_api_server_would_refuse_is_refused_here(

@@ -1,3 +1,5 @@
+"""Tests for the drill marker annotation."""
+
 from __future__ import annotations
 
 import pytest
@@ -5,9 +7,9 @@ import pytest
 from disttrain_contract.drill import DrillMarker, Fault, parse_drill_marker
 
 
-def test_what_is_announced_is_read() -> None:
-    told = DrillMarker(Fault.EVICT, 3, "mnist-1")
-    assert parse_drill_marker(told.encode()) == told
+def test_marker_round_trip() -> None:
+    marker = DrillMarker(Fault.EVICT, 3, "mnist-1")
+    assert parse_drill_marker(marker.encode()) == marker
 
 
 @pytest.mark.parametrize(
@@ -16,5 +18,5 @@ def test_what_is_announced_is_read() -> None:
      '{"fault":"evict","incarnation":"1","pod":"a"}', '{"fault":"evict","incarnation":true,"pod":"a"}',
      '{"fault":"evict","incarnation":1,"pod":null}'],
 )  # fmt: skip
-def test_what_anybody_else_has_written_is_no_announcement(text: str | None) -> None:
+def test_invalid_marker_is_ignored(text: str | None) -> None:
     assert parse_drill_marker(text) is None

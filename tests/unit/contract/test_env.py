@@ -1,4 +1,4 @@
-"""What the operator writes into a pod is exactly what the agent reads out of it."""
+"""Tests for encoding and decoding the agent's environment."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ENV = WorkerEnv(
 )
 
 
-def test_the_environment_survives_the_trip() -> None:
+def test_env_round_trip() -> None:
     assert WorkerEnv.from_env(ENV.to_env()) == ENV
     script = WorkerEnv(
         **{n: getattr(ENV, n) for n in ENV.__dataclass_fields__} | {"run": RunConfig(command=("a", "b"))}
@@ -43,33 +43,33 @@ def test_the_environment_survives_the_trip() -> None:
     assert WorkerEnv.from_env(script.to_env()) == script
 
 
-def test_every_missing_variable_is_named_at_once() -> None:
+def test_error_lists_all_missing_variables() -> None:
     env = ENV.to_env()
     del env[PREFIX + "JOB"], env[RUN]
     with pytest.raises(LookupError, match="DISTTRAIN_JOB, DISTTRAIN_RUN unset"):
         WorkerEnv.from_env(env)
 
 
-def test_a_run_from_another_version_is_refused_not_guessed() -> None:
+def test_unknown_run_key_is_rejected() -> None:
     env = ENV.to_env()
     env[RUN] = json.dumps(json.loads(env[RUN]) | {"warp": 9})
     with pytest.raises(TypeError, match="warp"):
         WorkerEnv.from_env(env)
 
 
-def test_what_a_job_does_not_ask_for_is_not_said_so_that_an_older_image_need_not_know_it() -> None:
+def test_defaults_are_omitted() -> None:
     plain = replace(ENV, run=RunConfig(command=("a",)))
     assert json.loads(plain.to_env()[RUN]) == {"command": ["a"]}
     stages = StrategyConfig(parallelism=Parallelism(stages=2), privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
-    cut = replace(ENV, run=RunConfig(entrypoint="a:b", strategy=stages, checkpoint=CheckpointConfig(keep=5)))
-    assert json.loads(cut.to_env()[RUN]) == {
+    sharded = replace(ENV, run=RunConfig(entrypoint="a:b", strategy=stages, checkpoint=CheckpointConfig(keep=5)))
+    assert json.loads(sharded.to_env()[RUN]) == {
         "entrypoint": "a:b",
         "checkpoint": {"keep": 5},
         "strategy": {"parallelism": {"stages": 2}, "privacy": {"noise_multiplier": 1.0, "max_grad_norm": 1.0}},
     }
-    assert WorkerEnv.from_env(cut.to_env()) == cut
+    assert WorkerEnv.from_env(sharded.to_env()) == sharded
 
 
-def test_whatever_a_rank_is_given_a_user_may_not_set() -> None:
+def test_rank_variables_are_reserved() -> None:
     members = Membership(incarnation=1, workers=2, processes_per_worker=2, master_addr="a", master_port=1)
     assert set(rank_env(members, 0, 0, "u")) <= RESERVED

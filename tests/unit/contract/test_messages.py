@@ -1,4 +1,4 @@
-"""What one end writes, the other reads; what nobody should write is refused with one kind of error."""
+"""Tests for encoding, validating and truncating protocol messages."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ MEMBERS = m.Membership(incarnation=2, workers=3, processes_per_worker=1, master_
 
 
 def report(**changes: Any) -> str:
-    """A well-formed report as JSON, with some of it replaced."""
+    """Return a valid report as JSON, with the given top-level keys replaced."""
     return json.dumps(json.loads(m.encode(FULL)) | changes)
 
 
-def test_a_report_survives_the_trip() -> None:
+def test_report_round_trip() -> None:
     assert m.decode_report(m.encode(FULL)) == FULL
     small = m.Report(incarnation=0, state=m.AgentState.IDLE)
     assert m.decode_report(m.encode(small)) == small
@@ -55,7 +55,7 @@ def test_a_report_survives_the_trip() -> None:
 
 @pytest.mark.parametrize("members", [None, MEMBERS])
 @pytest.mark.parametrize("stop", [None, "suspended"])
-def test_an_assignment_survives_the_trip(members: m.Membership | None, stop: str | None) -> None:
+def test_assignment_round_trip(members: m.Membership | None, stop: str | None) -> None:
     sent = m.Assignment(job_uid="u", incarnation=2, membership=members, stop=stop)
     assert m.decode_assignment(m.encode(sent)) == sent
 
@@ -71,13 +71,13 @@ def test_an_assignment_survives_the_trip(members: m.Membership | None, stop: str
         (m.RankEvent.FAILURE, FAILURE),
     ],
 )
-def test_every_rank_message_survives_the_pipe_in_one_line(event: m.RankEvent, body: m.RankBody) -> None:
+def test_rank_message_round_trip(event: m.RankEvent, body: m.RankBody) -> None:
     line = m.encode_rank_message(event, body)
     assert line.count(b"\n") == 1 and line.endswith(b"\n")
     assert m.decode_rank_message(line) == (event, body)
 
 
-def test_a_newer_version_may_say_more_than_we_know() -> None:
+def test_unknown_keys_are_ignored() -> None:
     raw = json.loads(m.encode(FULL))
     raw["shoe_size"], raw["failure"]["weather"] = 43, "rain"
     assert m.decode_report(json.dumps(raw)) == FULL
@@ -113,7 +113,7 @@ def test_a_newer_version_may_say_more_than_we_know() -> None:
         '{"incarnation": ' + "9" * 5000 + ', "state": "idle"}',
     ],
 )
-def test_a_malformed_report_is_a_value_error_and_nothing_else(text: str) -> None:
+def test_malformed_report_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError):
         m.decode_report(text)
 
@@ -128,47 +128,49 @@ fields_of_a_report = st.dictionaries(st.sampled_from(sorted(json.loads(m.encode(
 
 
 @given(fields_of_a_report)
-def test_whatever_passes_the_reader_can_be_stored_as_strict_json(changes: dict[str, Any]) -> None:
+def test_decoded_report_is_strict_json(changes: dict[str, Any]) -> None:
     try:
-        read = m.decode_report(report(**changes))
+        decoded = m.decode_report(report(**changes))
     except ValueError:
         return
-    text = json.dumps(json.loads(m.encode(read)), allow_nan=False)
-    assert m.decode_report(text) == read
-    for part in (read.failure and read.failure.message, read.checkpoint and read.checkpoint.path):
+    text = json.dumps(json.loads(m.encode(decoded)), allow_nan=False)
+    assert m.decode_report(text) == decoded
+    for part in (decoded.failure and decoded.failure.message, decoded.checkpoint and decoded.checkpoint.path):
         (part or "").encode()
 
 
-def test_a_loss_that_is_not_a_number_is_left_out_rather_than_breaking_the_status() -> None:
-    read = m.decode_report(report(progress={"step": 1, "loss": float("nan"), "metrics": {"a": float("inf"), "b": 1}}))
-    assert read.progress == m.Progress(step=1, loss=None, metrics={"b": 1.0})
+def test_non_finite_values_are_dropped() -> None:
+    decoded = m.decode_report(
+        report(progress={"step": 1, "loss": float("nan"), "metrics": {"a": float("inf"), "b": 1}})
+    )
+    assert decoded.progress == m.Progress(step=1, loss=None, metrics={"b": 1.0})
 
 
-def test_an_agent_that_talks_too_much_is_cut_short() -> None:
+def test_oversized_report_is_truncated() -> None:
     raw = json.loads(m.encode(FULL))
     raw["progress"]["metrics"] = {f"{'m' * 100}{i}": 1.0 for i in range(100)} | {str(i): 1.0 for i in range(100)}
     raw["failure"] |= {"message": "x" * 9000, "traceback": "a" * 9000 + "END"}
     raw["restore"]["skipped"] = ["y" * 5000] * 50
     raw["stall"] = raw["failure"]["stall"] = {"step": 1, "phase": 8, "seconds": 2.0, "traceback": "a" * 9000 + "END"}
-    read = m.decode_report(json.dumps(raw))
-    assert read.progress and read.failure and read.restore and read.stall
-    assert len(read.stall.traceback) == m.MAX_TRACEBACK and read.stall.traceback.endswith("END")
-    assert read.failure.stall == read.stall
-    assert len(read.progress.metrics) <= m.MAX_METRICS
-    assert all(len(name) <= m.MAX_METRIC_NAME for name in read.progress.metrics)
-    assert len(read.failure.message) == m.MAX_TEXT
-    assert len(read.failure.traceback) == m.MAX_TRACEBACK and read.failure.traceback.endswith("END")
-    assert len(read.restore.skipped) == m.MAX_SKIPPED
-    assert m.truncate_report(read) == read
+    decoded = m.decode_report(json.dumps(raw))
+    assert decoded.progress and decoded.failure and decoded.restore and decoded.stall
+    assert len(decoded.stall.traceback) == m.MAX_TRACEBACK and decoded.stall.traceback.endswith("END")
+    assert decoded.failure.stall == decoded.stall
+    assert len(decoded.progress.metrics) <= m.MAX_METRICS
+    assert all(len(name) <= m.MAX_METRIC_NAME for name in decoded.progress.metrics)
+    assert len(decoded.failure.message) == m.MAX_TEXT
+    assert len(decoded.failure.traceback) == m.MAX_TRACEBACK and decoded.failure.traceback.endswith("END")
+    assert len(decoded.restore.skipped) == m.MAX_SKIPPED
+    assert m.truncate_report(decoded) == decoded
 
 
 @given(st.integers(0, 9000), st.integers(0, 2000), st.integers(0, 40), st.sampled_from("a\u00e9\U0001f600\n"))
-def test_the_last_words_always_fit_the_kubelet_and_name_the_cause(tb: int, text: int, many: int, char: str) -> None:
+def test_termination_message_fits_limit(tb: int, text: int, count: int, char: str) -> None:
     big = m.Report(
         incarnation=3,
         state=m.AgentState.FAILED,
-        progress=m.Progress(step=1, metrics={f"metric {i} {char * 40}": 0.1 for i in range(many)}),
-        restore=m.Restore(step=1, source="volume", skipped=(char * text,) * many),
+        progress=m.Progress(step=1, metrics={f"metric {i} {char * 40}": 0.1 for i in range(count)}),
+        restore=m.Restore(step=1, source="volume", skipped=(char * text,) * count),
         failure=m.Failure(
             rank=1,
             local_rank=0,
@@ -178,22 +180,22 @@ def test_the_last_words_always_fit_the_kubelet_and_name_the_cause(tb: int, text:
             traceback=char * tb,
         ),
     )
-    words = m.encode_within(big, 4096)
-    assert len(words.encode()) <= 4096
-    read = m.decode_report(words)
-    assert (read.incarnation, read.state) == (3, m.AgentState.FAILED)
-    assert read.failure and read.failure.exit_code == 9 and read.failure.message.startswith("killed ")
+    encoded = m.encode_within(big, 4096)
+    assert len(encoded.encode()) <= 4096
+    decoded = m.decode_report(encoded)
+    assert (decoded.incarnation, decoded.state) == (3, m.AgentState.FAILED)
+    assert decoded.failure and decoded.failure.exit_code == 9 and decoded.failure.message.startswith("killed ")
 
 
-def test_the_end_of_the_traceback_is_what_is_kept() -> None:
+def test_truncation_keeps_end_of_traceback() -> None:
     long = replace(FULL, failure=replace(FAILURE, traceback="x" * 5000 + "ValueError: no"))
-    read = m.decode_report(m.encode_within(long, 4096))
-    assert read.failure and read.failure.traceback.endswith("ValueError: no")
-    assert read.progress == PROGRESS
+    decoded = m.decode_report(m.encode_within(long, 4096))
+    assert decoded.failure and decoded.failure.traceback.endswith("ValueError: no")
+    assert decoded.progress == PROGRESS
 
 
-def test_a_report_that_can_just_be_parsed_is_a_value_error_too() -> None:
-    """At one depth the parser is content, and who says what is wrong with it is not."""
+def test_deep_nesting_raises_value_error() -> None:
+    """At some depth, parsing succeeds but formatting the error message exceeds the recursion limit."""
     for depth in range(700, 1000):
         nested = "[" * depth + "]" * depth
         text = f'{{"failure": {{"rank": 0, "stall": {{"phase": {nested}}}}}}}'
@@ -201,6 +203,6 @@ def test_a_report_that_can_just_be_parsed_is_a_value_error_too() -> None:
             m.decode_report(text)
 
 
-def test_a_class_of_failure_that_only_a_newer_image_knows_is_no_proof_of_a_bug() -> None:
-    found = m.decode_report(m.encode(FULL).replace("CodeError", "FromTomorrow"))
-    assert found.failure is not None and found.failure.failure_class is FailureClass.OUTAGE
+def test_unknown_failure_class_becomes_outage() -> None:
+    decoded = m.decode_report(m.encode(FULL).replace("CodeError", "FromTomorrow"))
+    assert decoded.failure is not None and decoded.failure.failure_class is FailureClass.OUTAGE

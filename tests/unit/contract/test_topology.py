@@ -1,4 +1,4 @@
-"""Ranks are numbered as torchrun numbers them."""
+"""Tests that rank numbering and environment match those of torchrun."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from disttrain_contract.torchrun import torchrun_env
 
 
 @given(st.integers(1, 9), st.integers(1, 9))
-def test_every_rank_is_given_once(workers: int, per: int) -> None:
-    assert [rank_of(w, r, per) for w in range(workers) for r in range(per)] == list(range(workers * per))
+def test_ranks_are_consecutive(workers: int, local_size: int) -> None:
+    assert [rank_of(w, r, local_size) for w in range(workers) for r in range(local_size)] == list(
+        range(workers * local_size)
+    )
 
 
-def test_the_second_process_of_the_third_worker() -> None:
+def test_rank_env_matches_torchrun() -> None:
     members = Membership(
         incarnation=4, workers=3, processes_per_worker=2, master_addr="10.0.0.1", master_port=master_port(4)
     )
@@ -24,13 +26,13 @@ def test_the_second_process_of_the_third_worker() -> None:
     assert env["RANK"] == "5" and env["WORLD_SIZE"] == "6"
     assert env["LOCAL_RANK"] == "1" and env["LOCAL_WORLD_SIZE"] == "2" and env["GROUP_RANK"] == "2"
     assert (env["MASTER_ADDR"], env["MASTER_PORT"]) == ("10.0.0.1", "29504")
-    place = torchrun_env(members, worker_index=2)
-    assert (place["PET_NNODES"], place["PET_NPROC_PER_NODE"], place["PET_NODE_RANK"]) == ("3", "2", "2")
+    torchrun = torchrun_env(members, worker_index=2)
+    assert (torchrun["PET_NNODES"], torchrun["PET_NPROC_PER_NODE"], torchrun["PET_NODE_RANK"]) == ("3", "2", "2")
     assert env["TORCHELASTIC_RESTART_COUNT"] == "3"
-    assert set(env | place) == RESERVED, "what a user may not set is set"
+    assert set(env | torchrun) == RESERVED, "every reserved variable is set"
 
 
 @given(st.integers(1, 10_000))
-def test_neighbouring_incarnations_never_meet_on_one_port(n: int) -> None:
+def test_consecutive_incarnations_use_different_ports(n: int) -> None:
     assert master_port(n) != master_port(n + 1)
     assert 1024 < master_port(n) < master_port(0) + PORT_SPAN

@@ -1,9 +1,17 @@
-"""Checkpoints that can be trusted: no pickle, every byte under a digest, committed by one rename, fenced by incarnation.
+"""Checkpoints that are verified, atomic and free of pickle.
 
-<job dir>/fence.json                    who may commit: (job uid, incarnation), and the mark of the process that claimed it
-<job dir>/checkpoints/step-00000040/    manifest.json, structure.json, model.safetensors, optimizer.safetensors
-<job dir>/checkpoints/.writing-…        not committed: never read, removed before the next owner's first save
-<job dir>/checkpoints/.removing-…       retired: never read, being removed
-<job dir>/run.json                      the run that the checkpoints belong to
-<job dir>/previous/before-<job uid>/    an earlier run, kept by `resume: Never`
+Every file is covered by a SHA-256 digest, a checkpoint is committed by a single rename, and a fence keeps older
+incarnations from committing. A job's directory on the volume looks like this:
+
+    fence.json                    the job UID, incarnation and process that may commit
+    run.json                      the run that the checkpoints belong to
+    checkpoints/step-00000040/    manifest.json, structure.json, model.safetensors, optimizer.safetensors
+    checkpoints/.writing-*/       drafts, which are never loaded
+    checkpoints/.removing-*/      old checkpoints that are being deleted
+    previous/before-<job UID>/    an earlier run, archived by `resume: Never`
+
+Start reading at `checkpointer`, which decides when to save and restore. To save, `saver` copies the state into shared
+memory (`buffers`) and passes it to a separate process (`writer_main`), which writes and commits it (`writer`). To
+restore, `opening` claims the directory and `restore` finds the newest valid checkpoint. The `remote` package copies
+checkpoints to and from object storage.
 """

@@ -1,7 +1,7 @@
-"""A copy of the state at one step, in memory that is used again and again: all that training has to wait for.
+"""Copies the training state into reusable shared memory. This copy is the only part of a save that stalls training.
 
-And not for all of that: what only an update changes (the optimizer's state, two thirds with Adam) is copied on a thread
-while the next step computes its gradients.
+State that changes only in the optimizer step (two thirds of the total with Adam) can be deferred: a thread copies it
+while the next step computes gradients. `Saver` passes the resulting `Snapshot` to the writer process.
 """
 
 from __future__ import annotations
@@ -17,144 +17,161 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SUFFIX, SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.structure import flatten_state
-from disttrain_runtime.checkpoint.tensor_file import Layout, lay_out
+from disttrain_runtime.checkpoint.tensor_file import FileLayout, compute_layout
 
-Copy = tuple[Tensor, Tensor]
-"""Where to, and what."""
-SHARED_FROM = 16 * 1024 * 1024
-"""Bytes that are worth a second thread: milliseconds of copying, where its start takes a tenth of one."""
+TensorCopy = tuple[Tensor, Tensor]
+"""A (destination, source) pair."""
+PARALLEL_COPY_BYTES = 16 * 1024 * 1024
+"""Copies of this size take milliseconds, which justifies the 0.1 ms that a second thread needs to start."""
 
 
-class ChangedError(Exception):
-    """State changed while it was copied."""
+class StateChangedError(Exception):
+    """A tensor was modified while it was being copied in the background."""
 
 
 class SnapshotBuffers:
-    """One block per file, laid out like the file. Made and touched once: a page fault costs four times a copy."""
+    """One shared memory buffer per checkpoint file, with the same layout as the file.
+
+    Buffers are reused between saves, because faulting in fresh pages costs four times as much as the copy.
+    """
 
     def __init__(self) -> None:
-        self._held: dict[str, _Buffer] = {}
+        self._buffers: dict[str, _Buffer] = {}
 
     def capture(
-        self, state: Mapping[str, Any], quiet: Collection[str] = (), restless: Iterable[Tensor] = ()
+        self, state: Mapping[str, Any], deferred_keys: Collection[str] = (), eager_tensors: Iterable[Tensor] = ()
     ) -> Capture:
-        """Copy the state. When this returns, training may change its tensors, but for those of the quiet top-level keys that are
-        not `restless`: they are copied beside it, until `Capture.finish`."""
+        """Copy the state into the buffers, which invalidates the previous snapshot.
+
+        Args:
+            state: A nested state dict. Each top-level key with tensors becomes one file.
+            deferred_keys: Top-level keys to copy in the background. Their tensors must not change until
+                `Capture.finish` returns. All other tensors may change as soon as this method returns.
+            eager_tensors: Tensors under `deferred_keys` that are copied immediately.
+        """
         structure, groups = flatten_state(state)
-        places = {tensor.data_ptr() for tensor in restless}
+        eager_pointers = {tensor.data_ptr() for tensor in eager_tensors}
         on_gpu = any(t.is_cuda for tensors in groups.values() for t in tensors.values())
         files = {STRUCTURE: SnapshotFile(structure)}
-        now: list[Copy] = []
-        later: list[Copy] = []
+        immediate: list[TensorCopy] = []
+        deferred: list[TensorCopy] = []
         for key, tensors in groups.items():
-            name, layout = f"{key}{SUFFIX}", lay_out(tensors)
+            name, layout = f"{key}{SUFFIX}", compute_layout(tensors)
             files[name] = SnapshotFile(layout.header)
             if layout.bytes:
-                buffer = self._buffer(name, layout.bytes, pinned=on_gpu)
-                waits = key in quiet and not on_gpu  # a GPU copies by itself, and fast
-                for place, tensor in _placed(layout, tensors, buffer.flat):
-                    (later if waits and tensor.data_ptr() not in places else now).append((place, tensor))
-                files[name] = SnapshotFile(layout.header, buffer.block)
-        for name in self._held.keys() - files.keys():  # of a rank that had another number
-            self._held.pop(name).close()
+                buffer = self._get_buffer(name, layout.bytes, pinned=on_gpu)
+                can_defer = key in deferred_keys and not on_gpu  # GPU copies are fast and need no thread.
+                for destination, tensor in _plan_copies(layout, tensors, buffer.flat):
+                    (deferred if can_defer and tensor.data_ptr() not in eager_pointers else immediate).append((destination, tensor))
+                files[name] = SnapshotFile(layout.header, buffer.memory)
+        for name in self._buffers.keys() - files.keys():  # Shard files are named by rank, which can change.
+            self._buffers.pop(name).close()
         if on_gpu:
-            _copy(now)
+            _copy(immediate)
             torch.cuda.synchronize()
         else:
-            _copy_in_haste(now)
-        return Capture(Snapshot(files), later)
+            _copy_in_parallel(immediate)
+        return Capture(Snapshot(files), deferred)
 
     def release(self) -> None:
-        """Give the memory back."""
-        while self._held:
-            self._held.popitem()[1].close()
+        """Free all buffers."""
+        while self._buffers:
+            self._buffers.popitem()[1].close()
 
-    def _buffer(self, name: str, size: int, *, pinned: bool) -> _Buffer:
-        present = self._held.get(name)
-        if present is None or present.flat.numel() != size:
-            if present is not None:
-                present.close()
-            present = self._held[name] = _Buffer(size, pinned=pinned)
-        return present
+    def _get_buffer(self, name: str, size: int, *, pinned: bool) -> _Buffer:
+        buffer = self._buffers.get(name)
+        if buffer is None or buffer.flat.numel() != size:
+            if buffer is not None:
+                buffer.close()
+            buffer = self._buffers[name] = _Buffer(size, pinned=pinned)
+        return buffer
 
 
 class Capture:
-    """A snapshot, perhaps with a part that is still being copied."""
+    """A snapshot whose deferred tensors may still be being copied."""
 
-    def __init__(self, snapshot: Snapshot, later: Sequence[Copy] = ()) -> None:
-        self._snapshot, self._later = snapshot, later
-        self._before = self._versions()
+    def __init__(self, snapshot: Snapshot, deferred: Sequence[TensorCopy] = ()) -> None:
+        self._snapshot, self._deferred = snapshot, deferred
+        self._initial_versions = self._read_versions()
         self._error: BaseException | None = None
-        self._thread = Thread(target=self._copy, name="checkpoint-copy", daemon=True) if later else None
+        self._thread = Thread(target=self._copy, name="checkpoint-copy", daemon=True) if deferred else None
         if self._thread is not None:
-            self._thread.start()  # the interpreter's lock is free while a tensor is copied
+            self._thread.start()  # Tensor copies release the GIL.
 
     def finish(self) -> Snapshot:
-        """Wait for the rest. Raises ChangedError when it was changed meanwhile: the copy is no state of any step."""
+        """Wait for the background copy and return the snapshot.
+
+        Raises:
+            StateChangedError: A deferred tensor was modified, so the snapshot may mix two steps.
+        """
         if self._thread is not None:
             self._thread.join()
         if self._error is not None:
             raise self._error
-        if self._versions() != self._before:
-            raise ChangedError("what only an update should change was changed before it")
+        if self._read_versions() != self._initial_versions:
+            raise StateChangedError("the task modified the optimizer's state outside of optimizer.step() during a save")
         return self._snapshot
 
     def _copy(self) -> None:
         try:
-            _copy(self._later)
+            _copy(self._deferred)
         except BaseException as error:
             self._error = error
 
-    def _versions(self) -> list[int]:
-        """torch counts the changes of each tensor in place."""
-        return [tensor._version for _, tensor in self._later]
+    def _read_versions(self) -> list[int]:
+        """Return torch's in-place modification counters of the deferred tensors."""
+        return [tensor._version for _, tensor in self._deferred]
 
 
 class _Buffer:
-    """A block as a tensor."""
+    """Shared memory viewed as a flat uint8 tensor."""
 
     def __init__(self, size: int, *, pinned: bool) -> None:
-        self.block = SharedMemory.make(size)
-        self.flat = torch.frombuffer(self.block.map, dtype=torch.uint8).zero_()  # the faults come here, not in a save
+        self.memory = SharedMemory.create(size)
+        # Zeroing faults the pages in now, instead of during a save.
+        self.flat = torch.frombuffer(self.memory.map, dtype=torch.uint8).zero_()
         self._pinned = pinned
-        if pinned:  # the GPU copies by itself into memory that cannot move
+        if pinned:  # Pinned memory lets the GPU copy by DMA.
             torch.cuda.check_error(_cuda().cudaHostRegister(self.flat.data_ptr(), size, 0))
 
     def close(self) -> None:
         if self._pinned:
             torch.cuda.check_error(_cuda().cudaHostUnregister(self.flat.data_ptr()))
         del self.flat
-        self.block.close()
+        self.memory.close()
 
 
 def _cuda() -> Any:
     return torch.cuda.cudart()  # type: ignore[no-untyped-call]
 
 
-def _placed(layout: Layout, tensors: Mapping[str, Tensor], flat: Tensor) -> list[Copy]:
-    """Each with its place in the file's memory."""
+def _plan_copies(layout: FileLayout, tensors: Mapping[str, Tensor], flat: Tensor) -> list[TensorCopy]:
+    """Pair each tensor with its destination view in the file's buffer."""
     return [
-        (flat[slot.offset : slot.offset + slot.bytes].view(slot.dtype).view(slot.shape), tensors[slot.name])
-        for slot in layout.slots
-        if slot.bytes
+        (flat[entry.offset : entry.offset + entry.bytes].view(entry.dtype).view(entry.shape), tensors[entry.name])
+        for entry in layout.entries
+        if entry.bytes
     ]
 
 
-def _copy(copies: Iterable[Copy]) -> None:
-    for place, tensor in copies:
-        place.copy_(tensor, non_blocking=True)
+def _copy(copies: Iterable[TensorCopy]) -> None:
+    for destination, tensor in copies:
+        destination.copy_(tensor, non_blocking=True)
 
 
-def _copy_in_haste(copies: list[Copy]) -> None:
-    """Training waits, and one core does not fill the bus. Two threads take from one list: where no core is free, this one does it all."""
-    left = iter(copies)
-    if torch.get_num_threads() > 1 or sum(place.nbytes for place, _ in copies) < SHARED_FROM:
-        _copy(left)
+def _copy_in_parallel(copies: list[TensorCopy]) -> None:
+    """Copy with two threads, because one core does not saturate the memory bus.
+
+    Both threads consume the same iterator, so the calling thread does all the work if no other core is free.
+    """
+    remaining = iter(copies)
+    if torch.get_num_threads() > 1 or sum(destination.nbytes for destination, _ in copies) < PARALLEL_COPY_BYTES:
+        _copy(remaining)
         return
-    with ThreadPoolExecutor(1, "checkpoint-copy") as beside:
-        helped = None
-        with suppress(RuntimeError):  # no room for a thread, and this may be the last save
-            helped = beside.submit(_copy, left)
-        _copy(left)
-        if helped is not None:
-            helped.result()
+    with ThreadPoolExecutor(1, "checkpoint-copy") as pool:
+        future = None
+        with suppress(RuntimeError):  # The save must succeed even if no thread can be started.
+            future = pool.submit(_copy, remaining)
+        _copy(remaining)
+        if future is not None:
+            future.result()

@@ -1,7 +1,7 @@
-"""The few file operations that a commit is made of. All of them raise OSError; none of them is ever tried twice.
+"""File operations that survive a power failure, used for checkpoints, the fence and other job records.
 
-After a failed fsync the kernel may have dropped the pages and report success the next time, so the caller must count
-what was written as lost.
+All of them raise OSError and none is retried. After a failed fsync the kernel may drop the dirty pages and report
+success on the next call, so the caller must treat the data as lost.
 """
 
 from __future__ import annotations
@@ -12,11 +12,15 @@ from collections.abc import Iterable
 from pathlib import Path
 
 CHUNK = 4 * 1024 * 1024
-"""Bytes a call: write and sha256 let other threads run meanwhile, and training is one of them."""
+"""Bytes per write and hash call. Both release the GIL, so a training thread can run in the meantime."""
 
 
 def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o644) -> tuple[int, str]:
-    """Create the file, write, flush to the disk. Gives size and sha256 of what was handed to the kernel."""
+    """Create a new file from consecutive buffers and fsync it.
+
+    Returns:
+        The size and the SHA-256 hex digest of the data that was passed to the kernel.
+    """
     digest, size = hashlib.sha256(), 0
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
@@ -31,12 +35,12 @@ def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o64
     except BaseException:
         os.close(fd)
         raise
-    os.close(fd)  # may itself raise: network file systems report a full disk here
+    os.close(fd)  # Network file systems may report a full disk only on close.
     return size, digest.hexdigest()
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Fsync a directory so that created and renamed entries are durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -45,11 +49,11 @@ def sync_directory(path: Path) -> None:
 
 
 def replace_file(path: Path, *parts: bytes | memoryview, mode: int = 0o644) -> None:
-    """A file with these contents or the old ones, whatever happens."""
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
-    draft.unlink(missing_ok=True)
-    write_file(draft, parts, mode)
-    draft.replace(path)
+    """Replace a file atomically. After a crash it has either the old or the new contents."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.unlink(missing_ok=True)
+    write_file(temporary, parts, mode)
+    temporary.replace(path)
     sync_directory(path.parent)
 
 

@@ -1,9 +1,9 @@
-"""Who may commit. A new incarnation claims the job's directory; from then on no older one can commit there.
+"""Fencing: once an incarnation has claimed a job's directory, older incarnations can no longer commit to it.
 
-The claim and every commit hold the same lock, so there is no moment between the check and the rename. The number
-decides who may claim. Who may commit is decided by a mark of the claimant, new for every process that leads: a rank
-that survives a re-forming claims the next incarnation while a save of the last one is still being written, and that
-save stays good, while nobody else can ever pass for it.
+Claims and commits take the same file lock, so nothing can happen between a commit's check and its rename. The
+incarnation number decides who may claim. A random claimant token, unique to the claiming process, decides who may
+commit. A rank 0 that survives a reconfiguration keeps its token, so its save in progress stays valid, while no other
+process can impersonate it.
 """
 
 from __future__ import annotations
@@ -23,113 +23,140 @@ from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.errors import FencedError
 
 LOCK = "fence.lock"
-"""A file of its own: the fence is replaced as a whole, and a lock does not follow a replaced file."""
+"""A separate file, because fence.json is replaced by a rename and a lock would stay with the old inode."""
+WRITER_LOCK = "writer.lock"
+"""Held while a writer process saves. Emergency checkpoints wait for it, because two concurrent writes of the same
+state would delay both. It is separate from `LOCK`, which every commit needs."""
 
 
 @dataclass(frozen=True, slots=True)
 class FenceHolder:
-    """A group in its time."""
+    """Identifies one incarnation of one job."""
 
     job_uid: str
     incarnation: int
 
 
-def may_claim(present: FenceHolder | None, claimant: FenceHolder) -> bool:
-    """A job deleted and made again has another uid and takes over; within one job the number decides."""
-    return present is None or present.job_uid != claimant.job_uid or present.incarnation <= claimant.incarnation
+def may_claim(current: FenceHolder | None, claimant: FenceHolder) -> bool:
+    """Return whether `claimant` may replace `current`.
+
+    Within a job, the incarnation must not be older. A job that was deleted and recreated has a new UID and always may.
+    """
+    return current is None or current.job_uid != claimant.job_uid or current.incarnation <= claimant.incarnation
 
 
-def make_fenced_error(holder: FenceHolder, present: FenceHolder | None) -> FencedError:
-    """What this holder hears when another one has taken over."""
-    owner = f"incarnation {present.incarnation} of job uid {present.job_uid}" if present else "nobody"
-    ours = present if present is not None and present.job_uid == holder.job_uid else None
+def make_fenced_error(holder: FenceHolder, current: FenceHolder | None) -> FencedError:
+    """Return the error for a `holder` that has lost the fence to `current`."""
+    owner = f"incarnation {current.incarnation} of job uid {current.job_uid}" if current else "nobody"
+    same_job = current if current is not None and current.job_uid == holder.job_uid else None
     return FencedError(
         f"incarnation {holder.incarnation} of job uid {holder.job_uid} was overtaken: "
         f"the checkpoint directory now belongs to {owner}",
-        fenced_by=ours.incarnation if ours is not None else None,
+        fenced_by=same_job.incarnation if same_job is not None else None,
     )
-
-
-WRITER_LOCK = "writer.lock"
-"""Of who leads, while it writes: a second copy of the same state beside it (see `lazy_claim`) would make both late. Not the fence's lock, which every
-commit needs."""
 
 
 @contextmanager
 def file_lock(path: Path, mode: int = 0o644, *, wait: bool = True) -> Iterator[None]:
-    """While inside, nobody else is, in any process. The end of this one gives the lock back, too. Raises BlockingIOError if it shall not wait."""
+    """Hold an exclusive lock across processes. The kernel releases it if the process dies.
+
+    Raises:
+        BlockingIOError: `wait` is false and the lock is taken.
+    """
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        except PermissionError as error:  # SMB's word for a lock that somebody has
+        except PermissionError as error:  # SMB reports a contended lock this way.
             raise BlockingIOError(errno.EAGAIN, error.strerror) from error
         try:
             yield
         finally:
-            # Closing is not enough: a loader that was forked meanwhile has the same file open, and the lock with it.
+            # Closing is not enough, because a data loader process forked in the meantime shares the lock.
             fcntl.flock(fd, fcntl.LOCK_UN)
     finally:
         os.close(fd)
 
 
 class Fence:
-    """The fence of one job directory, from the point of view of one holder."""
+    """One process's view of the fence of a job's directory."""
 
     def __init__(
         self, job_dir: Path, holder: FenceHolder, claimant: str | None = None, *, lazy_claim: bool = False
     ) -> None:
-        """`lazy_claim`: to a holder of the same job. A disk that is full or read-only now is no reason to end who leads next: its claim is made by
-        the first of its writes that can be made."""
+        """Create a view without touching the volume.
+
+        Args:
+            job_dir: The job's directory.
+            holder: The job and incarnation of this process.
+            claimant: The token of an existing claim. By default a new one is generated.
+            lazy_claim: Take over from an older incarnation of the same job on the first write that succeeds. This lets
+                a new rank 0 keep training while the volume is full or read-only.
+        """
         self._path, self._lock, self.holder = job_dir / FENCE, job_dir / LOCK, holder
         self.claimant, self.lazy_claim = claimant or uuid.uuid4().hex, lazy_claim
 
     def with_holder(self, holder: FenceHolder) -> Fence:
-        """The same claimant's fence for a later incarnation."""
+        """Return a fence with the same claimant for a later incarnation."""
         return Fence(self._path.parent, holder, self.claimant, lazy_claim=self.lazy_claim)
 
     def adopt_claim(self) -> Fence:
-        """With the mark of the last claim, for a rank of the same job that never claimed: it may commit as long as whoever did.
+        """Return a fence with the current claim's token, for a rank of the same job that has not claimed.
 
-        Raises FencedError when that is a newer incarnation's, or another job's.
+        It can commit for as long as the original claimant can.
+
+        Raises:
+            FencedError: The claim is missing or belongs to a newer incarnation or another job.
         """
-        present, claimant = self._read()
-        if present is None or present.job_uid != self.holder.job_uid or not may_claim(present, self.holder):
-            raise make_fenced_error(self.holder, present)
+        current, claimant = self._read()
+        if current is None or current.job_uid != self.holder.job_uid or not may_claim(current, self.holder):
+            raise make_fenced_error(self.holder, current)
         return Fence(self._path.parent, self.holder, claimant)
 
     def claim(self, *, allow_takeover: bool = True) -> None:
-        """Become the holder. Always writes, so it also proves that the volume can be written. `allow_takeover`: this job may take over from another one.
+        """Become the holder. This always writes, so it also proves that the volume is writable.
 
-        Raises FencedError when a newer incarnation holds it, OSError when the volume cannot be used.
+        Args:
+            allow_takeover: Whether the claim may replace that of another job.
+
+        Raises:
+            FencedError: The current holder cannot be replaced.
+            OSError: The volume cannot be used.
         """
         with file_lock(self._lock):
-            present, _ = self._read()
-            if not (may_claim(present, self.holder) if allow_takeover else self._continues(present)):
-                raise make_fenced_error(self.holder, present)
+            current, _ = self._read()
+            if not (may_claim(current, self.holder) if allow_takeover else self._is_successor_of(current)):
+                raise make_fenced_error(self.holder, current)
             self._write()
 
     @contextmanager
-    def locked(self, *, claims: bool = True) -> Iterator[None]:
-        """While inside, nobody can claim. Raises FencedError when somebody has. `claims`: an lazy_claim makes its claim, if that is still to be made."""
+    def locked(self, *, write_claim: bool = True) -> Iterator[None]:
+        """Verify that this process holds the fence, and block other claims for the duration of the block.
+
+        Args:
+            write_claim: Whether to write a pending lazy claim. Pass False to free space on a full volume.
+
+        Raises:
+            FencedError: Another process has claimed the fence.
+        """
         with file_lock(self._lock):
-            present, claimant = self._read()
+            current, claimant = self._read()
             if claimant != self.claimant:
-                if not (self.lazy_claim and self._continues(present)):
-                    raise make_fenced_error(self.holder, present)
-                if claims:
+                if not (self.lazy_claim and self._is_successor_of(current)):
+                    raise make_fenced_error(self.holder, current)
+                if write_claim:
                     self._write()
             yield
 
-    def _continues(self, present: FenceHolder | None) -> bool:
-        """Whether nobody but an older incarnation of this very job is there."""
-        return present is None or (present.job_uid == self.holder.job_uid and may_claim(present, self.holder))
+    def _is_successor_of(self, current: FenceHolder | None) -> bool:
+        """Return whether the fence is unclaimed or held by the same or an older incarnation of this job."""
+        return current is None or (current.job_uid == self.holder.job_uid and may_claim(current, self.holder))
 
     def _write(self) -> None:
         replace_file(self._path, json.dumps(asdict(self.holder) | {"claimant": self.claimant}).encode())
 
     def _read(self) -> tuple[FenceHolder | None, str | None]:
-        """Nobody when there is none, or none that can be read: a claim then writes it anew, a commit is refused."""
+        """Return the holder and token, or (None, None) if the file is missing or damaged. Commits then fail."""
         return _read_fence(self._path)
 
 

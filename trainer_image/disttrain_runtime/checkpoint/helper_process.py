@@ -1,4 +1,8 @@
-"""A rank's end of a process that works for it: start it, ask it, hear from it, notice its death."""
+"""The rank's handle on a helper process, shared by the checkpoint writer and the remote storage mirror.
+
+The rank sends requests over a Unix socket pair and receives one line in response to each. A helper that has died is
+replaced on the next request.
+"""
 
 from __future__ import annotations
 
@@ -16,104 +20,112 @@ from typing import ClassVar
 import disttrain_contract
 
 _ROOT = Path(disttrain_contract.__file__).parents[1]
-_ANSWER_BYTES = 64 * 1024
-_GONE_SECONDS = 1.0
-"""A killed process is gone in milliseconds, unless it hangs in a dead disk; then nobody waits for it."""
+_RECEIVE_BYTES = 64 * 1024
+_EXIT_TIMEOUT_SECONDS = 1.0
+"""A killed process exits within milliseconds unless it is blocked on a dead disk, in which case it is abandoned."""
 
 
 class HelperDiedError(Exception):
-    """What was asked is lost with the process; the message says what is known."""
+    """The helper process exited, and the pending request is lost."""
 
 
 class HelperProcess:
-    """At most one process, started when it is needed. Start and use it from one thread that lives as long as the rank:
-    the kernel ends the process with the thread that started it."""
+    """A Python child process that is started on demand.
+
+    Use it from one thread that lives as long as the rank: the kernel kills the child when the thread that started it
+    exits.
+    """
 
     task: ClassVar[str]
-    """What it does, as one says after "the process that"."""
+    """Completes the phrase "the process that ..." in error messages."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._line: socket.socket | None = None
+        self._socket: socket.socket | None = None
 
     @property
     def pid(self) -> int | None:
-        """For tests and people."""
+        """The process ID, or None if the process has not been started."""
         return self._process.pid if self._process is not None else None
 
     def command(self) -> list[str]:
-        """Arguments of Python: flags and a program, which gets our root, the line's descriptor and the rank's pid."""
+        """Return the interpreter's arguments. The import root, socket descriptor and rank's PID are appended."""
         raise NotImplementedError
 
     def start(self) -> None:
-        """Start it unless it runs. Returns at once. Raises OSError when the machine has no room for a process."""
+        """Start the process if necessary, without waiting for it. Raises OSError if it cannot be created."""
         if self._process is not None:
             return
-        ours, theirs = socket.socketpair()
-        with theirs:
+        parent_end, child_end = socket.socketpair()
+        with child_end:
             try:
                 self._process = subprocess.Popen(
-                    [sys.executable, *self.command(), str(_ROOT), str(theirs.fileno()), str(os.getpid())],
+                    [sys.executable, *self.command(), str(_ROOT), str(child_end.fileno()), str(os.getpid())],
                     stdin=subprocess.DEVNULL,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[child_end.fileno()],
                 )
             except OSError:
-                ours.close()
+                parent_end.close()
                 raise
-        self._line = ours
+        self._socket = parent_end
 
-    def tell(self, send: Callable[[socket.socket], None]) -> None:
-        """Ask by `send`. Raises HelperDiedError or OSError when it cannot be asked."""
+    def send_request(self, send: Callable[[socket.socket], None]) -> None:
+        """Start the process if necessary and call `send` with its socket.
+
+        Raises:
+            HelperDiedError: The process has exited.
+            OSError: The process cannot be started.
+        """
         self.start()
-        assert self._line is not None
+        assert self._socket is not None
         try:
-            send(self._line)
+            send(self._socket)
         except OSError as error:
-            raise self._died() from error
+            raise self._handle_exit() from error
 
-    def answered(self, timeout: float = 0.0) -> bool:
-        """There is something to hear, at least within so many seconds: an answer, or its death."""
-        if self._line is None:
+    def has_response(self, timeout: float = 0.0) -> bool:
+        """Wait up to `timeout` seconds, and return whether `read_response` would return or raise without blocking."""
+        if self._socket is None:
             return True
-        look = select.poll()
-        look.register(self._line, select.POLLIN)
-        return bool(look.poll(timeout * 1000))
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        return bool(poller.poll(timeout * 1000))
 
-    def line(self) -> bytes:
-        """Wait for an answer. Raises HelperDiedError."""
-        heard = b""
-        while not heard.endswith(b"\n"):
+    def read_response(self) -> bytes:
+        """Wait for the next response line. Raises HelperDiedError."""
+        response = b""
+        while not response.endswith(b"\n"):
             try:
-                more = self._line.recv(_ANSWER_BYTES) if self._line is not None else b""
+                chunk = self._socket.recv(_RECEIVE_BYTES) if self._socket is not None else b""
             except ConnectionError:
-                more = b""
-            if not more:
-                raise self._died()
-            heard += more
-        return heard
+                chunk = b""
+            if not chunk:
+                raise self._handle_exit()
+            response += chunk
+        return response
 
     def close(self) -> None:
-        """End it, in the middle of a save if need be: a commit is whole or not at all."""
-        if self._line is not None:
-            self._line.close()
+        """Kill the process. This is safe during a save, because commits are atomic."""
+        if self._socket is not None:
+            self._socket.close()
         if self._process is not None:
             self._process.kill()
             with suppress(subprocess.TimeoutExpired):
-                self._process.wait(_GONE_SECONDS)
-        self._process = self._line = None
+                self._process.wait(_EXIT_TIMEOUT_SECONDS)
+        self._process = self._socket = None
 
-    def _died(self) -> HelperDiedError:
+    def _handle_exit(self) -> HelperDiedError:
         code: int | None = None
         if self._process is not None:
             with suppress(subprocess.TimeoutExpired):
-                code = self._process.wait(_GONE_SECONDS)
+                code = self._process.wait(_EXIT_TIMEOUT_SECONDS)
         self.close()
-        return HelperDiedError(f"the process that {self.task} died ({_how(code)})")
+        return HelperDiedError(f"the process that {self.task} died ({_describe_exit(code)})")
 
 
-def _how(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is None:
-        return "it cannot be reached"
+        return "it closed its connection"
     if code == -signal.SIGKILL:
         return "SIGKILL; if the pod was short of memory, raise its memory limit"
-    return signal.Signals(-code).name if code < 0 else f"exit code {code}; its last words are in the log"
+    return signal.Signals(-code).name if code < 0 else f"exit code {code}; see the worker's log"

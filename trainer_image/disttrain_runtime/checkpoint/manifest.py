@@ -1,4 +1,8 @@
-"""The manifest: what a checkpoint is, file by file, and what it fits. Pure values; it exists last, so it is the commit."""
+"""The manifest of a checkpoint: its files with their digests, and what a job must match to load it.
+
+The manifest is written after all other files and contains a digest of itself. This module does no I/O. Error messages
+refer to the checkpoint as "it", because callers prefix them with "step N: ".
+"""
 
 from __future__ import annotations
 
@@ -11,27 +15,27 @@ from typing import Any
 
 FORMAT = 1
 MAX_BYTES = 16 * 1024 * 1024
-"""Of a manifest file: 100,000 parameters take about 8 MB. More is not ours."""
+"""The largest accepted manifest. A model with 100,000 tensors needs about 8 MB."""
 _FILE_NAME = re.compile(r"[a-z][a-z0-9_]*\.(safetensors|json)")
-"""No separators and no leading dot: a manifest cannot point out of its own folder."""
+"""Excludes separators and leading dots, so that a manifest cannot refer to files outside its directory."""
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
 class RejectedError(Exception):
-    """This checkpoint must not be loaded; the message is one sentence that says why."""
+    """The checkpoint must not be loaded. The message gives the reason."""
 
 
 class ForeignError(RejectedError):
-    """It is intact, but it does not belong to this task."""
+    """The checkpoint is intact but belongs to another job, task or format version."""
 
 
 class UnreadableError(RejectedError):
-    """The disk or the memory does not let it be read now, which says nothing about the checkpoint: it may be whole."""
+    """A storage or memory failure prevents reading the checkpoint, which may be intact."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileEntry:
-    """One file of a checkpoint."""
+    """The name, size and digest of one file of a checkpoint."""
 
     name: str
     bytes: int
@@ -40,7 +44,7 @@ class FileEntry:
 
 @dataclass(frozen=True, slots=True)
 class ParameterShape:
-    """One tensor of the model."""
+    """The name, dtype and full shape of one tensor in the model's state dict."""
 
     name: str
     dtype: str
@@ -49,7 +53,7 @@ class ParameterShape:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fingerprint:
-    """What must be equal for state to be loadable: the model's tensors and the kinds of what steps them."""
+    """The model's tensors and the optimizer and scheduler types, which must match for state to be loadable."""
 
     parameters: tuple[ParameterShape, ...]
     optimizer: str
@@ -58,7 +62,7 @@ class Fingerprint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sampling:
-    """What must be equal for the sample order to go on exactly."""
+    """The settings that must match for the sample order to continue exactly."""
 
     seed: int
     randomness: str
@@ -68,7 +72,7 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointMetadata:
-    """What the manifest says beside the files."""
+    """The manifest fields that the training loop supplies for a save. See `Manifest`."""
 
     job: str
     step: int
@@ -81,18 +85,18 @@ class CheckpointMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """All that is known about a checkpoint without opening its tensors."""
+    """The contents of manifest.json."""
 
     job: str
     job_uid: str
     step: int
-    """Finished steps; the next one to run has this number, counted from 0."""
+    """The number of completed steps, which is also the zero-based index of the next one."""
     incarnation: int
     world_size: int
-    """Of the group that wrote it; it loads into any other."""
+    """The size of the group that wrote the checkpoint. A group of any size can load it."""
     epoch: int
     position: int
-    """Samples of that epoch already seen."""
+    """The number of samples already consumed in the epoch."""
     sampling: Sampling
     fingerprint: Fingerprint
     files: tuple[FileEntry, ...]
@@ -101,7 +105,7 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpectedCheckpoint:
-    """What this run can load."""
+    """What a checkpoint must match to be loaded by this job."""
 
     job: str
     sampling: Sampling
@@ -109,14 +113,18 @@ class ExpectedCheckpoint:
 
 
 def encode(manifest: Manifest) -> tuple[bytes, str]:
-    """The manifest file, which ends with its own digest, and that digest."""
+    """Return the contents of manifest.json and the digest that is embedded in them."""
     body = asdict(manifest)
     digest = _digest(body)
     return json.dumps(body | {"digest": digest}, indent=1).encode(), digest
 
 
 def decode(data: bytes) -> tuple[Manifest, str]:
-    """The inverse, checked: raises RejectedError for anything that `encode` would not have written."""
+    """Parse and validate manifest.json, and return the manifest and its digest.
+
+    Raises:
+        RejectedError: `encode` could not have produced the data.
+    """
     try:
         body = json.loads(data)
         if not isinstance(body, dict):
@@ -125,46 +133,51 @@ def decode(data: bytes) -> tuple[Manifest, str]:
         if digest != _digest(body):
             raise RejectedError("its manifest does not match its own digest")
         if body.get("format") != FORMAT:
-            raise ForeignError(f"it is written in format {body.get('format')}, this image reads {FORMAT}")
-        manifest = _build(body)
+            raise ForeignError(f"it uses format {body.get('format')}, but this image reads format {FORMAT}")
+        manifest = _build_manifest(body)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RejectedError(f"its manifest cannot be read ({type(error).__name__}: {str(error)[:200]})") from error
     for entry in manifest.files:
         if not (_FILE_NAME.fullmatch(entry.name) and _SHA256.fullmatch(entry.sha256) and entry.bytes >= 0):
-            raise RejectedError(f"its manifest names an impossible file {entry.name[:100]!r}")
+            raise RejectedError(f"its manifest lists an invalid file {entry.name[:100]!r}")
     return manifest, digest
 
 
 def check(manifest: Manifest, expected: ExpectedCheckpoint, step: int) -> None:
-    """Raise when it is another step's, another job's or another task's; the text says what differs and how to mend it."""
+    """Check that this job can load the checkpoint that was found in the directory of `step`.
+
+    Raises:
+        ForeignError: The job name, model, optimizer, scheduler or sample order differs.
+        RejectedError: The manifest is for another step.
+    """
     if manifest.step != step:
-        raise RejectedError(f"its manifest is of step {manifest.step}: the folder was renamed or copied")
+        raise RejectedError(f"its manifest is for step {manifest.step}: the directory was renamed or copied")
     if manifest.job != expected.job:
         raise ForeignError(f"it belongs to job {manifest.job!r}")
-    if difference := _difference(manifest.fingerprint, expected.fingerprint):
+    if difference := _describe_difference(manifest.fingerprint, expected.fingerprint):
         raise ForeignError(f"it was written by another task: {difference}")
-    theirs, ours = asdict(manifest.sampling), asdict(expected.sampling)
-    changed = [f"{name} was {theirs[name]!r} and is {ours[name]!r}" for name in ours if theirs[name] != ours[name]]
+    saved, current = asdict(manifest.sampling), asdict(expected.sampling)
+    changed = [f"{name} was {saved[name]!r} and is {current[name]!r}" for name in current if saved[name] != current[name]]
     if changed:
-        raise ForeignError(f"the order of samples could not go on exactly: {', '.join(changed)}")
+        raise ForeignError(f"the sample order cannot be continued: {', '.join(changed)}")
 
 
-def _difference(theirs: Fingerprint, ours: Fingerprint) -> str:
-    """The first difference, in words; empty when equal."""
-    had, has = ({p.name: p for p in f.parameters} for f in (theirs, ours))
-    for name in sorted(had.keys() ^ has.keys()):
-        return f"parameter {name} is only in {'the checkpoint' if name in had else 'the present model'}"
-    for name, old in had.items():
-        if old != has[name]:
-            return f"parameter {name} was {_words(old)} and is {_words(has[name])}"
-    for what in ("optimizer", "schedule"):
-        before, now = getattr(theirs, what), getattr(ours, what)
+def _describe_difference(saved: Fingerprint, current: Fingerprint) -> str:
+    """Describe the first difference, or return an empty string if there is none."""
+    saved_tensors, current_tensors = ({p.name: p for p in f.parameters} for f in (saved, current))
+    for name in sorted(saved_tensors.keys() ^ current_tensors.keys()):
+        return f"parameter {name} is only in {'the checkpoint' if name in saved_tensors else 'the current model'}"
+    for name, old in saved_tensors.items():
+        if old != current_tensors[name]:
+            return f"parameter {name} was {_format_tensor(old)} and is {_format_tensor(current_tensors[name])}"
+    for field in ("optimizer", "schedule"):
+        before, now = getattr(saved, field), getattr(current, field)
         if before != now:
-            return f"the {what} was {before or 'none'} and is {now or 'none'}"
+            return f"the {field} was {before or 'none'} and is {now or 'none'}"
     return ""
 
 
-def _words(parameter: ParameterShape) -> str:
+def _format_tensor(parameter: ParameterShape) -> str:
     return f"{parameter.dtype}{list(parameter.shape)}"
 
 
@@ -172,32 +185,32 @@ def _digest(body: Mapping[str, Any]) -> str:
     return "sha256:" + hashlib.sha256(json.dumps(body, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _build(body: dict[str, Any]) -> Manifest:
-    print_ = body.pop("fingerprint")
-    parameters = tuple(ParameterShape(p["name"], p["dtype"], tuple(p["shape"])) for p in print_.pop("parameters"))
+def _build_manifest(body: dict[str, Any]) -> Manifest:
+    fingerprint = body.pop("fingerprint")
+    parameters = tuple(ParameterShape(p["name"], p["dtype"], tuple(p["shape"])) for p in fingerprint.pop("parameters"))
     manifest = Manifest(
-        fingerprint=Fingerprint(parameters=parameters, **print_),
+        fingerprint=Fingerprint(parameters=parameters, **fingerprint),
         sampling=Sampling(**body.pop("sampling")),
         files=tuple(FileEntry(**entry) for entry in body.pop("files")),
         **body,
     )
-    if not all(type(n) is int and n >= 0 for n in _numbers(manifest)):
-        raise ValueError("a number in it is not a whole number")
-    if not all(isinstance(text, str) for text in _texts(manifest)):
-        raise ValueError("a text in it is not a text")
+    if not all(type(n) is int and n >= 0 for n in _list_numeric_fields(manifest)):
+        raise ValueError("a numeric field is not a non-negative integer")
+    if not all(isinstance(text, str) for text in _list_text_fields(manifest)):
+        raise ValueError("a text field is not a string")
     if len({entry.name for entry in manifest.files}) != len(manifest.files):
-        raise ValueError("a file is named twice")
+        raise ValueError("a file is listed twice")
     return manifest
 
 
-def _numbers(manifest: Manifest) -> Iterator[object]:
+def _list_numeric_fields(manifest: Manifest) -> Iterator[object]:
     yield from (manifest.step, manifest.incarnation, manifest.world_size, manifest.epoch, manifest.position)
     yield from (manifest.sampling.samples, manifest.sampling.batch_size)
     yield from (entry.bytes for entry in manifest.files)
     yield from (size for parameter in manifest.fingerprint.parameters for size in parameter.shape)
 
 
-def _texts(manifest: Manifest) -> Iterator[object]:
+def _list_text_fields(manifest: Manifest) -> Iterator[object]:
     yield from (manifest.job, manifest.job_uid, manifest.sampling.randomness)
     yield from (manifest.fingerprint.optimizer, manifest.fingerprint.schedule)
     for entry in manifest.files:

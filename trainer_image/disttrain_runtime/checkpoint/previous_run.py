@@ -15,7 +15,7 @@ from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.durable import replace_file, sync_directory
 from disttrain_runtime.checkpoint.fence import Fence, read_holder
-from disttrain_runtime.checkpoint.manifest import MAX_BYTES, RejectedError, decode
+from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.run_record import (
     Action,
     RunRecord,
@@ -83,7 +83,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
     job_dir = volume.job_dir
     archive = job_dir / paths.PREVIOUS_RUNS / f"before-{run.job_uid}"
     with fence.locked():
-        if not _is_own(read_record(job_dir), run):
+        if not _is_same_job(read_record(job_dir), run):
             has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.METRICS))
             if not archive.exists() and (_has_checkpoints(volume) or has_files):
                 partial = archive.with_name(_PARTIAL + archive.name)
@@ -98,7 +98,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
 
 
 def finish_archives(job_dir: Path, fence: Fence) -> None:
-    """Complete or roll back an archive that a crash interrupted, whichever job began it. Raises OSError, FencedError."""
+    """Complete or roll back any job's archive that a crash interrupted. Raises OSError or FencedError."""
     with fence.locked():
         for partial in list((job_dir / paths.PREVIOUS_RUNS).glob(f"{_PARTIAL}*")):
             if os.path.lexists(partial / paths.CHECKPOINTS):
@@ -110,7 +110,7 @@ def finish_archives(job_dir: Path, fence: Fence) -> None:
 def write_record(job_dir: Path, fence: Fence, run: RunRecord) -> None:
     """Record this job's run unless it has done so before. Raises OSError, FencedError."""
     with fence.locked():
-        if not _is_own(read_record(job_dir), run):
+        if not _is_same_job(read_record(job_dir), run):
             replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
 
 
@@ -124,13 +124,13 @@ def _finish_archive(job_dir: Path, partial: Path) -> None:
     sync_directory(partial.parent)
 
 
-def _is_own(recorded: RunRecord | None, run: RunRecord) -> bool:
+def _is_same_job(recorded: RunRecord | None, run: RunRecord) -> bool:
     return recorded is not None and recorded.job_uid == run.job_uid
 
 
 def _has_started(volume: Volume, recorded: RunRecord | None, run: RunRecord, policy: str) -> bool:
     """Return whether this job is past its check. Losing the record must not stop or reset a running job."""
-    if _is_own(recorded, run):
+    if _is_same_job(recorded, run):
         return True
     if policy == ResumePolicy.NEVER:  # Its claim comes before its archive, so the fence proves nothing.
         return recorded is None and any(_read_job_uid(volume, step) == run.job_uid for step in _list_steps(volume))
@@ -151,7 +151,7 @@ def _list_steps(volume: Volume) -> tuple[int, ...]:
 
 def _read_job_uid(volume: Volume, step: int) -> str | None:
     try:
-        with CheckpointReader(volume.path(step)) as folder:
-            return decode(folder.read(paths.MANIFEST, at_most=MAX_BYTES))[0].job_uid
+        with CheckpointReader(volume.path(step)) as reader:
+            return reader.read_manifest()[0].job_uid
     except RejectedError:
         return None

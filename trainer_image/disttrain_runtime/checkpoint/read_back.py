@@ -1,7 +1,8 @@
-"""Whether a checkpoint that was committed can be read from the disk again.
+"""Verifies a committed checkpoint by reading it back from the disk.
 
-Digests are taken on the way to the disk, so a commit proves what was handed over, and not what lies there. So the last checkpoint that was
-read has a place among those that are kept until another one was read. Who keeps only one has no such place: it is read where there is time.
+Digests are computed while writing, so a commit proves only what was passed to the kernel, not what the disk stored.
+Retention therefore keeps the last verified checkpoint until a newer one has been verified. With `keep: 1` there is no
+slot for it, and verification is best effort. The writer process calls this module from `writer.apply_retention`.
 """
 
 from __future__ import annotations
@@ -14,62 +15,70 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.durable import CHUNK
-from disttrain_runtime.checkpoint.manifest import MAX_BYTES, FileEntry, RejectedError, UnreadableError, decode
+from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 
-MARK = "read-back"
-"""An empty file beside the others: they were read after they had been written, and were what the manifest says. It goes with them, and
-need not be flushed: who reads after a power cut reads all."""
-AT_ONCE_BYTES = 16 * 1024 * 1024
-"""So much is read whoever waits: it takes a moment."""
-SHARE = 0.1
-"""Of the time, that larger ones are read. Data sets often lie on the same storage, and a save that is due meanwhile breaks the reading off:
-where that happens each time, the disk shall not be busy with attempts."""
+VERIFIED_MARKER = "read-back"
+"""An empty file that marks a checkpoint as verified. It needs no fsync, because a restore verifies everything."""
+ALWAYS_VERIFY_BYTES = 16 * 1024 * 1024
+"""Checkpoints up to this size are always verified, even while training waits."""
+MAX_TIME_SHARE = 0.1
+"""The share of time spent verifying larger checkpoints.
+
+Data sets often live on the same storage, and a save that becomes due interrupts the verification. The limit keeps
+repeated attempts from occupying the disk.
+"""
 
 
-class ReadBack:
-    """Reads for one writer process."""
+class ReadBackVerifier:
+    """Verifies checkpoints for one writer process, with a rate limit for large ones."""
 
-    def __init__(self, hurried: Callable[[], bool] = lambda: False) -> None:
-        self._hurried = hurried
-        """Whether somebody waits for the process: what is large is not read now."""
-        self.rests_until = 0.0
-        """By the monotonic clock: nothing large is read before."""
+    def __init__(self, is_urgent: Callable[[], bool] = lambda: False) -> None:
+        """`is_urgent` returns True while the rank waits for the writer, which cancels a large verification."""
+        self._is_urgent = is_urgent
+        self.paused_until = 0.0
+        """The monotonic time before which no large checkpoint is verified."""
 
-    def passes(self, path: Path, step: int) -> bool:
-        """Read it all. False: there is no time for it now. Raises RejectedError when it is not what was written,
-        and its UnreadableError when nobody can say."""
-        with CheckpointReader(path) as folder:
-            manifest, _ = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
+    def try_verify(self, path: Path, step: int) -> bool:
+        """Compare every file of a checkpoint with its digest, and mark the checkpoint if all match.
+
+        Returns:
+            True if it was verified, False if the verification was skipped or interrupted.
+
+        Raises:
+            UnreadableError: The storage failed, so the state of the checkpoint is unknown.
+            RejectedError: The checkpoint differs from what was written.
+        """
+        with CheckpointReader(path) as reader:
+            manifest, _ = reader.read_manifest()
             if manifest.step != step:
-                raise RejectedError(f"its manifest is of step {manifest.step}")
-            large = sum(entry.bytes for entry in manifest.files) > AT_ONCE_BYTES
-            began = time.monotonic()
-            if large and began < self.rests_until:
+                raise RejectedError(f"its manifest is for step {manifest.step}")
+            is_large = sum(entry.bytes for entry in manifest.files) > ALWAYS_VERIFY_BYTES
+            start = time.monotonic()
+            if is_large and start < self.paused_until:
                 return False
             for entry in manifest.files:
-                with folder.opened([entry.name]) as (file,):
-                    through = self._compare(file, entry, large)
-                if not through:
+                with reader.open_files([entry.name]) as (file,):
+                    is_complete = self._verify_file(file, entry, is_large)
+                if not is_complete:
                     break
-            if large:
-                self.rests_until = time.monotonic() + (time.monotonic() - began) / SHARE
-        if through:
+            if is_large:
+                self.paused_until = time.monotonic() + (time.monotonic() - start) / MAX_TIME_SHARE
+        if is_complete:
             mark_verified(path)
-        return through
+        return is_complete
 
-    def _compare(self, file: BinaryIO, entry: FileEntry, large: bool) -> bool:
+    def _verify_file(self, file: BinaryIO, entry: FileEntry, is_large: bool) -> bool:
         digest, size = hashlib.sha256(), 0
         try:
-            _forget(file)  # what was just written would come out of memory
+            _drop_page_cache(file)  # Otherwise the read would be served from memory.
             while chunk := file.read(CHUNK):
-                if large and self._hurried():
+                if is_large and self._is_urgent():
                     return False
                 digest.update(chunk)
                 size += len(chunk)
-            _forget(file)  # nobody needs it in memory
+            _drop_page_cache(file)
         except OSError as error:
             raise UnreadableError(f"{entry.name} cannot be read ({error.strerror})") from error
         if (size, digest.hexdigest()) != (entry.bytes, entry.sha256):
@@ -78,15 +87,15 @@ class ReadBack:
 
 
 def mark_verified(path: Path) -> None:
-    """This checkpoint was read, and is good. Without room for the mark it is read again."""
+    """Mark a checkpoint as verified. If the marker cannot be written, the checkpoint is verified again later."""
     with suppress(OSError):
-        (path / MARK).touch()
+        (path / VERIFIED_MARKER).touch()
 
 
-def was_read(path: Path) -> bool:
-    """Since it was written."""
-    return (path / MARK).is_file()
+def is_verified(path: Path) -> bool:
+    """Return whether the checkpoint has been verified since it was written."""
+    return (path / VERIFIED_MARKER).is_file()
 
 
-def _forget(file: BinaryIO) -> None:
+def _drop_page_cache(file: BinaryIO) -> None:
     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,4 +1,8 @@
-"""Find the newest checkpoint that verifies. What is loaded is what was verified: the very bytes, read once."""
+"""Finds the newest valid checkpoint on the volume and turns its files into a state dict.
+
+Each file is read once and kept in memory, so the bytes that are loaded are exactly the bytes that were verified.
+`opening` calls this module on rank 0.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.manifest import (
-    MAX_BYTES,
     ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
@@ -21,7 +23,6 @@ from disttrain_runtime.checkpoint.manifest import (
     RejectedError,
     UnreadableError,
     check,
-    decode,
 )
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX, STRUCTURE, SUFFIX
@@ -32,7 +33,7 @@ from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 
 @dataclass(frozen=True, slots=True)
 class VerifiedCheckpoint:
-    """A checkpoint whose every byte was checked."""
+    """The manifest, its digest and the file contents of a checkpoint that passed all checks."""
 
     manifest: Manifest
     digest: str
@@ -41,22 +42,22 @@ class VerifiedCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The outcome of the search."""
+    """The newest valid checkpoint, if any, and the newer ones that were skipped."""
 
     verified: VerifiedCheckpoint | None
     skipped: tuple[str, ...] = ()
-    """A sentence for each newer one."""
+    """One message for each skipped checkpoint."""
     rejected: frozenset[int] = frozenset()
-    """Their steps."""
+    """The steps of the skipped checkpoints."""
     foreign: tuple[str, ...] = ()
-    """Those of the sentences that are about intact checkpoints of something else."""
+    """The messages about intact checkpoints of another job or task."""
     unreadable: tuple[str, ...] = ()
-    """Those about checkpoints that may be whole: they could not be read now."""
+    """The messages about checkpoints that could not be read and may be intact."""
     source: str = "volume"
 
 
 def find_latest(volume: Volume, expected: ExpectedCheckpoint) -> SearchResult:
-    """Look from the newest to the oldest; the first that verifies wins."""
+    """Try the checkpoints from newest to oldest and return the first valid one. Raises OSError if listing fails."""
     skipped: list[str] = []
     foreign: list[str] = []
     unreadable: list[str] = []
@@ -77,13 +78,17 @@ def find_latest(volume: Volume, expected: ExpectedCheckpoint) -> SearchResult:
 
 
 def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
-    """Read one checkpoint; what its manifest does not name is not looked at. Raises RejectedError, whatever is wrong."""
-    with CheckpointReader(path) as folder:
-        manifest, digest = decode(folder.read(MANIFEST, at_most=MAX_BYTES))
+    """Read and verify one checkpoint. Files that the manifest does not list are ignored.
+
+    Raises:
+        RejectedError: The checkpoint is damaged, unreadable or does not match `expected`.
+    """
+    with CheckpointReader(path) as reader:
+        manifest, digest = reader.read_manifest()
         check(manifest, expected, step)
-        files = {entry.name: read_entry(folder, entry) for entry in manifest.files}
+        files = {entry.name: read_entry(reader, entry) for entry in manifest.files}
     try:
-        _require(assemble(files.items()), manifest.fingerprint)
+        _check_model_tensors(assemble(files.items()), manifest.fingerprint)
     except ValueError as error:
         raise RejectedError(f"its contents cannot be read: {error}") from error
     except MemoryError as error:
@@ -92,9 +97,12 @@ def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheck
 
 
 def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
-    """State from the files of a checkpoint, whoever wrote them; each is taken when it is needed, and let go of.
+    """Build the full state dict from the (name, contents) pairs of a sharded or unsharded checkpoint.
 
-    Raises ValueError when they do not fit together.
+    `files` is consumed lazily, so a generator keeps only one raw tensor file in memory at a time.
+
+    Raises:
+        ValueError: The files are malformed or inconsistent.
     """
     tensors, structures = {}, []
     for name, data in files:
@@ -105,22 +113,22 @@ def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
     if not structures:
         raise ValueError(f"{STRUCTURE} is missing")
     state = {key: value for data in structures for key, value in unflatten_state(data, tensors).items()}
-    parts = sorted((key for key in state if key.startswith(SHARD_KEY_PREFIX)), key=lambda key: (len(key), key))
-    return merge_shards([state.pop(key) for key in parts]) | state
+    shard_keys = sorted((key for key in state if key.startswith(SHARD_KEY_PREFIX)), key=lambda key: (len(key), key))
+    return merge_shards([state.pop(key) for key in shard_keys]) | state
 
 
-def _require(state: Mapping[str, Any], fingerprint: Fingerprint) -> None:
-    """The model's tensors are those that the manifest names, so that they will load."""
-    held = state.get("model")
-    found = held.items() if isinstance(held, Mapping) else ()
-    tensors = {(n, str(t.dtype).removeprefix("torch."), tuple(t.shape)) for n, t in found if isinstance(t, Tensor)}
+def _check_model_tensors(state: Mapping[str, Any], fingerprint: Fingerprint) -> None:
+    """Raise ValueError unless the model's tensors match the manifest, which guarantees that they can be loaded."""
+    model = state.get("model")
+    items = model.items() if isinstance(model, Mapping) else ()
+    tensors = {(n, str(t.dtype).removeprefix("torch."), tuple(t.shape)) for n, t in items if isinstance(t, Tensor)}
     if tensors != {(p.name, p.dtype, p.shape) for p in fingerprint.parameters}:
-        raise ValueError("the model's tensors are not those that its manifest names")
+        raise ValueError("the model's tensors do not match its manifest")
 
 
-def read_entry(folder: CheckpointReader, entry: FileEntry) -> bytes:
-    """One file, checked. Raises RejectedError."""
-    data = folder.read(entry.name, size=entry.bytes)
+def read_entry(reader: CheckpointReader, entry: FileEntry) -> bytes:
+    """Read one file and check its size and digest. Raises RejectedError."""
+    data = reader.read(entry.name, size=entry.bytes)
     if hashlib.sha256(data).hexdigest() != entry.sha256:
         raise RejectedError(f"{entry.name} does not match its digest")
     return data

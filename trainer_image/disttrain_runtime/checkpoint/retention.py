@@ -1,31 +1,37 @@
-"""Which checkpoints to delete. Pure; the newest committed one is never among them, nor, of several that are kept, the last that was read back."""
+"""The retention policy: a pure function that selects the checkpoints to delete, on the volume or remotely."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
 
-def to_delete(
+def select_expired(
     steps: Collection[int],
     latest: int,
     rejected: Collection[int],
     keep: int,
     best: Sequence[int] = (),
-    read: Collection[int] = (),
+    verified: Collection[int] = (),
 ) -> tuple[int, ...]:
-    """After `latest` was committed: keep it and the newest before it, `keep` in all, and beside them the first of `best`
-    (the steps with the best evaluations, best first) that is there.
+    """Return the steps to delete after `latest` was committed, in ascending order.
 
-    When none of these was `read` since it was written, the newest that was takes the place of the oldest of them, if there is one beside `latest`.
+    Steps newer than `latest` are never deleted. They may be the only copy of that state, and they are replaced or
+    deleted once training passes them.
 
-    Rejected ones (they did not verify) do not count as kept, and go once they are passed. Anything newer than
-    `latest` stays: it may be somebody's only copy, and the step that passes it will replace it.
+    Args:
+        steps: The steps that exist.
+        latest: The step that was just committed. It is always kept.
+        rejected: Steps that failed verification. They are deleted and do not count toward `keep`.
+        keep: How many of the newest checkpoints to keep.
+        best: Steps with the best evaluations, best first. The first one that exists is kept in addition.
+        verified: Steps that were read back from the disk. If no kept step is among them and `keep` is above 1, the
+            newest of them replaces the oldest of the `keep` newest.
     """
-    passed = sorted((s for s in steps if s <= latest), reverse=True)
-    good = [s for s in passed if s == latest or s not in rejected]
-    newest, chosen = good[: max(1, keep)], [step for step in best if step in good][:1]
-    kept = {*newest, *chosen}
-    if keep > 1 and kept.isdisjoint(read):
-        last_read = [step for step in good if step in read][:1]
-        kept = {*newest[: keep - len(last_read)], *chosen, *last_read}
-    return tuple(sorted(s for s in passed if s not in kept))
+    candidates = sorted((s for s in steps if s <= latest), reverse=True)
+    valid = [s for s in candidates if s == latest or s not in rejected]
+    newest, best_step = valid[: max(1, keep)], [step for step in best if step in valid][:1]
+    retained = {*newest, *best_step}
+    if keep > 1 and retained.isdisjoint(verified):
+        last_verified = [step for step in valid if step in verified][:1]
+        retained = {*newest[: keep - len(last_verified)], *best_step, *last_verified}
+    return tuple(sorted(s for s in candidates if s not in retained))

@@ -1,6 +1,7 @@
-"""What a rank asks of its writer process, and how it travels: plain values as JSON, memory as descriptors.
+"""The request that a rank sends to its writer process, and its encoding on the Unix socket between them.
 
-A frame is the lengths of what follows (with it come the descriptors of the blocks), the JSON, and the heads of all files.
+A frame consists of two lengths, a JSON body and the concatenated headers of all files. Tensor data is not sent: the
+file descriptors of the shared memory are attached to the lengths instead.
 """
 
 from __future__ import annotations
@@ -19,69 +20,71 @@ from disttrain_runtime.checkpoint.sharded import ShardedTarget
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 
 _LENGTHS = struct.Struct("<QQ")
-_MAX_BLOCKS = 253
-"""The kernel's limit of descriptors in one message; a block is a top-level part of the state, and there are about three."""
+_MAX_DESCRIPTORS = 253
+"""The kernel's limit of descriptors per message. There is one per top-level state key, typically three."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SaveRequest:
-    """One save, complete in itself: the writer process remembers nothing."""
+    """Everything needed for one save. The writer process keeps no job state between requests."""
 
     job_dir: Path
     holder: FenceHolder
     claimant: str
     lazy_claim: bool = False
-    """See Fence."""
+    """See `Fence`."""
     keep: int
+    """The number of checkpoints to retain."""
     rejected: tuple[int, ...]
+    """Steps whose checkpoints failed verification."""
     best: tuple[int, ...] = ()
-    """Steps with the best evaluations: the first that is on the volume stays."""
+    """Steps with the best evaluations, best first. Retention keeps the first one that exists."""
     began: float
-    """By the monotonic clock, which all processes of a machine share."""
+    """The start of the save on the monotonic clock, which all processes of a machine share."""
     metadata: CheckpointMetadata
     snapshot: Snapshot
     sharded: ShardedTarget | None = None
-    """None: this rank writes all there is."""
+    """None if this rank writes the entire checkpoint."""
 
     @property
     def fence(self) -> Fence:
-        """The fence from the asking rank's point of view."""
+        """The fence of the requesting rank."""
         return Fence(self.job_dir, self.holder, self.claimant, lazy_claim=self.lazy_claim)
 
-    def send(self, line: socket.socket) -> None:
-        """Raises OSError when nobody is there to read it."""
+    def send(self, connection: socket.socket) -> None:
+        """Send the request. Raises OSError if the writer process has exited."""
         files = self.snapshot.files
-        body = json.dumps(_plain(self), separators=(",", ":")).encode()
-        heads = b"".join(file.head for file in files.values())
-        blocks = [file.body.fd for file in files.values() if file.body is not None]
-        socket.send_fds(line, [_LENGTHS.pack(len(body), len(heads))], blocks)
-        line.sendall(body)
-        line.sendall(heads)
+        body = json.dumps(_encode(self), separators=(",", ":")).encode()
+        headers = b"".join(file.header for file in files.values())
+        descriptors = [file.body.fd for file in files.values() if file.body is not None]
+        socket.send_fds(connection, [_LENGTHS.pack(len(body), len(headers))], descriptors)
+        connection.sendall(body)
+        connection.sendall(headers)
 
 
-def receive(line: socket.socket) -> SaveRequest | None:
-    """The next request; None when the rank is gone."""
-    lengths, fds, _, _ = socket.recv_fds(line, _LENGTHS.size, _MAX_BLOCKS)
+def receive(connection: socket.socket) -> SaveRequest | None:
+    """Receive the next request, or return None if the rank has closed the connection."""
+    lengths, fds, _, _ = socket.recv_fds(connection, _LENGTHS.size, _MAX_DESCRIPTORS)
     if not lengths:
         return None
-    lengths += _read(line, _LENGTHS.size - len(lengths))
-    body, heads = (_read(line, length) for length in _LENGTHS.unpack(lengths))
-    return _build(json.loads(body), heads, fds)
+    lengths += _receive_exactly(connection, _LENGTHS.size - len(lengths))
+    body, headers = (_receive_exactly(connection, length) for length in _LENGTHS.unpack(lengths))
+    return _decode(json.loads(body), headers, fds)
 
 
-def _read(line: socket.socket, length: int) -> bytes:
+def _receive_exactly(connection: socket.socket, length: int) -> bytes:
     data = bytearray(length)
     view = memoryview(data)
     while view:
-        got = line.recv_into(view)
-        if not got:
-            raise EOFError("the rank ended in the middle of a request")
-        view = view[got:]
+        received = connection.recv_into(view)
+        if not received:
+            raise EOFError("the rank closed the connection in the middle of a request")
+        view = view[received:]
     return bytes(data)
 
 
-def _plain(request: SaveRequest) -> dict[str, Any]:
-    metadata, sampling, print_ = request.metadata, request.metadata.sampling, request.metadata.fingerprint
+def _encode(request: SaveRequest) -> dict[str, Any]:
+    metadata, sampling, fingerprint = request.metadata, request.metadata.sampling, request.metadata.fingerprint
     return {
         "job_dir": str(request.job_dir),
         "holder": [request.holder.job_uid, request.holder.incarnation],
@@ -91,33 +94,33 @@ def _plain(request: SaveRequest) -> dict[str, Any]:
         "rejected": request.rejected,
         "best": request.best,
         "began": request.began,
-        "facts": [metadata.job, metadata.step, metadata.world_size, metadata.epoch, metadata.position],
+        "metadata": [metadata.job, metadata.step, metadata.world_size, metadata.epoch, metadata.position],
         "sampling": [sampling.seed, sampling.randomness, sampling.samples, sampling.batch_size],
-        "parameters": [(p.name, p.dtype, p.shape) for p in print_.parameters],
-        "optimizer": print_.optimizer,
-        "schedule": print_.schedule,
-        "joint": (request.sharded.name, request.sharded.part) if request.sharded else None,
-        "files": [(name, len(f.head), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()],
+        "parameters": [(p.name, p.dtype, p.shape) for p in fingerprint.parameters],
+        "optimizer": fingerprint.optimizer,
+        "schedule": fingerprint.schedule,
+        "sharded": (request.sharded.name, request.sharded.shard) if request.sharded else None,
+        "files": [(name, len(f.header), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()],
     }
 
 
-def _build(plain: Mapping[str, Any], heads: bytes, fds: list[int]) -> SaveRequest:
+def _decode(fields: Mapping[str, Any], headers: bytes, fds: list[int]) -> SaveRequest:
     files: dict[str, SnapshotFile] = {}
-    at, blocks = 0, iter(fds)
-    for name, head, body in plain["files"]:
-        files[name] = SnapshotFile(heads[at : at + head], SharedMemory.attach(next(blocks), body) if body else None)
-        at += head
-    job, step, world_size, epoch, position = plain["facts"]
-    seed, randomness, samples, batch_size = plain["sampling"]
+    offset, descriptors = 0, iter(fds)
+    for name, header, body in fields["files"]:
+        files[name] = SnapshotFile(headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None)
+        offset += header
+    job, step, world_size, epoch, position = fields["metadata"]
+    seed, randomness, samples, batch_size = fields["sampling"]
     return SaveRequest(
-        job_dir=Path(plain["job_dir"]),
-        holder=FenceHolder(*plain["holder"]),
-        claimant=plain["claimant"],
-        lazy_claim=plain["lazy_claim"],
-        keep=plain["keep"],
-        rejected=tuple(plain["rejected"]),
-        best=tuple(plain["best"]),
-        began=plain["began"],
+        job_dir=Path(fields["job_dir"]),
+        holder=FenceHolder(*fields["holder"]),
+        claimant=fields["claimant"],
+        lazy_claim=fields["lazy_claim"],
+        keep=fields["keep"],
+        rejected=tuple(fields["rejected"]),
+        best=tuple(fields["best"]),
+        began=fields["began"],
         metadata=CheckpointMetadata(
             job=job,
             step=step,
@@ -127,12 +130,12 @@ def _build(plain: Mapping[str, Any], heads: bytes, fds: list[int]) -> SaveReques
             sampling=Sampling(seed=seed, randomness=randomness, samples=samples, batch_size=batch_size),
             fingerprint=Fingerprint(
                 parameters=tuple(
-                    ParameterShape(name, dtype, tuple(shape)) for name, dtype, shape in plain["parameters"]
+                    ParameterShape(name, dtype, tuple(shape)) for name, dtype, shape in fields["parameters"]
                 ),
-                optimizer=plain["optimizer"],
-                schedule=plain["schedule"],
+                optimizer=fields["optimizer"],
+                schedule=fields["schedule"],
             ),
         ),
         snapshot=Snapshot(files),
-        sharded=ShardedTarget(*plain["joint"]) if plain["joint"] else None,
+        sharded=ShardedTarget(*fields["sharded"]) if fields["sharded"] else None,
     )

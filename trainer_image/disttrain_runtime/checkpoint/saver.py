@@ -1,7 +1,7 @@
-"""Saves beside training: a memory copy now, the disk in another process. One save at a time.
+"""Asynchronous saving: training waits for a memory copy, and a separate process writes it to the disk.
 
-A save that is due while another is still being written is put off until that one has ended, so a slow disk
-stretches the distance between checkpoints and never the training step.
+`Checkpointer` drives a `Saver`. Only one save runs at a time. A save that becomes due in the meantime is postponed, so
+a slow disk lengthens the interval between checkpoints and not the training step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.buffers import Capture, ChangedError, SnapshotBuffers
+from disttrain_runtime.checkpoint.buffers import Capture, StateChangedError, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
 from disttrain_runtime.checkpoint.save_request import SaveRequest
@@ -25,21 +25,20 @@ from disttrain_runtime.checkpoint.sharded import ShardedTarget
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer_main import FENCED
-from disttrain_runtime.checkpoint.writer_process import WriterDiedError, WriterProcess
+from disttrain_runtime.checkpoint.helper_process import HelperDiedError
+from disttrain_runtime.checkpoint.writer_process import WriterProcess
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.background_writer import BackgroundWriter
 
 SaveEvent = Checkpoint | CheckpointProblem
-PARTITION_SECONDS = 600.0
-"""A save that takes longer would be ended as hung if training waited for it."""
-LOOK_SECONDS = 0.1
-"""Between two looks at whether waiting still makes sense."""
-_AT_ONCE = "the task changes the optimizer's state outside of its step; from now on saves copy everything before training goes on"
+SLOW_SAVE_SECONDS = 600.0
+"""A longer save is reported as a problem. If training were waiting for it, the rank would count as hung by then."""
+POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class _Begun:
-    """A save as it was when it was due."""
+class _PendingSave:
+    """A save whose memory copy has started but has not been sent to the writer yet."""
 
     capture: Capture
     metadata: CheckpointMetadata
@@ -49,7 +48,11 @@ class _Begun:
 
 
 class Saver:
-    """The checkpoints of the rank that leads. It lives as long as that rank leads, through all incarnations."""
+    """Saves the checkpoints of rank 0, or the shards of any rank, across incarnations.
+
+    Methods that return events report each finished save exactly once. They raise FencedError if a newer incarnation has
+    claimed the job's directory.
+    """
 
     def __init__(
         self,
@@ -61,94 +64,105 @@ class Saver:
         committed: int | None,
         rejected: Collection[int],
     ) -> None:
+        """Create a saver. The writer process starts on first use.
+
+        Args:
+            volume: The job's directory.
+            fence: Guards every commit.
+            keep: The number of checkpoints to retain.
+            asynchronous: If false, `save` waits for the commit.
+            committed: The step of the newest valid checkpoint on the volume.
+            rejected: Steps whose checkpoints failed verification.
+        """
         self._volume, self._fence, self._keep, self._rejected = volume, fence, keep, tuple(rejected)
         self._asynchronous = asynchronous
-        self._trusts = asynchronous
-        """That what is called quiet is so."""
-        self._begun: _Begun | None = None
-        """A save whose copy may not be complete yet."""
+        self._may_defer = asynchronous
+        self._pending: _PendingSave | None = None
         self._buffers, self._writer, self._claims = SnapshotBuffers(), WriterProcess(), BackgroundWriter()
-        self._flight: int | None = None
-        """The step that is being written."""
-        self._hurried = False
-        """The writer knows that it is waited for."""
-        self._asked, self._complained, self._took = 0.0, False, 0.0
-        """When it was asked; whether it was said that it does not answer; what the last save took."""
+        self._writing_step: int | None = None
+        """The step that the writer process is working on."""
+        self._is_expedited = False
+        self._submitted_at, self._timeout_reported, self._last_save_seconds = 0.0, False, 0.0
         self.best_steps: tuple[int, ...] | None = ()
-        """Steps with the best evaluations: retention keeps the first of them that is there. None: it is not known, and no good one is deleted."""
+        """Steps with the best evaluations, best first. None means unknown, and no valid checkpoint is deleted."""
         self.committed_step = committed
-        """The step of the newest checkpoint known to be good."""
+        """The step of the newest valid checkpoint."""
         self.stalled_seconds = 0.0
-        """What training has waited for checkpoints in this incarnation."""
+        """The total time that training has waited for checkpoints in this incarnation."""
 
     @property
     def is_busy(self) -> bool:
-        """A save is under way."""
-        return self._begun is not None or (self._flight is not None and not self._writer.answered())
+        """Whether a save is in progress."""
+        return self._pending is not None or (self._writing_step is not None and not self._writer.has_response())
 
-    def wait_until_idle(self, seconds: float, over: Callable[[], bool]) -> bool:
-        """Wait for the save under way, but not longer, and not for a group that is `over`."""
-        end = time.monotonic() + seconds
-        if self._flight is not None:
+    def wait_until_idle(self, seconds: float, is_cancelled: Callable[[], bool]) -> bool:
+        """Wait until the save in progress ends, `seconds` pass or `is_cancelled()` is true. Return whether it ended."""
+        deadline = time.monotonic() + seconds
+        if self._writing_step is not None:
             self.expedite()
             with self.measure_stall():
-                while not self._writer.answered(LOOK_SECONDS) and time.monotonic() < end and not over():
+                while not self._writer.has_response(POLL_SECONDS) and time.monotonic() < deadline and not is_cancelled():
                     pass
         return not self.is_busy
 
     def expedite(self) -> None:
-        """Another save is due, or training waits: nothing that is on the disk already need be read again now."""
-        if self._flight is not None and not self._hurried and not self._writer.answered():
-            self._hurried = True
+        """Ask the writer to skip optional verification, because training is waiting or another save is due."""
+        if self._writing_step is not None and not self._is_expedited and not self._writer.has_response():
+            self._is_expedited = True
             self._writer.expedite()
 
     @property
     def writer_pid(self) -> int | None:
-        """The process that writes; None before it is needed."""
+        """The PID of the writer process, or None if it has not been started."""
         return self._writer.pid
 
     @property
     def fence(self) -> Fence:
-        """Under whose number it saves."""
+        """The fence that guards this saver's commits."""
         return self._fence
 
     @property
     def latest_step(self) -> int | None:
-        """The step that was saved last, written already or not yet."""
-        if self._begun is not None:
-            return self._begun.metadata.step
-        return self._flight if self._flight is not None else self.committed_step
+        """The step of the most recent save, whether committed or still in progress."""
+        if self._pending is not None:
+            return self._pending.metadata.step
+        return self._writing_step if self._writing_step is not None else self.committed_step
 
     def claim(self, holder: FenceHolder) -> bool:
-        """The group was formed anew around this rank: go on under its number. A save under way stays good, because
-        it is still this process that holds the fence. A volume that does not answer is not waited for; gives whether it has.
+        """Claim the fence for a new incarnation after a reconfiguration.
 
-        Raises FencedError when an even newer incarnation holds it.
+        A save in progress can still commit, because the claimant is unchanged.
+
+        Returns:
+            False if the volume did not respond in time. The claim then continues in the background.
+
+        Raises:
+            FencedError: An even newer incarnation holds the fence.
         """
         self._fence = self._fence.with_holder(holder)
         self.stalled_seconds = 0.0
-        with suppress(OSError, FencedError):  # of the claim before, which may have hung until now
+        with suppress(OSError, FencedError):  # Discard the error of an earlier claim that finished late.
             self._claims.raise_pending_error()
         try:
             return self._claims.submit(partial(self._fence.claim, allow_takeover=False)) and self._claims.wait()
-        except OSError:  # the older claim still keeps everybody else out; the next save says what is wrong
+        except OSError:  # The previous claim still excludes other writers, and the next save reports the error.
             return True
 
     def steps(self) -> set[int] | None:
-        """What is on the volume; None, if that cannot be read."""
+        """Return the steps on the volume, or None if it cannot be read."""
         try:
             return {*self._volume.steps()}
         except OSError:
             return None
 
     def set_holder(self, holder: FenceHolder) -> None:
-        """Of a rank that only writes parts: belong to this group, and claim nothing."""
+        """Switch to a new incarnation without claiming the fence. For a saver that only writes shards."""
         self._fence = self._fence.with_holder(holder)
 
     def prepare(self, state: Mapping[str, Any]) -> None:
-        """Make the buffers and the process before they are needed: the first save stalls no longer than the others."""
+        """Allocate the buffers and start the writer in advance, so that the first save is as fast as later ones."""
         with self.measure_stall():
-            with suppress(OSError):  # no room for a process: the first save tries again, and says so
+            with suppress(OSError):  # The first save tries again and reports the error.
                 self._writer.start()
             self._buffers.capture(state).finish()
 
@@ -156,44 +170,51 @@ class Saver:
         self,
         state: Mapping[str, Any],
         metadata: CheckpointMetadata,
-        quiet: Collection[str] = (),
-        restless: Iterable[Tensor] = (),
+        deferred_keys: Collection[str] = (),
+        eager_tensors: Iterable[Tensor] = (),
         sharded: ShardedTarget | None = None,
     ) -> list[SaveEvent]:
-        """Take a copy of the state and begin to write it. Gives what has ended since: see `poll`.
+        """Finish the previous save, copy the state and start writing it.
 
-        `quiet`: top-level keys that may be copied beside training; who names some calls `wait_for_copy` before they change. `restless`: tensors
-        in them that may not. `sharded`: this is a part, and another rank commits.
+        Args:
+            state: A nested state dict.
+            metadata: The contents of the manifest.
+            deferred_keys: Top-level keys that may be copied in the background. The caller must call `wait_for_copy`
+                before changing their tensors.
+            eager_tensors: Tensors under `deferred_keys` that must be copied immediately.
+            sharded: Set if `state` is one shard of a checkpoint that rank 0 commits later.
+
+        Returns:
+            The results of saves that finished during this call.
         """
-        events, quiet = self.finish(), quiet if self._trusts else ()
+        events, deferred_keys = self.finish(), deferred_keys if self._may_defer else ()
         with self.measure_stall():
             began = time.monotonic()
-            capture = self._buffers.capture(state, quiet, restless)
-            self._begun = _Begun(capture, metadata, self._fence.holder, began, sharded)
-        if not quiet:
+            capture = self._buffers.capture(state, deferred_keys, eager_tensors)
+            self._pending = _PendingSave(capture, metadata, self._fence.holder, began, sharded)
+        if not deferred_keys:
             events += self.wait_for_copy()
         return events if self._asynchronous else events + self.finish()
 
     def commit_shards(self, metadata: CheckpointMetadata, sharded: ShardedTarget, began: float) -> list[SaveEvent]:
-        """Make one checkpoint of the parts that several ranks have written."""
-        return self.finish() + self._hand_over(Snapshot({}), metadata, self._fence.holder, began, sharded)
+        """Start the commit of a sharded checkpoint that all ranks have finished writing."""
+        return self.finish() + self._submit(Snapshot({}), metadata, self._fence.holder, began, sharded)
 
     def wait_for_copy(self) -> list[SaveEvent]:
-        """The state is about to change: wait until its copy is complete, and hand it to the writer."""
-        if self._begun is None:
+        """Wait for the background copy and pass it to the writer. Call this before the state changes."""
+        if self._pending is None:
             return []
-        begun, self._begun = self._begun, None
+        pending, self._pending = self._pending, None
         with self.measure_stall():
             try:
-                snapshot = begun.capture.finish()
-            except ChangedError as error:
-                self._trusts = False  # once is enough: from now on everything is copied at once
-                return [
-                    CheckpointProblem(step=begun.metadata.step, reason="StateChanged", message=f"{error}; {_AT_ONCE}")
-                ]
-            return self._hand_over(snapshot, begun.metadata, begun.holder, begun.began, begun.sharded)
+                snapshot = pending.capture.finish()
+            except StateChangedError as error:
+                self._may_defer = False
+                message = f"{error}. From now on, training waits until the entire state has been copied."
+                return [CheckpointProblem(step=pending.metadata.step, reason="StateChanged", message=message)]
+            return self._submit(snapshot, pending.metadata, pending.holder, pending.began, pending.sharded)
 
-    def _hand_over(
+    def _submit(
         self,
         snapshot: Snapshot,
         metadata: CheckpointMetadata,
@@ -215,43 +236,43 @@ class Saver:
             sharded=sharded,
         )
         try:
-            self._writer.ask(request)
-        except (WriterDiedError, OSError) as error:
-            return [_lost(metadata.step, error)]
-        self._flight, self._hurried = metadata.step, False
-        self._asked, self._complained = time.monotonic(), False
+            self._writer.submit(request)
+        except (HelperDiedError, OSError) as error:
+            return [_make_writer_problem(metadata.step, error)]
+        self._writing_step, self._is_expedited = metadata.step, False
+        self._submitted_at, self._timeout_reported = time.monotonic(), False
         return []
 
     def poll(self) -> list[SaveEvent]:
-        """The outcome of a save that has ended, once. Raises FencedError when a newer incarnation owns the job."""
+        """Return the result of a finished save, or a warning about a slow one, without blocking."""
         return self.check_timeout() if self.is_busy else self.finish()
 
     @property
     def slow_save_seconds(self) -> float:
-        """Seconds after which a save that has not ended is worth a word: it is written, then read again."""
-        return max(PARTITION_SECONDS, 3 * self._took)
+        """The time after which an unfinished save is reported. It allows for writing and verifying."""
+        return max(SLOW_SAVE_SECONDS, 3 * self._last_save_seconds)
 
     def check_timeout(self) -> list[SaveEvent]:
-        """A volume that hangs gives no error, and a job whose saves never end is unprotected: that is said once, and the next commit ends it."""
-        waited = time.monotonic() - self._asked
-        if self._flight is None or self._complained or waited < self.slow_save_seconds or self._writer.answered():
+        """Report once that the save in progress is overdue. A hung volume raises no error by itself."""
+        waited = time.monotonic() - self._submitted_at
+        if self._writing_step is None or self._timeout_reported or waited < self.slow_save_seconds or self._writer.has_response():
             return []
-        self._complained = True
-        message = f"the volume has not taken it for {waited:.0f} s: it hangs, or is too slow for this state"
-        return [CheckpointProblem(step=self._flight, reason="IOError", message=message)]
+        self._timeout_reported = True
+        message = f"the save has not finished after {waited:.0f} s: the volume hangs or is too slow for this model"
+        return [CheckpointProblem(step=self._writing_step, reason="IOError", message=message)]
 
     def finish(self) -> list[SaveEvent]:
-        """Wait for the save under way, and give its outcome."""
+        """Wait for the save in progress and return its result."""
         if events := self.wait_for_copy():
             return events
-        if self._flight is None:
+        if self._writing_step is None:
             return []
         self.expedite()
         with self.measure_stall():
-            event = self._outcome(self._flight)
-        self._flight = None
+            event = self._receive_result(self._writing_step)
+        self._writing_step = None
         if isinstance(event, Checkpoint):
-            self.committed_step, self._took = event.step, event.seconds
+            self.committed_step, self._last_save_seconds = event.step, event.seconds
             self._rejected = tuple(step for step in self._rejected if step != event.step)
             return [replace(event, stalled_seconds=round(self.stalled_seconds, 3))]
         if event.reason == FENCED:
@@ -259,27 +280,27 @@ class Saver:
         return [event]
 
     def close(self) -> None:
-        """This rank leads no more: drop the save under way, end the process, give the memory back."""
-        if self._begun is not None:
-            with suppress(Exception):  # its memory goes below
-                self._begun.capture.finish()
-        self._flight = self._begun = None
+        """Cancel the save in progress, kill the writer process and free the buffers."""
+        if self._pending is not None:
+            with suppress(Exception):  # The copy thread must stop before its buffers are freed.
+                self._pending.capture.finish()
+        self._writing_step = self._pending = None
         self._writer.close()
         self._buffers.release()
 
-    def _outcome(self, step: int) -> SaveEvent:
+    def _receive_result(self, step: int) -> SaveEvent:
         try:
-            answer = self._writer.answer()
-        except WriterDiedError as error:
+            result = self._writer.receive_result()
+        except HelperDiedError as error:
             with suppress(OSError):
-                self._writer.start()  # now, so that the next save need not wait for it
-            return _lost(step, error)
-        assert isinstance(answer, Checkpoint | CheckpointProblem)
-        return answer
+                self._writer.start()  # Restart it now, so that the next save does not wait for it.
+            return _make_writer_problem(step, error)
+        assert isinstance(result, Checkpoint | CheckpointProblem)
+        return result
 
     @contextmanager
     def measure_stall(self) -> Iterator[None]:
-        """While inside, training waits for a checkpoint."""
+        """Add the time spent in the block to `stalled_seconds`."""
         began = time.monotonic()
         try:
             yield
@@ -287,11 +308,12 @@ class Saver:
             self.stalled_seconds += time.monotonic() - began
 
 
-def _lost(step: int, error: Exception) -> CheckpointProblem:
-    if isinstance(error, WriterDiedError):
-        return CheckpointProblem(step=step, reason="WriterDied", message=f"{error}; another is started")
+def _make_writer_problem(step: int, error: Exception) -> CheckpointProblem:
+    if isinstance(error, HelperDiedError):
+        return CheckpointProblem(step=step, reason="WriterDied", message=f"{error}; a new one is started")
     return CheckpointProblem(
         step=step,
         reason="WriterDied",
-        message=f"the process that writes checkpoints could not be started ({error}): the pod's limit of processes or memory is too low",
+        message=f"the process that writes checkpoints could not be started ({error}): "
+        "raise the pod's limit of processes or memory",
     )

@@ -1,8 +1,8 @@
-"""A checkpoint that several ranks write, each its own part, into one folder.
+"""Sharded checkpoints, for which several ranks each write their own files into one draft directory.
 
-A part is there when its note is: a manifest of this part alone, or why it was not written. Once all notes are there anybody who
-holds the fence can make one checkpoint of them, also a rank that knows nothing of the save. So a rank that ends in between
-costs nothing if its part was written.
+After its files, each rank writes a receipt (`written_<rank>.json`) that contains either the manifest of its shard or
+the reason why it failed. Once all receipts exist, any fence holder can commit the draft, even one that did not take
+part in the save. A rank that dies after writing its shard therefore does not cost the checkpoint.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from disttrain_runtime.checkpoint.manifest import (
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, Snapshot
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 
-_NAME = re.compile(r".*-[0-9a-f]{16}-of-(\d{1,6})")
+_DRAFT_PATTERN = re.compile(r".*-[0-9a-f]{16}-of-(\d{1,6})")
 
 
-class PartError(Exception):
-    """A part of a checkpoint is not there. Has the reason and the message of a checkpoint problem."""
+class ShardError(Exception):
+    """A shard was not written. `reason` and the message are reported as a `CheckpointProblem`."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -43,47 +43,50 @@ class PartError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ShardedTarget:
-    """What a rank must know of a checkpoint that others write, too."""
+    """Identifies the sharded checkpoint that a save request belongs to."""
 
     name: str
-    """Of the folder: see `make_draft_name`."""
-    part: int | None = None
-    """This rank's. None: this is the request to commit."""
+    """The name of the draft, from `make_draft_name`."""
+    shard: int | None = None
+    """The index of the shard to write, or None to commit the draft."""
 
 
 @dataclass(slots=True)
 class ShardedSave:
-    """As it was when it was due."""
+    """Tracks a sharded save from its start until it is committed."""
 
     name: str
     metadata: CheckpointMetadata
     began: float
-    missed: bool = False
-    """It was said that it does not come to its end."""
+    """The start time on the monotonic clock."""
+    timeout_reported: bool = False
 
-    def check_timeout(self, patience: float) -> list[CheckpointProblem]:
-        """A part that does not come to the disk, be it that of another rank: only its node's way there may hang. Said once."""
-        if self.missed or time.monotonic() - self.began < patience:
+    def check_timeout(self, timeout: float) -> list[CheckpointProblem]:
+        """Report once that some rank has not written its shard within `timeout` seconds."""
+        if self.timeout_reported or time.monotonic() - self.began < timeout:
             return []
-        self.missed = True
-        message = f"a rank's part has not come to the volume for {patience:.0f} s: from its node the volume hangs, or is too slow for this state"
+        self.timeout_reported = True
+        message = (
+            f"a rank has not written its shard after {timeout:.0f} s: "
+            "the volume hangs on its node or is too slow for this model"
+        )
         return [CheckpointProblem(step=self.metadata.step, reason="IOError", message=message)]
 
 
-def make_draft_name(step: int, number: int, parts: int) -> str:
-    """New for each save by its number, which has 64 bits; says how many parts make a whole."""
-    return f"{step:08d}-{number:016x}-of-{parts}"
+def make_draft_name(step: int, nonce: int, num_shards: int) -> str:
+    """Return a draft name that records the shard count. `nonce` is a 64-bit number unique to the save."""
+    return f"{step:08d}-{nonce:016x}-of-{num_shards}"
 
 
-def parts_of(draft: Path) -> int | None:
-    """How many parts belong into this folder; None: it is written by one rank."""
-    found = _NAME.fullmatch(draft.name)
-    return int(found[1]) if found else None
+def count_shards(draft: Path) -> int | None:
+    """Return the number of shards that a draft should contain, or None if it is not sharded."""
+    parsed = _DRAFT_PATTERN.fullmatch(draft.name)
+    return int(parsed[1]) if parsed else None
 
 
-def write_part(draft: Path, part: int, snapshot: Snapshot) -> list[FileEntry]:
-    """This rank's files. Raises OSError, and leaves nothing."""
-    files = {f"structure_{part}.json" if name == STRUCTURE else name: file for name, file in snapshot.files.items()}
+def write_shard_files(draft: Path, shard: int, snapshot: Snapshot) -> list[FileEntry]:
+    """Write and fsync the files of one shard. On an OSError, they are removed again."""
+    files = {f"structure_{shard}.json" if name == STRUCTURE else name: file for name, file in snapshot.files.items()}
     try:
         return [FileEntry(name, *write_file(draft / name, file.parts)) for name, file in files.items()]
     except OSError:
@@ -93,50 +96,55 @@ def write_part(draft: Path, part: int, snapshot: Snapshot) -> list[FileEntry]:
         raise
 
 
-def vouch(draft: Path, part: int, manifest: Manifest) -> None:
-    """Say that this part is on the disk. Raises OSError."""
-    replace_file(_note(draft, part), encode(manifest)[0])
+def write_receipt(draft: Path, shard: int, manifest: Manifest) -> None:
+    """Record that a shard is complete. Raises OSError."""
+    replace_file(_receipt_path(draft, shard), encode(manifest)[0])
 
 
-def refuse(draft: Path, part: int, reason: str, message: str) -> None:
-    """Say that this part will not come. On a disk that does not even take that, the others find nothing."""
+def write_failure_receipt(draft: Path, shard: int, reason: str, message: str) -> None:
+    """Record why a shard failed. If that cannot be written either, the shard simply counts as missing."""
     with suppress(OSError):
-        replace_file(_note(draft, part), json.dumps({"reason": reason, "message": message}).encode())
+        replace_file(_receipt_path(draft, shard), json.dumps({"reason": reason, "message": message}).encode())
 
 
-def collect(draft: Path) -> Manifest:
-    """Of the whole. Raises PartError."""
-    parts = range(parts_of(draft) or 0)
-    found = [_read(draft, part) for part in parts]
-    if not found or any(manifest.step != found[0].step for manifest in found):
-        raise PartError("PartMissing", f"{draft.name} holds no checkpoint")
-    return replace(found[0], files=tuple(entry for manifest in found for entry in manifest.files))
+def merge_receipts(draft: Path) -> Manifest:
+    """Combine the receipts of all shards into the manifest of the checkpoint.
+
+    Raises:
+        ShardError: A shard is missing or has failed.
+        OSError: A receipt cannot be read.
+    """
+    num_shards = range(count_shards(draft) or 0)
+    parsed = [_read_receipt(draft, shard) for shard in num_shards]
+    if not parsed or any(manifest.step != parsed[0].step for manifest in parsed):
+        raise ShardError("PartMissing", f"{draft.name} does not contain the shards of one checkpoint")
+    return replace(parsed[0], files=tuple(entry for manifest in parsed for entry in manifest.files))
 
 
-def forget(draft: Path) -> None:
-    """The notes, once there is a manifest of the whole. Raises OSError."""
-    for note in draft.glob("written_*.json"):
-        note.unlink()
+def delete_receipts(draft: Path) -> None:
+    """Delete the receipts after the commit. Raises OSError."""
+    for receipt in draft.glob("written_*.json"):
+        receipt.unlink()
 
 
-def _read(draft: Path, part: int) -> Manifest:
+def _read_receipt(draft: Path, shard: int) -> Manifest:
     try:
-        with CheckpointReader(draft) as folder:
-            data = folder.read(_note(draft, part).name, at_most=MAX_BYTES)
-        _raise_refusal(data)
+        with CheckpointReader(draft) as reader:
+            data = reader.read(_receipt_path(draft, shard).name, at_most=MAX_BYTES)
+        _raise_recorded_failure(data)
         return decode(data)[0]
-    except UnreadableError as error:  # it may be whole
-        raise OSError(errno.EIO, f"{_note(draft, part).name}: {error}") from error
+    except UnreadableError as error:  # The shard may be intact, so it must not count as missing.
+        raise OSError(errno.EIO, f"{_receipt_path(draft, shard).name}: {error}") from error
     except RejectedError as error:
-        message = f"part {part} was not written: its rank ended before, or its log says why"
-        raise PartError("PartMissing", message) from error
+        message = f"shard {shard} was not written: its rank exited or failed; see that rank's log"
+        raise ShardError("PartMissing", message) from error
 
 
-def _raise_refusal(data: bytes) -> None:
+def _raise_recorded_failure(data: bytes) -> None:
     with suppress(ValueError, KeyError, TypeError, RecursionError):
-        said = json.loads(data)
-        raise PartError(str(said["reason"]), str(said["message"]))
+        failure = json.loads(data)
+        raise ShardError(str(failure["reason"]), str(failure["message"]))
 
 
-def _note(draft: Path, part: int) -> Path:
-    return draft / f"written_{part}.json"
+def _receipt_path(draft: Path, shard: int) -> Path:
+    return draft / f"written_{shard}.json"

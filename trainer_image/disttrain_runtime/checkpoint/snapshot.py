@@ -1,4 +1,8 @@
-"""The files of a checkpoint in memory: what the writer gets, whoever made it."""
+"""The in-memory files of a checkpoint, shared between a rank and its writer process. Does not import torch.
+
+Tensor data lives in anonymous memory files (memfd). They count toward the pod's memory limit but not toward the 64 MB
+of a container's /dev/shm, and they are freed when the last process that holds them exits.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,19 @@ from disttrain_runtime.system import syscalls
 STRUCTURE = "structure.json"
 SUFFIX = ".safetensors"
 SHARD_KEY_PREFIX = "part_"
-"""Begins the top-level keys, one for each rank, of state that is cut (see slices)."""
+"""Prefix of the top-level state key under which a rank saves its shard (see `slices`)."""
 
 
 class SharedMemory:
-    """So many bytes, mapped."""
+    """A memory-mapped memfd whose descriptor can be passed to another process."""
 
     def __init__(self, fd: int, memory: mmap.mmap) -> None:
         self.fd, self.map = fd, memory
         self._close_fd = weakref.finalize(self, os.close, fd)
 
     @classmethod
-    def make(cls, size: int) -> SharedMemory:
-        """New memory, to read and write."""
+    def create(cls, size: int) -> SharedMemory:
+        """Allocate `size` writable bytes."""
         fd = syscalls.memfd_create("checkpoint")
         try:
             os.ftruncate(fd, size)
@@ -37,11 +41,11 @@ class SharedMemory:
 
     @classmethod
     def attach(cls, fd: int, size: int) -> SharedMemory:
-        """The same memory in the process that was given the descriptor, to read."""
+        """Map a received descriptor read-only and take ownership of it."""
         return cls(fd, mmap.mmap(fd, size, prot=mmap.PROT_READ))
 
     def close(self) -> None:
-        """Let go. The mapping itself ends with the last object that looks into it."""
+        """Close the descriptor. The mapping remains until the last view of it is released."""
         self._close_fd()
         with suppress(BufferError):
             self.map.close()
@@ -49,19 +53,19 @@ class SharedMemory:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """A few bytes, then many."""
+    """The contents of one file: a small header, optionally followed by tensor data in shared memory."""
 
-    head: bytes
+    header: bytes
     body: SharedMemory | None = None
 
     @property
     def parts(self) -> tuple[bytes | memoryview, ...]:
-        """What to write, in order."""
-        return (self.head,) if self.body is None else (self.head, memoryview(self.body.map))
+        """The buffers to write, in order."""
+        return (self.header,) if self.body is None else (self.header, memoryview(self.body.map))
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The files of a checkpoint, ready to be written. Valid until the buffers take the next one."""
+    """The files of a checkpoint by name. They are valid until the next `SnapshotBuffers.capture`."""
 
     files: Mapping[str, SnapshotFile]

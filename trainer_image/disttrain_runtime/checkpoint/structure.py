@@ -1,4 +1,8 @@
-"""Nested state ↔ JSON plus named tensors. Never pickle: what JSON and tensors cannot say is refused when saving."""
+"""Splits a nested state dict into a JSON structure and named tensors, and reverses that.
+
+Checkpoints and state transfers between ranks use this instead of pickle. Values that JSON and tensors cannot represent
+are rejected at save time.
+"""
 
 from __future__ import annotations
 
@@ -14,40 +18,48 @@ from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.errors import TaskError
 
 MAX_DEPTH = 64
-"""Real state nests about five deep; a bomb nests thousands."""
+"""Real state nests about five levels deep. The limit guards against malicious files."""
 
 
 def flatten_state(state: Mapping[str, Any]) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
-    """A JSON structure with the tensors' places, and for each top-level key its tensors by name."""
+    """Separate the tensors of a nested state dict from its structure, without copying them.
+
+    Returns:
+        The JSON structure, which refers to tensors by name, and `{top_key-level key: {name: tensor}}`.
+
+    Raises:
+        TaskError: The state contains a value or key of an unsupported type.
+    """
     tensors: dict[str, dict[str, Tensor]] = {}
     tree = {key: _encode(value, (), tensors.setdefault(key, {}), key) for key, value in state.items()}
-    return json.dumps(tree, allow_nan=False).encode(), {key: found for key, found in tensors.items() if found}
+    return json.dumps(tree, allow_nan=False).encode(), {key: group for key, group in tensors.items() if group}
 
 
 def collect_tensors(state: Mapping[str, Any]) -> list[Tensor]:
-    """All of them."""
+    """Return all tensors in a nested state dict."""
     _, groups = flatten_state(state)
     return [tensor for tensors in groups.values() for tensor in tensors.values()]
 
 
 def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Any]:
-    """The inverse. Raises ValueError when the two do not fit together."""
+    """Rebuild the state from the output of `flatten_state`. Raises ValueError if the two do not match."""
     try:
         tree = json.loads(structure)
         return {key: _decode(node, tensors.get(key, {}), 0) for key, node in tree.items()}
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"structure and tensors do not fit together ({type(error).__name__}: {error})") from error
+        raise ValueError(f"the structure does not match the tensors ({type(error).__name__}: {error})") from error
 
 
-def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top: str) -> Any:
+def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top_key: str) -> Any:
     if isinstance(value, Tensor):
         name = ".".join(path)
-        while name in tensors or not name:  # "a.b" + "c" and "a" + "b.c" read alike
+        # Different paths, such as ("a.b", "c") and ("a", "b.c"), can have the same name.
+        while name in tensors or not name:
             name += "'"
         tensors[name] = value.detach()
         return {"tensor": name}
     if isinstance(value, TensorSlice):
-        return {"slice": [_encode(value.values, path, tensors, top), value.offsets, value.shape]}
+        return {"slice": [_encode(value.values, path, tensors, top_key), value.offsets, value.shape]}
     if value is None or isinstance(value, (bool, str)) or type(value) is int:
         return value
     if isinstance(value, float):
@@ -55,50 +67,51 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top: 
     if isinstance(value, Mapping):
         for key in value:
             if not isinstance(key, str) and type(key) is not int:
-                raise _unsayable(f"a key of type {type(key).__name__}", top, path)
-        kind = "counter" if isinstance(value, Counter) else "dict"  # schedules keep their milestones in one
-        return {kind: [[key, _encode(item, (*path, str(key)), tensors, top)] for key, item in value.items()]}
+                raise _make_unsupported_error(f"a key of type {type(key).__name__}", top_key, path)
+        kind = "counter" if isinstance(value, Counter) else "dict"  # MultiStepLR stores its milestones in a Counter.
+        return {kind: [[key, _encode(item, (*path, str(key)), tensors, top_key)] for key, item in value.items()]}
     if isinstance(value, (list, tuple)):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return {kind: [_encode(item, (*path, str(i)), tensors, top) for i, item in enumerate(value)]}
-    raise _unsayable(f"a {type(value).__module__}.{type(value).__qualname__}", top, path)
+        return {kind: [_encode(item, (*path, str(i)), tensors, top_key) for i, item in enumerate(value)]}
+    raise _make_unsupported_error(f"a {type(value).__module__}.{type(value).__qualname__}", top_key, path)
 
 
 def _decode(node: Any, tensors: Mapping[str, Tensor], depth: int) -> Any:
     if depth > MAX_DEPTH:
-        raise ValueError("structure nests too deep")
+        raise ValueError("the structure is nested too deeply")
     if not isinstance(node, dict):
         if isinstance(node, list):
-            raise ValueError("structure has a bare list")
+            raise ValueError("the structure contains an untagged list")
         return node
     ((kind, value),) = node.items()
     match kind:
         case "tensor":
             return tensors[value]
         case "slice":
-            part, offsets, shape = value
-            return TensorSlice(tensors[part["tensor"]], _numbers(offsets), _numbers(shape))
+            reference, offsets, shape = value
+            return TensorSlice(tensors[reference["tensor"]], _decode_bounds(offsets), _decode_bounds(shape))
         case "float":
             return float(value)
         case "dict" | "counter":
-            found = {key: _decode(item, tensors, depth + 1) for key, item in value}
-            return Counter(found) if kind == "counter" else found
+            items = {key: _decode(item, tensors, depth + 1) for key, item in value}
+            return Counter(items) if kind == "counter" else items
         case "list":
             return [_decode(item, tensors, depth + 1) for item in value]
         case "tuple":
             return tuple(_decode(item, tensors, depth + 1) for item in value)
         case _:
-            raise ValueError(f"structure has an unknown kind {str(kind)[:40]!r}")
+            raise ValueError(f"the structure contains an unknown tag {str(kind)[:40]!r}")
 
 
-def _numbers(values: Any) -> tuple[int, ...]:
+def _decode_bounds(values: Any) -> tuple[int, ...]:
     if not (isinstance(values, list) and all(type(value) is int and value >= 0 for value in values)):
-        raise ValueError("a slice has a place that is none")
+        raise ValueError("the bounds of a slice must be lists of non-negative integers")
     return tuple(values)
 
 
-def _unsayable(what: str, top: str, path: tuple[str, ...]) -> TaskError:
-    place = ".".join((top, *path))
+def _make_unsupported_error(what: str, top_key: str, path: tuple[str, ...]) -> TaskError:
+    location = ".".join((top_key, *path))
     return TaskError(
-        f"{place} cannot be saved: it is {what}; a checkpoint holds tensors, numbers, strings, lists and dicts, never pickles"
+        f"{location} cannot be saved: it is {what}. Checkpoints do not use pickle, so they support only tensors, "
+        "numbers, strings, lists and dicts."
     )

@@ -1,8 +1,8 @@
-"""The safetensors format: where each tensor lies in a file. Reading is left to the library.
+"""Computes the layout of safetensors files, writes them and parses them.
 
-Writing is ours because the library wants the whole file as Python bytes, which copies the state twice more and holds
-the interpreter's lock while training wants to run. We copy each tensor once, to its final place in a buffer that is
-laid out like the file, and hand that buffer to the kernel.
+The safetensors library is used only for reading. Its writer needs the whole file as Python bytes, which costs two extra
+copies of the state and holds the GIL. With the layout known in advance, `buffers` copies each tensor once, to its final
+position in a buffer that is then passed to the kernel.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.errors import TaskError
 
 ALIGNMENT = 8
-"""The format's: the data begins at a multiple of it, so that a file can be mapped."""
+"""The data section starts at a multiple of this, so that the file can be memory-mapped."""
 
 DTYPE_NAMES = {
     torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",
@@ -33,9 +33,9 @@ DTYPE_NAMES = {
 }  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class Slot:
-    """One tensor's place."""
+@dataclass(frozen=True, entries=True)
+class TensorEntry:
+    """The position of one tensor in the data section of a file."""
 
     name: str
     dtype: torch.dtype
@@ -44,40 +44,47 @@ class Slot:
     bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Layout:
-    """One file: its header, and what comes after it."""
+@dataclass(frozen=True, entries=True)
+class FileLayout:
+    """The header of a safetensors file and the positions of its tensors."""
 
     header: bytes
-    slots: tuple[Slot, ...]
+    entries: tuple[TensorEntry, ...]
     bytes: int
-    """Of the data, without the header."""
+    """The size of the data section."""
 
 
-def lay_out(tensors: Mapping[str, Tensor]) -> Layout:
-    """Wide dtypes first, then by name: every tensor is aligned, and equal state gives equal files."""
-    slots: list[Slot] = []
+def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
+    """Compute the file layout for a set of tensors.
+
+    Tensors are sorted by decreasing element size, then by name. This aligns every tensor and makes equal state produce
+    identical files.
+
+    Raises:
+        TaskError: A tensor is sparse or has a dtype that safetensors does not support.
+    """
+    entries: list[TensorEntry] = []
     end = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0])):
         if tensor.dtype not in DTYPE_NAMES or tensor.layout != torch.strided:
             raise TaskError(
-                f"tensor {name} cannot be saved: safetensors has no place for {tensor.dtype}, {tensor.layout}"
+                f"tensor {name} cannot be saved: safetensors does not support {tensor.dtype} with {tensor.layout}"
             )
         size = prod(tensor.shape) * tensor.element_size()
-        slots.append(Slot(name, tensor.dtype, tuple(tensor.shape), end, size))
+        entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
-    return Layout(_header(slots), tuple(slots), end)
+    return FileLayout(_encode_header(entries), tuple(entries), end)
 
 
 def save(tensors: Mapping[str, Tensor], path: Path) -> None:
-    """A file of these alone, written from where they are. It has its name once it is whole. Raises OSError."""
-    layout = lay_out(tensors)
-    bodies = (tensors[slot.name].detach().cpu().contiguous().view(-1) for slot in layout.slots if slot.bytes)
+    """Write tensors to a safetensors file atomically, without a staging buffer. Raises OSError."""
+    layout = compute_layout(tensors)
+    bodies = (tensors[entry.name].detach().cpu().contiguous().view(-1) for entry in layout.entries if entry.bytes)
     replace_file(path, layout.header, *(body.view(torch.uint8).numpy().data for body in bodies))
 
 
 def parse(data: bytes) -> dict[str, Tensor]:
-    """The tensors of a file. Raises ValueError for anything that is not one."""
+    """Return the tensors in the contents of a safetensors file. Raises ValueError if it is malformed."""
     try:
         tensors: dict[str, Tensor] = load(data)
     except (safetensors.SafetensorError, KeyError, TypeError, RuntimeError, OverflowError) as error:
@@ -85,11 +92,11 @@ def parse(data: bytes) -> dict[str, Tensor]:
     return tensors
 
 
-def _header(slots: list[Slot]) -> bytes:
-    entries = {
+def _encode_header(entries: list[TensorEntry]) -> bytes:
+    fields = {
         s.name: {"dtype": DTYPE_NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
-        for s in slots
+        for s in entries
     }
-    text = json.dumps(entries, separators=(",", ":")).encode()
+    text = json.dumps(fields, separators=(",", ":")).encode()
     text += b" " * (-len(text) % ALIGNMENT)
     return struct.pack("<Q", len(text)) + text

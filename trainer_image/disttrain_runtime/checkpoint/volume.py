@@ -1,4 +1,8 @@
-"""A job's directory on the volume: where checkpoints are, how they are read without trust, and how they go away."""
+"""The checkpoint directories of one job on its volume: creating, committing, listing, reading and deleting them.
+
+Only a directory named `step-NNNNNNNN` is a checkpoint. It gets that name by a rename when it is complete and loses it
+by a rename before it is deleted, so readers never see a partial one.
+"""
 
 from __future__ import annotations
 
@@ -13,57 +17,60 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from disttrain_contract.paths import CHECKPOINTS, step_dir_name
+from disttrain_contract.paths import CHECKPOINTS, MANIFEST, step_dir_name
 from disttrain_runtime.checkpoint.durable import sync_directory, write_file
-from disttrain_runtime.checkpoint.manifest import RejectedError, UnreadableError
+from disttrain_runtime.checkpoint.manifest import MAX_BYTES, Manifest, RejectedError, UnreadableError, decode
 
 WRITING, REMOVING = ".writing-", ".removing-"
-"""Prefixes of folders that are no checkpoints, yet or any more."""
+"""Name prefixes of drafts and of directories that are being deleted."""
 REPLACING = ".replacing-"
-"""Prefix of one that makes room for a newer one of its step, and is the checkpoint until that has its name."""
-_DAMAGE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR)
-"""Nothing is there, or something else is. Any other error is one of the storage."""
-_STEP = re.compile(r"step-(\d{8,18})")
+"""Name prefix of a checkpoint that is being replaced by a newer one of the same step."""
+_DAMAGE_ERRNOS = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR)
+"""These errors mean that a path is missing or has the wrong type. Any other error is a storage failure."""
+_STEP_PATTERN = re.compile(r"step-(\d{8,18})")
 
 
 class Volume:
-    """The checkpoints of one job."""
+    """The checkpoint directory of one job. Methods raise OSError unless noted otherwise."""
 
     def __init__(self, job_dir: Path) -> None:
         self.job_dir, self.checkpoints = job_dir, job_dir / CHECKPOINTS
 
     def create(self) -> None:
-        """Make the directories. Raises OSError."""
+        """Create the directory and its parents."""
         self.checkpoints.mkdir(parents=True, exist_ok=True)
 
     def path(self, step: int) -> Path:
-        """Where the checkpoint of a step is, or would be."""
+        """Return the path of a step's checkpoint, which need not exist."""
         return self.checkpoints / step_dir_name(step)
 
     def create_draft(self, step: int) -> Path:
-        """A new folder to write a checkpoint in."""
+        """Create an empty draft directory with a unique name."""
         path = self.checkpoints / f"{WRITING}{step:08d}-{uuid.uuid4().hex[:8]}"
         path.mkdir()
         return path
 
     def open_sharded_draft(self, name: str) -> Path:
-        """The folder of that name, in which several ranks write one."""
+        """Return the draft directory that all ranks share for a sharded save, creating it if necessary."""
         path = self.checkpoints / f"{WRITING}{name}"
         path.mkdir(exist_ok=True)
         return path
 
     def list_drafts(self) -> list[Path]:
-        """Folders that are written, or were when somebody died."""
+        """Return all draft directories, including those of writers that have died."""
         return sorted(self.checkpoints.glob(f"{WRITING}*"))
 
     def steps(self) -> tuple[int, ...]:
-        """Steps that have a folder of that name, newest first. Nothing is said about what is in it."""
-        found = (_STEP.fullmatch(path.name) for path in self.checkpoints.iterdir())
-        steps = (int(match[1]) for match in found if match and match[0] == step_dir_name(int(match[1])))
+        """Return the steps that have a directory, newest first. Their contents are not checked."""
+        matches = (_STEP_PATTERN.fullmatch(path.name) for path in self.checkpoints.iterdir())
+        steps = (int(match[1]) for match in matches if match and match[0] == step_dir_name(int(match[1])))
         return tuple(sorted(steps, reverse=True))
 
     def commit(self, draft: Path, step: int) -> None:
-        """The commit: one rename, made durable. What stood there before, which may be good, goes when the new one is there."""
+        """Rename a draft to its final name and make the rename durable. The caller must hold the fence's lock.
+
+        An existing checkpoint of the same step may be valid, so it is deleted only after the new one is in place.
+        """
         target = self.path(step)
         old = target.rename(target.with_name(f"{REPLACING}{step:08d}")) if os.path.lexists(target) else None
         try:
@@ -71,26 +78,31 @@ class Volume:
             sync_directory(self.checkpoints)
         except OSError:
             with suppress(OSError):
-                self.discard(target)  # perhaps not on the disk: counts as lost
+                self.discard(target)  # The rename may not be durable, so it counts as failed.
             self.recover_replaced()
             raise
         if old is not None:
             self.try_discard(old)
 
     def check_rename_support(self) -> None:
-        """A commit is the rename of a folder, which mounts of buckets may refuse: better known now than at the end. Raises OSError."""
+        """Raise OSError if directories cannot be renamed, as in many mounted buckets. Every commit would fail there."""
         probe = self.create_draft(0)
-        write_file(probe / "probe", [b"\n"])  # an empty folder they do rename
+        write_file(probe / "probe", [b"\n"])  # Some bucket mounts can rename only empty directories.
         try:
-            self.try_discard(self.set_aside(probe))
+            self.try_discard(self.move_to_trash(probe))
         except OSError as error:
             shutil.rmtree(probe, ignore_errors=True)
-            advice = "folders cannot be renamed there, as in many mounted buckets; a bucket belongs into spec.checkpoint.remote"
+            advice = (
+                "directories cannot be renamed there, as in many mounted buckets; "
+                "use spec.checkpoint.remote to store checkpoints in a bucket"
+            )
             raise OSError(error.errno, f"{error.strerror}: {advice}") from error
 
     def recover_replaced(self) -> None:
-        """Finish what a commit over another checkpoint of its step left undone: the old one has its name again, if no new one has.
-        Only for the holder of the fence."""
+        """Clean up after a commit that was interrupted while it replaced a checkpoint of the same step.
+
+        The old checkpoint gets its name back unless the new one is in place. Only the fence holder may call this.
+        """
         for old in list(self.checkpoints.glob(f"{REPLACING}*")):
             target = self.path(int(old.name.removeprefix(REPLACING)))
             if os.path.lexists(target):
@@ -98,14 +110,14 @@ class Volume:
             else:
                 old.rename(target)
 
-    def set_aside(self, path: Path) -> Path:
-        """Take a folder its name, and give the new one: it is no checkpoint any more."""
+    def move_to_trash(self, path: Path) -> Path:
+        """Rename a directory so that it no longer counts as a checkpoint, and return its new path."""
         return path.rename(path.with_name(f"{REMOVING}{uuid.uuid4().hex[:8]}"))
 
     def discard(self, path: Path) -> None:
-        """Remove a folder: first its name, so that a half-removed one is never taken for a checkpoint."""
+        """Delete a directory. It is renamed first, so that a partly deleted one is never taken for a checkpoint."""
         try:
-            trash = path if path.name.startswith(REMOVING) else self.set_aside(path)
+            trash = path if path.name.startswith(REMOVING) else self.move_to_trash(path)
             if stat.S_ISDIR(os.lstat(trash).st_mode):
                 shutil.rmtree(trash)
             else:
@@ -115,26 +127,30 @@ class Volume:
                 raise
 
     def try_discard(self, path: Path) -> None:
-        """Remove it if possible. What stays is not taken for a checkpoint; the next owner tries again."""
+        """Delete a directory and ignore errors. The next fence holder removes any leftovers."""
         with suppress(OSError):
             self.discard(path)
 
-    def sweep(self, spare: Path | None = None) -> None:
-        """Remove what earlier incarnations left half-done, but for this draft. Only for the holder of the fence."""
+    def sweep(self, exclude: Path | None = None) -> None:
+        """Delete leftover drafts and trash, except for `exclude`. Only the fence holder may call this."""
         self.recover_replaced()
         for path in list(self.checkpoints.iterdir()):
-            if path.name.startswith((WRITING, REMOVING)) and path != spare:
+            if path.name.startswith((WRITING, REMOVING)) and path != exclude:
                 self.try_discard(path)
 
 
 class CheckpointReader:
-    """One checkpoint, opened for reading. No link is followed, so nothing outside of it can be reached."""
+    """Reads the files of one untrusted checkpoint directory. Use it as a context manager.
+
+    Symbolic links are never followed, so nothing outside the directory can be reached. Failures raise RejectedError, or
+    its subclass UnreadableError if the storage is at fault.
+    """
 
     def __init__(self, path: Path) -> None:
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as error:
-            raise _kind(error)(f"its folder cannot be opened ({error.strerror})") from error
+            raise _choose_error_type(error)(f"its directory cannot be opened ({error.strerror})") from error
 
     def __enter__(self) -> CheckpointReader:
         return self
@@ -143,8 +159,8 @@ class CheckpointReader:
         os.close(self._fd)
 
     @contextmanager
-    def opened(self, names: Iterable[str]) -> Iterator[list[BinaryIO]]:
-        """Several files at once. They can be read to their end even when the folder is deleted meanwhile."""
+    def open_files(self, names: Iterable[str]) -> Iterator[list[BinaryIO]]:
+        """Open several files at once. They stay readable even if the directory is deleted."""
         with ExitStack() as stack:
             yield [stack.enter_context(self._open(name)) for name in names]
 
@@ -154,25 +170,28 @@ class CheckpointReader:
         except FileNotFoundError as error:
             raise RejectedError(f"{name} is missing") from error
         except OSError as error:
-            raise _kind(error)(f"{name} cannot be opened ({error.strerror}); only plain files are read") from error
+            raise _choose_error_type(error)(f"{name} cannot be opened ({error.strerror}); only regular files are read") from error
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             os.close(fd)
-            raise RejectedError(f"{name} is not a plain file")
+            raise RejectedError(f"{name} is not a regular file")
         return os.fdopen(fd, "rb")
 
+    def read_manifest(self) -> tuple[Manifest, str]:
+        """Return the validated manifest and its digest."""
+        return decode(self.read(MANIFEST, at_most=MAX_BYTES))
     def read(self, name: str, *, size: int | None = None, at_most: int | None = None) -> bytes:
-        """A regular file's whole contents; `size` is what it must have."""
+        """Return a file's contents, after checking that it has exactly `size` or at most `at_most` bytes."""
         with self._open(name) as file:
             status = os.fstat(file.fileno())
             if size is not None and status.st_size != size:
                 raise RejectedError(f"{name} has {status.st_size} bytes instead of {size}")
             if at_most is not None and status.st_size > at_most:
-                raise RejectedError(f"{name} has {status.st_size} bytes; ours have at most {at_most}")
+                raise RejectedError(f"{name} has {status.st_size} bytes; the limit is {at_most}")
             try:
                 return file.read(status.st_size)
             except (OSError, MemoryError, OverflowError) as error:
                 raise UnreadableError(f"{name} cannot be read ({type(error).__name__}: {error})") from error
 
 
-def _kind(error: OSError) -> type[RejectedError]:
-    return RejectedError if error.errno in _DAMAGE else UnreadableError
+def _choose_error_type(error: OSError) -> type[RejectedError]:
+    return RejectedError if error.errno in _DAMAGE_ERRNOS else UnreadableError

@@ -1,10 +1,14 @@
-"""From a snapshot to a committed checkpoint. Runs beside training; knows nothing of it but the snapshot."""
+"""Writes a snapshot to the volume, commits it under the fence and applies retention. Does not import torch.
+
+A commit writes and fsyncs the files and the manifest in a draft directory, and then renames that directory while
+holding the fence's lock. This normally runs in the writer process (`writer_main`).
+"""
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
-import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,12 +27,14 @@ from disttrain_runtime.checkpoint.manifest import (
     UnreadableError,
     encode,
 )
-from disttrain_runtime.checkpoint.read_back import ReadBack, was_read
-from disttrain_runtime.checkpoint.retention import to_delete
-from disttrain_runtime.checkpoint.sharded import PartError, collect, forget, parts_of, vouch, write_part
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, is_verified
+from disttrain_runtime.checkpoint.retention import select_expired
+from disttrain_runtime.checkpoint.sharded import ShardError, merge_receipts, delete_receipts, count_shards, write_receipt, write_shard_files
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError
+
+logger = logging.getLogger(__name__)
 
 REASONS = {
     errno.ENOSPC: "DiskFull",
@@ -37,12 +43,12 @@ REASONS = {
     errno.EACCES: "ReadOnly",
     errno.EPERM: "ReadOnly",
 }
-"""What a person must look after; everything else is `IOError`."""
+"""Reasons for errors that a user can fix. All others are reported as `IOError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommittedCheckpoint:
-    """A checkpoint that is on the disk."""
+    """The location, manifest digest and total size of a committed checkpoint."""
 
     step: int
     digest: str
@@ -53,66 +59,72 @@ class CommittedCheckpoint:
 def write_checkpoint(
     volume: Volume, fence: Fence, snapshot: Snapshot, metadata: CheckpointMetadata
 ) -> CommittedCheckpoint:
-    """Write, flush, and commit under the fence. On an error nothing is left behind, and nothing was committed.
+    """Write and commit an unsharded checkpoint. On failure, the draft is removed.
 
-    Raises OSError (a full, read-only or broken disk) or FencedError (a newer incarnation owns the job).
+    Raises:
+        OSError: The volume is full, read-only or failing.
+        FencedError: A newer incarnation has claimed the directory.
     """
     draft = volume.create_draft(metadata.step)
-    with _whole_or_nothing(volume, draft):
+    with _discard_on_error(volume, draft):
         entries = [FileEntry(name, *write_file(draft / name, file.parts)) for name, file in snapshot.files.items()]
-        return _commit(volume, fence, draft, _manifest(metadata, fence, entries))
+        return _commit(volume, fence, draft, _build_manifest(metadata, fence, entries))
 
 
-def write_shard(draft: Path, part: int, snapshot: Snapshot, metadata: CheckpointMetadata, fence: Fence) -> int:
-    """One rank's part of a checkpoint to which others write, too. Gives its bytes. Raises OSError."""
-    entries = write_part(draft, part, snapshot)
-    vouch(draft, part, _manifest(metadata, fence, entries))
+def write_shard(draft: Path, shard: int, snapshot: Snapshot, metadata: CheckpointMetadata, fence: Fence) -> int:
+    """Write one shard and its receipt, and return the shard's size in bytes. Raises OSError."""
+    entries = write_shard_files(draft, shard, snapshot)
+    write_receipt(draft, shard, _build_manifest(metadata, fence, entries))
     return sum(entry.bytes for entry in entries)
 
 
 def commit_sharded(volume: Volume, fence: Fence, draft: Path) -> CommittedCheckpoint:
-    """Commit what several ranks have written, as `write` does. Raises PartError when it is not all there."""
+    """Commit a sharded draft. Raises ShardError if a shard is missing, and otherwise fails like `write_checkpoint`."""
     try:
-        return _commit(volume, fence, draft, collect(draft))
+        return _commit(volume, fence, draft, merge_receipts(draft))
     except Exception:
-        _drop(volume, fence, draft)
+        _discard_sharded_draft(volume, fence, draft)
         raise
 
 
 def commit_orphaned_drafts(volume: Volume, fence: Fence) -> list[CommittedCheckpoint]:
-    """Before the newest checkpoint is looked for: commit those of which all parts were written, and nobody was left to do it.
+    """Commit sharded drafts that were written completely but never committed. Call this before a restore.
 
-    Only what this job wrote, and nothing older than what is there. Raises OSError when there is no other, and leaves the parts, FencedError.
+    Only drafts of this job that are newer than every checkpoint are committed. Other sharded drafts are deleted.
+
+    Raises:
+        OSError: A draft cannot be committed and there is no other checkpoint. The draft is left in place.
+        FencedError: A newer incarnation has claimed the directory.
     """
-    done = []
+    committed = []
     for draft in volume.list_drafts():
-        if parts_of(draft) is None:
+        if count_shards(draft) is None:
             continue
         try:
-            manifest = collect(draft)
+            manifest = merge_receipts(draft)
             if manifest.job_uid == fence.holder.job_uid and manifest.step > max(volume.steps(), default=-1):
-                done.append(_commit(volume, fence, draft, manifest))
+                committed.append(_commit(volume, fence, draft, manifest))
                 continue
-        except PartError:
+        except ShardError:
             pass
         except OSError:
             if not volume.steps():
                 raise
-            continue  # training goes on from an older one; until a new one is committed, it stays for whoever can read it
-        _drop(volume, fence, draft)
-    return done
+            continue  # Training resumes from an older checkpoint. The draft stays until the next commit.
+        _discard_sharded_draft(volume, fence, draft)
+    return committed
 
 
-def _drop(volume: Volume, fence: Fence, draft: Path) -> None:
-    """Remove what several ranks have written, unless this one was overtaken: the new owner may be committing it."""
+def _discard_sharded_draft(volume: Volume, fence: Fence, draft: Path) -> None:
+    """Delete a sharded draft, unless the fence was lost: the new holder may be committing it."""
     with suppress(OSError, FencedError):
-        with fence.locked(claims=False):  # the room for an heir's claim may be what this takes
-            trash = volume.set_aside(draft)
+        with fence.locked(write_claim=False):  # A lazy claim may need the space that this frees.
+            trash = volume.move_to_trash(draft)
         volume.try_discard(trash)
 
 
 @contextmanager
-def _whole_or_nothing(volume: Volume, draft: Path) -> Iterator[None]:
+def _discard_on_error(volume: Volume, draft: Path) -> Iterator[None]:
     try:
         yield
     except Exception:
@@ -120,58 +132,60 @@ def _whole_or_nothing(volume: Volume, draft: Path) -> Iterator[None]:
         raise
 
 
-def make_checkpoint_event(found: CommittedCheckpoint, incarnation: int, began: float) -> Checkpoint:
-    """What the job hears of it. `began`: by the monotonic clock."""
+def make_checkpoint_event(committed: CommittedCheckpoint, incarnation: int, began: float) -> Checkpoint:
+    """Return the event that reports a commit. `began` is the start of the save on the monotonic clock."""
     return Checkpoint(
-        step=found.step,
-        digest=found.digest,
-        path=str(found.path),
+        step=committed.step,
+        digest=committed.digest,
+        path=str(committed.path),
         incarnation=incarnation,
         time=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        bytes=found.bytes,
+        bytes=committed.bytes,
         seconds=round(time.monotonic() - began, 3),
     )
 
 
 def _commit(volume: Volume, fence: Fence, draft: Path, manifest: Manifest) -> CommittedCheckpoint:
     data, digest = encode(manifest)
-    (draft / MANIFEST).unlink(missing_ok=True)  # of a commit that failed
+    (draft / MANIFEST).unlink(missing_ok=True)  # A failed commit may have left one.
     write_file(draft / MANIFEST, [data])
     sync_directory(draft)
     with fence.locked():
         volume.commit(draft, manifest.step)
     with suppress(OSError):
-        forget(volume.path(manifest.step))  # until here somebody else could have finished this
+        delete_receipts(volume.path(manifest.step))  # Until now, another rank could have needed them to commit.
     return CommittedCheckpoint(
         manifest.step, digest, volume.path(manifest.step), sum(e.bytes for e in manifest.files) + len(data)
     )
 
 
-def retire(
+def apply_retention(
     volume: Volume,
     fence: Fence,
     latest: int,
     rejected: Collection[int],
     keep: int,
     best: Sequence[int] = (),
-    reader: ReadBack | None = None,
+    verifier: ReadBackVerifier | None = None,
 ) -> None:
-    """Delete what retention no longer wants. No error of the disk ends it: the commit before it counts.
+    """Delete the checkpoints that the retention policy no longer keeps (see `retention.select_expired`).
 
-    Under the fence the names go, and only there: who was overtaken since its commit does not know what the next
-    incarnation goes on from. The contents go afterwards, and hold up no claim.
+    Storage errors are ignored, because the preceding commit has already succeeded. Directories are renamed under the
+    fence's lock, since a fenced writer cannot know which checkpoint the next incarnation resumed from. Their contents
+    are deleted afterwards, so that a claim does not wait for that.
 
-    Raises RejectedError when `latest` had to be read and is not what was written. Then it goes, with what was known to be damaged, and leaves
-    its room to the next.
+    Raises:
+        RejectedError: `latest` was read back and is damaged. It is then deleted instead of the valid older ones,
+            together with those already known to be damaged.
     """
     trash: list[Path] = []
     try:
         with suppress(OSError, FencedError):
-            goes, damage = _passed(volume, latest, rejected, keep, best, reader or ReadBack())
+            expired, damage = _plan_deletions(volume, latest, rejected, keep, best, verifier or ReadBackVerifier())
             with fence.locked():
-                for step in goes:
+                for step in expired:
                     with suppress(OSError):
-                        trash.append(volume.set_aside(volume.path(step)))
+                        trash.append(volume.move_to_trash(volume.path(step)))
             if damage is not None:
                 raise damage
     finally:
@@ -179,58 +193,67 @@ def retire(
             volume.try_discard(path)
 
 
-def _passed(
-    volume: Volume, latest: int, rejected: Collection[int], keep: int, best: Sequence[int], reader: ReadBack
+def _plan_deletions(
+    volume: Volume, latest: int, rejected: Collection[int], keep: int, best: Sequence[int], verifier: ReadBackVerifier
 ) -> tuple[tuple[int, ...], RejectedError | None]:
-    """What may go now, and what is wrong with `latest` if that was read."""
+    """Return the steps to delete and the error of `latest`, which is verified before the last verified step goes."""
     steps = volume.steps()
-    goes = to_delete(steps, latest, rejected, keep, best)
-    read = {s for s in steps if s <= latest and s not in rejected and was_read(volume.path(s))}
-    if not goes or not read <= set(goes):
-        return goes, None
+    expired = select_expired(steps, latest, rejected, keep, best)
+    verified = {s for s in steps if s <= latest and s not in rejected and is_verified(volume.path(s))}
+    if not expired or not verified <= set(expired):
+        return expired, None
     try:
-        if reader.passes(volume.path(latest), latest):
-            return goes, None
-    except UnreadableError as error:  # it may be whole, and may be not: nothing goes now
-        print(
-            f"step {latest}: its checkpoint could not be read back, so no other is deleted: {error}",
-            file=sys.stderr,
-            flush=True,
-        )
+        if verifier.try_verify(volume.path(latest), latest):
+            return expired, None
+    except UnreadableError as error:
+        logger.warning("The checkpoint of step %d could not be read back, so no other is deleted: %s", latest, error)
         return (), None
     except RejectedError as error:
-        return (*(s for s in goes if s in rejected), latest), error
-    return to_delete(steps, latest, rejected, keep, best, read), None
+        return (*(s for s in expired if s in rejected), latest), error
+    return select_expired(steps, latest, rejected, keep, best, verified), None
 
 
-_LACKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
+_UNSUPPORTED_ERRNOS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 
 
 def classify_os_error(error: OSError) -> str:
-    """The CamelCase reason of a checkpoint problem."""
+    """Return the `CheckpointProblem` reason for an error of the volume."""
     return REASONS.get(error.errno or 0, "IOError")
 
 
 def describe_os_error(error: OSError, volume: Volume) -> str:
-    """What is wrong with the volume, and how to mend it."""
-    place = volume.job_dir
+    """Return a message that explains an error of the volume and how to fix it."""
+    directory = volume.job_dir
     match classify_os_error(error):
         case "DiskFull" if error.errno == errno.EDQUOT:
-            return f"the quota of the checkpoint volume is used up (at {place}): ask for a larger one or lower checkpoint.keep"
-        case "DiskFull":
-            return f"the checkpoint volume is full ({_free(place)} free at {place}): enlarge the claim or lower checkpoint.keep"
-        case "ReadOnly":
-            return f"the checkpoint volume is read-only at {place} ({error.strerror}): check the claim's access mode and fsGroup"
-        case _ if error.errno in _LACKS:
             return (
-                f"the checkpoint volume at {place} lacks file locks or renames ({error.strerror}): mount it with locks that hold between nodes "
-                "(Lustre: flock; NFS: not nolock), or use another StorageClass; a bucket belongs into spec.checkpoint.remote"
+                f"the quota of the checkpoint volume is used up (at {directory}): "
+                "request a larger quota or lower checkpoint.keep"
+            )
+        case "DiskFull":
+            return (
+                f"the checkpoint volume is full ({_format_free_space(directory)} free at {directory}): "
+                "enlarge the claim or lower checkpoint.keep"
+            )
+        case "ReadOnly":
+            return (
+                f"the checkpoint volume is read-only at {directory} ({error.strerror}): "
+                "check the claim's access mode and fsGroup"
+            )
+        case _ if error.errno in _UNSUPPORTED_ERRNOS:
+            return (
+                f"the checkpoint volume at {directory} lacks file locks or renames ({error.strerror}): "
+                "mount it with locks that work across nodes (Lustre: flock; NFS: not nolock) or use another "
+                "StorageClass; for a bucket, use spec.checkpoint.remote"
             )
         case _:
-            return f"the checkpoint volume at {place} failed ({error.strerror or error}): check the storage behind the claim"
+            return (
+                f"the checkpoint volume at {directory} failed ({error.strerror or error}): "
+                "check the storage behind the claim"
+            )
 
 
-def _manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[FileEntry]) -> Manifest:
+def _build_manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[FileEntry]) -> Manifest:
     return Manifest(
         job=metadata.job,
         job_uid=fence.holder.job_uid,
@@ -245,9 +268,9 @@ def _manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[FileEntr
     )
 
 
-def _free(place: Path) -> str:
+def _format_free_space(directory: Path) -> str:
     try:
-        status = os.statvfs(next(p for p in (place, *place.parents) if p.exists()))
+        status = os.statvfs(next(p for p in (directory, *directory.parents) if p.exists()))
     except OSError:
         return "unknown space"
     if status.f_files and not status.f_favail:

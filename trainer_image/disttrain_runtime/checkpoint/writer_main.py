@@ -1,8 +1,8 @@
-"""The writer process: takes snapshots out of shared memory to the disk, beside training instead of in its way.
+"""The entry point of the writer process, which writes snapshots from shared memory to the volume.
 
-A process of its own has its own interpreter lock, and hashing, writing and flushing never hold up a step. It knows no
-torch: it starts in a tenth of a second and costs twenty megabytes. It keeps nothing between two requests, so when it dies
-the next one takes over; the rank's end of the line is `writer_process`.
+As a separate process, it can hash, write and fsync without competing with training for the GIL. It does not import
+torch, so it starts in about 0.1 s and uses about 20 MB. Each request is self-contained, so a writer that dies can
+simply be replaced. The rank's end of the connection is `writer_process`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RankEvent, encode_rank_message
 from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, file_lock
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.read_back import ReadBack
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
-from disttrain_runtime.checkpoint.sharded import PartError, refuse
+from disttrain_runtime.checkpoint.sharded import ShardError, write_failure_receipt
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import (
     CommittedCheckpoint,
@@ -26,7 +26,7 @@ from disttrain_runtime.checkpoint.writer import (
     commit_sharded,
     describe_os_error,
     make_checkpoint_event,
-    retire,
+    apply_retention,
     write_checkpoint,
     write_shard,
 )
@@ -34,68 +34,81 @@ from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system import process
 
 NICENESS = 10
-"""Where cores are few, a step of training goes before a checkpoint. A rank that waits for one leaves its core free."""
+"""Training takes priority when cores are scarce. A rank that waits for a save leaves its own core free."""
 FENCED = "Fenced"
-"""The reason of the one problem that ends the run."""
-HURRY = signal.SIGURG
-"""The rank waits, and what is only being read again can wait. By default this signal does nothing, so it may come too early; then it is blocked,
-and only looked for: no call to a file system is ever interrupted."""
+"""The reason of the only `CheckpointProblem` that ends the run."""
+EXPEDITE_SIGNAL = signal.SIGURG
+"""Asks the writer to skip optional verification.
+
+SIGURG is ignored by default, so it is harmless during startup. Afterwards it is blocked and polled, so it never
+interrupts a file system call.
+"""
 
 
-def main(fd: int, rank: int) -> None:
-    """Serve one rank until it ends, however it ends."""
-    process.kill_on_parent_exit(rank)
+def main(fd: int, rank_pid: int) -> None:
+    """Serve save requests on the socket `fd` until the rank closes it or exits."""
+    process.kill_on_parent_exit(rank_pid)
     process.set_command_line(["disttrain-checkpoint-writer"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # meant for the rank, which will want a last checkpoint
+        # These are meant for the rank, which needs the writer for its last checkpoint.
+        signal.signal(number, signal.SIG_IGN)
     os.nice(NICENESS)
-    signal.pthread_sigmask(signal.SIG_BLOCK, [HURRY])
-    reader = ReadBack(hurried=lambda: HURRY in signal.sigpending())
-    line = socket.socket(fileno=fd)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [EXPEDITE_SIGNAL])
+    verifier = ReadBackVerifier(is_urgent=lambda: EXPEDITE_SIGNAL in signal.sigpending())
+    connection = socket.socket(fileno=fd)
     swept = False
-    while (request := receive(line)) is not None:
-        with _writing(request):
-            event = attempt(request, sweep=not swept, reader=reader)
+    while (request := receive(connection)) is not None:
+        with _hold_writer_lock(request):
+            event = attempt(request, sweep=not swept, verifier=verifier)
         swept = swept or isinstance(event, Checkpoint)
         kind = RankEvent.CHECKPOINT if isinstance(event, Checkpoint) else RankEvent.CHECKPOINT_PROBLEM
         for file in request.snapshot.files.values():
             if file.body is not None:
                 file.body.close()
-        signal.sigtimedwait([HURRY], 0)  # it was about this one
-        line.sendall(encode_rank_message(kind, event))
+        signal.sigtimedwait([EXPEDITE_SIGNAL], 0)  # Clear a pending signal, which applied to this request.
+        connection.sendall(encode_rank_message(kind, event))
 
 
 @contextmanager
-def _writing(request: SaveRequest) -> Iterator[None]:
-    """Heirs wait for a while: what this one saves they need not. It waits for none of them."""
-    with ExitStack() as held:
+def _hold_writer_lock(request: SaveRequest) -> Iterator[None]:
+    """Hold the writer lock if it is free, so that emergency checkpoints wait instead of saving the same state."""
+    with ExitStack() as stack:
         with suppress(OSError):
-            held.enter_context(file_lock(request.job_dir / WRITER_LOCK, wait=False))
+            stack.enter_context(file_lock(request.job_dir / WRITER_LOCK, wait=False))
         yield
 
 
-def attempt(request: SaveRequest, *, sweep: bool, reader: ReadBack | None = None) -> Checkpoint | CheckpointProblem:
-    """Do what was asked, and say how it went. `sweep`: and clean up before."""
-    reader = reader or ReadBack()
-    event = _attempt(request, sweep, reader)
-    commits = request.sharded is None or request.sharded.part is None
+def attempt(request: SaveRequest, *, sweep: bool, verifier: ReadBackVerifier | None = None) -> Checkpoint | CheckpointProblem:
+    """Execute a save request and return its result. Failures are returned, not raised.
+
+    Args:
+        request: The save to perform.
+        sweep: Whether to delete leftover drafts first.
+        verifier: Carries the rate limit for verification from one request to the next.
+    """
+    verifier = verifier or ReadBackVerifier()
+    event = _execute(request, sweep, verifier)
+    commits = request.sharded is None or request.sharded.shard is None
     if commits and isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
-        _make_room(request, reader)
+        _free_space(request, verifier)
     return event
 
 
-def _attempt(request: SaveRequest, sweep: bool, reader: ReadBack) -> Checkpoint | CheckpointProblem:
+def _execute(request: SaveRequest, sweep: bool, verifier: ReadBackVerifier) -> Checkpoint | CheckpointProblem:
     volume, fence, step = Volume(request.job_dir), request.fence, request.metadata.step
     try:
-        if request.sharded is not None and request.sharded.part is not None:
-            return _save_part(request, volume, request.sharded.name, request.sharded.part)
+        if request.sharded is not None and request.sharded.shard is not None:
+            return _save_shard(request, volume, request.sharded.name, request.sharded.shard)
         if sweep:
             _sweep(volume, fence, request)
-        return _save(request, volume, fence, reader)
+        return _save(request, volume, fence, verifier)
     except RejectedError as error:
-        message = f"it was written, but reads differently: {error}; the one before it stays: check the storage behind the claim"
+        message = (
+            f"the checkpoint read back differently than it was written ({error}), so the previous one is kept: "
+            "check the storage behind the claim"
+        )
         return CheckpointProblem(step=step, reason="NotVerified", message=message)
-    except PartError as error:
+    except ShardError as error:
         return CheckpointProblem(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
         return CheckpointProblem(step=step, reason=FENCED, message=str(error))
@@ -103,39 +116,42 @@ def _attempt(request: SaveRequest, sweep: bool, reader: ReadBack) -> Checkpoint 
         return CheckpointProblem(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))
 
 
-def _make_room(request: SaveRequest, reader: ReadBack) -> None:
-    """Checkpoints that were spared while nobody knew which was the best may take the room of the very commit that would remove them."""
+def _free_space(request: SaveRequest, verifier: ReadBackVerifier) -> None:
+    """Apply retention after a save failed on a full volume.
+
+    Extra checkpoints are kept while the best step is unknown, and they may block the commit that would delete them.
+    """
     volume = Volume(request.job_dir)
     with suppress(OSError, RejectedError):
-        good = [s for s in volume.steps() if s < request.metadata.step and s not in request.rejected]
-        if good:
-            retire(volume, request.fence, good[0], request.rejected, request.keep, request.best, reader)
+        valid_steps = [s for s in volume.steps() if s < request.metadata.step and s not in request.rejected]
+        if valid_steps:
+            apply_retention(volume, request.fence, valid_steps[0], request.rejected, request.keep, request.best, verifier)
 
 
 def _sweep(volume: Volume, fence: Fence, request: SaveRequest) -> None:
-    """What dead writers left half-done goes before the first save, under the fence: a newer owner's draft is not ours."""
-    with fence.locked(claims=False):  # the room for an heir's claim may be what these take
-        volume.sweep(spare=volume.open_sharded_draft(request.sharded.name) if request.sharded is not None else None)
+    """Delete the leftovers of earlier writers, under the fence so that a newer holder's draft is never deleted."""
+    with fence.locked(write_claim=False):  # A lazy claim may need the space that this frees.
+        volume.sweep(exclude=volume.open_sharded_draft(request.sharded.name) if request.sharded is not None else None)
 
 
-def _save_part(request: SaveRequest, volume: Volume, name: str, part: int) -> Checkpoint:
-    """Only this rank's own; whoever commits hears how it went from the note."""
+def _save_shard(request: SaveRequest, volume: Volume, name: str, shard: int) -> Checkpoint:
+    """Write this rank's shard. Its receipt tells the committing rank whether that succeeded."""
     draft = volume.open_sharded_draft(name)
     try:
-        size = write_shard(draft, part, request.snapshot, request.metadata, request.fence)
+        size = write_shard(draft, shard, request.snapshot, request.metadata, request.fence)
     except OSError as error:
-        refuse(draft, part, classify_os_error(error), describe_os_error(error, volume))
+        write_failure_receipt(draft, shard, classify_os_error(error), describe_os_error(error, volume))
         raise
     return make_checkpoint_event(
         CommittedCheckpoint(request.metadata.step, "", draft, size), request.holder.incarnation, request.began
     )
 
 
-def _save(request: SaveRequest, volume: Volume, fence: Fence, reader: ReadBack) -> Checkpoint:
+def _save(request: SaveRequest, volume: Volume, fence: Fence, verifier: ReadBackVerifier) -> Checkpoint:
     if request.sharded is not None:
         committed = commit_sharded(volume, fence, volume.open_sharded_draft(request.sharded.name))
     else:
         committed = write_checkpoint(volume, fence, request.snapshot, request.metadata)
     event = make_checkpoint_event(committed, request.holder.incarnation, request.began)
-    retire(volume, fence, committed.step, request.rejected, request.keep, request.best, reader)
+    apply_retention(volume, fence, committed.step, request.rejected, request.keep, request.best, verifier)
     return event

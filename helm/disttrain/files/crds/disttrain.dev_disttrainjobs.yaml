@@ -69,25 +69,23 @@ spec:
           metadata:
             type: object
           spec:
-            description: What to train, on how many workers, and what to do when something fails.
+            description: The program to train, its workers, and how the job responds to failures.
             required:
             - image
             type: object
             x-kubernetes-validations:
-            - message: 'strategy.privacy needs an entrypoint, whose samples the runtime draws, and spec.checkpoint: without
-                a volume a restart would forget what was spent'
+            - message: strategy.privacy needs spec.entrypoint, because the runtime must draw the samples, and spec.checkpoint,
+                because the spent privacy budget must survive restarts. Set both fields.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || (has(self.entrypoint) && has(self.checkpoint))'
-            - message: 'spec.checkpoint.remote and strategy.privacy exclude each other: a copy of a checkpoint is of use only
-                with privacy.json, and that holds the secret behind all noise, so it never leaves the volume; leave remote
-                out'
+            - message: spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires privacy.json, which
+                holds the secret noise seed and never leaves the volume. Remove spec.checkpoint.remote.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)'
-            - message: 'strategy.privacy.unit worker counts what each worker has told about its part of the data, and with
-                another number of workers the parts would be others: leave elastic out'
+            - message: strategy.privacy.unit worker accounts for each worker's share of the data, and resizing the job would
+                change the shares. Remove spec.elastic.
               rule: '!(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit) && self.strategy.privacy.unit
                 == ''worker'') || !has(self.elastic)'
-            - message: "strategy.privacy.unit worker hides what one replica of the model has trained on, and a worker may\
-                \ not hold several: set processesPerWorker to 1, or to tensor \xD7 pipeline.stages at most (auto is one for\
-                \ each GPU)"
+            - message: "strategy.privacy.unit worker protects the data of one model replica, so a worker cannot hold several\
+                \ replicas. Set processesPerWorker to 1, or to at most tensor \xD7 pipeline.stages (auto is one per GPU)."
               rule: '!(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit) && self.strategy.privacy.unit
                 == ''worker'') || (has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard)
                 && self.strategy.parallelism.shard == ''hybrid'') || (has(self.processesPerWorker) && type(self.processesPerWorker)
@@ -96,12 +94,12 @@ spec:
                 ? self.strategy.parallelism.pipeline.stages : 1)) : 1))'
             - message: spec.workers must be between spec.elastic.minWorkers and spec.elastic.maxWorkers
               rule: '!has(self.elastic) || (self.elastic.minWorkers <= self.workers && self.workers <= self.elastic.maxWorkers)'
-            - message: 'with strategy.parallelism.shard full another number of workers cuts the model anew, from a checkpoint:
-                set spec.checkpoint, or leave elastic out, else each change would start training again from step 0'
+            - message: 'spec.elastic with strategy.parallelism.shard: full reshards the model from a checkpoint, so without
+                one each resize would restart from step 0. Set spec.checkpoint or remove spec.elastic.'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
                 == ''full'') || !has(self.elastic) || has(self.checkpoint)'
             - message: "tensor \xD7 pipeline.stages must divide workers \xD7 processesPerWorker, the number of ranks (auto\
-                \ is one for each nvidia.com/gpu in resources.limits, else one)"
+                \ is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.workers * (has(self.processesPerWorker)
@@ -111,7 +109,7 @@ spec:
                 ? self.strategy.parallelism.pipeline.stages : 1)) == 0'
             - message: "strategy.parallelism.tensor \xD7 pipeline.stages takes all ranks, so the model has no replicas over\
                 \ which shard: full could cut it, or between which compression could make gradients smaller: leave shard and\
-                \ compression out, or add ranks (auto is one for each nvidia.com/gpu in resources.limits, else one)"
+                \ compression out, or add ranks (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || !((has(self.strategy)
@@ -124,8 +122,8 @@ spec:
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) != (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
                 ? self.strategy.parallelism.pipeline.stages : 1))'
             - message: 'strategy.synchronization.servers is more than there are ranks, and each server is one of them: choose
-                fewer servers, or leave it out, and all ranks are (auto is one for each nvidia.com/gpu in resources.limits,
-                else one)'
+                fewer servers, or leave it out, and all ranks are (auto is one per nvidia.com/gpu in resources.limits, or
+                one without GPUs)'
               rule: '!(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.strategy.synchronization.servers
@@ -133,167 +131,170 @@ spec:
                 != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && ''nvidia.com/gpu''
                 in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'') ?
                 int(string(self.resources.limits[''nvidia.com/gpu''])) : 1)'
-            - message: "strategy.parallelism.shard hybrid cuts the model over the ranks of a worker: set processesPerWorker\
-                \ to 2 or more, 2 \xD7 tensor with tensor (auto is one for each nvidia.com/gpu in resources.limits, else one),\
-                \ or shard: full"
+            - message: "strategy.parallelism.shard: hybrid shards the model across the ranks of one worker. Set processesPerWorker\
+                \ to at least 2 \xD7 tensor (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs), or\
+                \ use shard: full."
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
                 == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
                 || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
                 || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
                 && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) >= 2 * self.strategy.parallelism.tensor'
-            - message: 'strategy.parallelism.shard: hybrid keeps a whole model, or stage, in each worker: tensor must divide
-                processesPerWorker (auto is one for each nvidia.com/gpu in resources.limits, else one)'
+            - message: 'with strategy.parallelism.shard: hybrid, each worker holds a full model or stage, so tensor must divide
+                processesPerWorker (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
                 == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
                 || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
                 || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
                 && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) % self.strategy.parallelism.tensor == 0'
-            - message: 'with strategy.parallelism.shard: hybrid each worker is one stage of the pipeline: pipeline.stages
-                must divide workers'
+            - message: 'with strategy.parallelism.shard: hybrid, each worker is one pipeline stage, so pipeline.stages must
+                divide workers'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
                 == ''hybrid'') || !has(self.strategy.parallelism.pipeline) || self.workers % self.strategy.parallelism.pipeline.stages
                 == 0'
             - message: set exactly one of entrypoint (package.module:build) and command (a torchrun-style program)
               rule: has(self.entrypoint) != (has(self.command) && size(self.command) > 0)
-            - message: 'torchrun --standalone knows one node only, and each worker would train a model of its own: leave out
-                --standalone and --nnodes; torchrun is told its place'
+            - message: torchrun --standalone supports only one node, so each worker would train a separate model. Remove --standalone
+                and --nnodes from spec.command and spec.args; the rendezvous options are added for you.
               rule: 'self.workers == 1 || !has(self.command) || !(self.command + (has(self.args) ? self.args : [])).exists(w,
                 w == ''--standalone'') || !self.command.exists(w, w.endsWith(''torchrun'') || w == ''torch.distributed.run'')'
-            - message: 'with spec.checkpoint its volume is mounted at /checkpoints: choose another mountPath in spec.volumes'
+            - message: spec.volumes cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. Choose
+                another mountPath.
               rule: '!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != ''/checkpoints'')'
-            - message: 'spec.checkpoint.remote belongs to jobs with an entrypoint: a plain command saves its state by itself'
+            - message: spec.checkpoint.remote applies only to jobs with an entrypoint, because a command saves its own checkpoints.
+                Remove the field.
               rule: '!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)'
-            - message: 'spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints:
-                remove the field'
+            - message: spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints.
+                Remove the field.
               rule: '!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)'
-            - message: 'spec.drill cuts off a worker (partition), and with workers: 1 nobody would miss it: set 2 or more,
-                or take stop-rank'
+            - message: spec.drill contains a partition, which needs at least 2 workers. Raise spec.workers or use stop-rank.
               rule: '!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != ''partition'')'
-            - message: "spec.drill names a rank that the job never has: ranks count from 0 to workers \xD7 processesPerWorker\
-                \ - 1 (auto is one for each nvidia.com/gpu in resources.limits, else one)"
+            - message: "spec.drill targets a rank that does not exist. Use a rank from 0 to workers \xD7 processesPerWorker\
+                \ - 1 (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)."
               rule: '!has(self.drill) || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
                 || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
                 || [(has(self.elastic) ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
                 != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && ''nvidia.com/gpu''
                 in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'') ?
                 int(string(self.resources.limits[''nvidia.com/gpu''])) : 1)].all(ranks, self.drill.all(d, d.rank < ranks))'
-            - message: 'spec.drill strikes after steps, and only jobs with an entrypoint tell theirs: use `disttrain drill`'
+            - message: spec.drill applies only to jobs with an entrypoint, because a command does not report steps. Use `disttrain
+                drill` instead.
               rule: '!has(self.drill) || has(self.entrypoint)'
-            - message: 'spec.evaluation belongs to jobs with an entrypoint: a plain command evaluates by itself'
+            - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
+                Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
-            - message: 'spec.strategy belongs to jobs with an entrypoint: a plain command spreads the work and exchanges gradients
-                by itself'
+            - message: spec.strategy applies only to jobs with an entrypoint, because a command distributes its own training.
+                Remove the field.
               rule: '!has(self.strategy) || has(self.entrypoint)'
-            - message: spec.recovery.buddyEverySteps copies the parts of a model that spec.strategy.parallelism cuts; without
-                it every rank has the whole model in memory already
+            - message: spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every rank
+                already holds the full model. Remove the field.
               rule: '!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && has(self.strategy.parallelism)'
-            - message: 'spec.seed belongs to jobs with an entrypoint: hand a plain command its seed with spec.args or spec.env'
+            - message: spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.
               rule: '!has(self.seed) || self.seed == 0 || has(self.entrypoint)'
-            - message: 'spec.checkpoint.everySteps, everySeconds, keep and async belong to jobs with an entrypoint: a plain
-                command saves by itself, when it wants and as much as it wants; spec.checkpoint.volume is its place'
+            - message: spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint, because
+                a command saves its own checkpoints. Set only spec.checkpoint.volume.
               rule: '!has(self.checkpoint) || has(self.entrypoint) || (!has(self.checkpoint.everySteps) && !has(self.checkpoint.everySeconds)
                 && (!has(self.checkpoint.keep) || self.checkpoint.keep == 3) && (!has(self.checkpoint.async) || self.checkpoint.async))'
             - message: spec.processesPerWorker must be auto or a number from 1 to 64
               rule: '!has(self.processesPerWorker) || type(self.processesPerWorker) == string || (self.processesPerWorker
                 >= 1 && self.processesPerWorker <= 64)'
-            - message: "spec.env sets a name that the runtime sets itself (RANK, WORLD_SIZE, MASTER_ADDR, PET_*, DISTTRAIN_*\u2026\
-                ): remove it"
+            - message: spec.env sets a name that is reserved for the runtime (such as RANK, WORLD_SIZE, MASTER_ADDR, PET_*
+                or DISTTRAIN_*). Remove the variable.
               rule: '!has(self.env) || self.env.all(e, !e.name.startsWith(''DISTTRAIN_'') && !(e.name in [''GROUP_RANK'',
                 ''GROUP_WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''MASTER_ADDR'', ''MASTER_PORT'', ''PET_MASTER_ADDR'',
                 ''PET_MASTER_PORT'', ''PET_NNODES'', ''PET_NODE_RANK'', ''PET_NPROC_PER_NODE'', ''RANK'', ''ROLE_RANK'', ''ROLE_WORLD_SIZE'',
                 ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'', ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE'']))'
             - rule: has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image)
-              message: 'spec.image cannot be changed after creation: delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume)'
+              message: spec.image cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .image
             - rule: '!has(self.runtimeRef)'
               message: 'not implemented yet: spec.runtimeRef'
               fieldPath: .runtimeRef
             - rule: has(self.entrypoint) == has(oldSelf.entrypoint) && (!has(self.entrypoint) || self.entrypoint == oldSelf.entrypoint)
-              message: 'spec.entrypoint cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .entrypoint
             - rule: has(self.command) == has(oldSelf.command) && (!has(self.command) || self.command == oldSelf.command)
-              message: 'spec.command cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.command cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .command
             - rule: has(self.args) == has(oldSelf.args) && (!has(self.args) || self.args == oldSelf.args)
-              message: 'spec.args cannot be changed after creation: delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume)'
+              message: spec.args cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .args
             - rule: has(self.elastic) || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers) || self.workers
                 == oldSelf.workers))
-              message: 'spec.workers cannot be changed after creation without spec.elastic: delete the job and apply it again;
-                its checkpoints are kept (see spec.checkpoint.resume)'
+              message: spec.workers cannot be changed after creation without spec.elastic. Delete the job and apply it again;
+                its checkpoints are kept (see spec.checkpoint.resume).
               fieldPath: .workers
             - rule: has(self.processesPerWorker) == has(oldSelf.processesPerWorker) && (!has(self.processesPerWorker) || self.processesPerWorker
                 == oldSelf.processesPerWorker)
-              message: 'spec.processesPerWorker cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.processesPerWorker cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .processesPerWorker
             - rule: has(self.seed) == has(oldSelf.seed) && (!has(self.seed) || self.seed == oldSelf.seed)
-              message: 'spec.seed cannot be changed after creation: delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume)'
+              message: spec.seed cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .seed
             - rule: has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources == oldSelf.resources)
-              message: 'spec.resources cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.resources cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .resources
             - rule: has(self.sharedMemory) == has(oldSelf.sharedMemory) && (!has(self.sharedMemory) || self.sharedMemory ==
                 oldSelf.sharedMemory)
-              message: 'spec.sharedMemory cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.sharedMemory cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .sharedMemory
             - rule: has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-              message: 'spec.volumes cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.volumes cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .volumes
             - rule: has(self.env) == has(oldSelf.env) && (!has(self.env) || self.env == oldSelf.env)
-              message: 'spec.env cannot be changed after creation: delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume)'
+              message: spec.env cannot be changed after creation. Delete the job and apply it again; its checkpoints are kept
+                (see spec.checkpoint.resume).
               fieldPath: .env
             - rule: has(self.nodeSelector) == has(oldSelf.nodeSelector) && (!has(self.nodeSelector) || self.nodeSelector ==
                 oldSelf.nodeSelector)
-              message: 'spec.nodeSelector cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.nodeSelector cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .nodeSelector
             - rule: has(self.tolerations) == has(oldSelf.tolerations) && (!has(self.tolerations) || self.tolerations == oldSelf.tolerations)
-              message: 'spec.tolerations cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.tolerations cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .tolerations
             - rule: has(self.priorityClassName) == has(oldSelf.priorityClassName) && (!has(self.priorityClassName) || self.priorityClassName
                 == oldSelf.priorityClassName)
-              message: 'spec.priorityClassName cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.priorityClassName cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .priorityClassName
             - rule: has(self.podTemplate) == has(oldSelf.podTemplate) && (!has(self.podTemplate) || self.podTemplate == oldSelf.podTemplate)
-              message: 'spec.podTemplate cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.podTemplate cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .podTemplate
             - rule: has(self.strategy) == has(oldSelf.strategy) && (!has(self.strategy) || self.strategy == oldSelf.strategy)
-              message: 'spec.strategy cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.strategy cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .strategy
             - rule: has(self.checkpoint) == has(oldSelf.checkpoint) && (!has(self.checkpoint) || self.checkpoint == oldSelf.checkpoint)
-              message: 'spec.checkpoint cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.checkpoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .checkpoint
             - rule: has(self.evaluation) == has(oldSelf.evaluation) && (!has(self.evaluation) || self.evaluation == oldSelf.evaluation)
-              message: 'spec.evaluation cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.evaluation cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .evaluation
             - rule: has(self.drill) == has(oldSelf.drill) && (!has(self.drill) || self.drill == oldSelf.drill)
-              message: 'spec.drill cannot be changed after creation: delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume)'
+              message: spec.drill cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume).
               fieldPath: .drill
             - rule: '!has(self.queueName)'
               message: 'not implemented yet: spec.queueName'
               fieldPath: .queueName
             - rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
-              message: 'spec.managedBy cannot be changed after creation: delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume)'
+              message: spec.managedBy cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .managedBy
             properties:
               image:
@@ -302,14 +303,14 @@ spec:
                 minLength: 1
                 type: string
               runtimeRef:
-                description: Take defaults from an administrator's template.
+                description: A template from which the job takes its defaults.
                 required:
                 - kind
                 - name
                 type: object
                 properties:
                   kind:
-                    description: TrainRuntime (of this namespace) or ClusterTrainRuntime.
+                    description: TrainRuntime (in the job's namespace) or ClusterTrainRuntime.
                     enum:
                     - TrainRuntime
                     - ClusterTrainRuntime
@@ -323,17 +324,18 @@ spec:
                 maxLength: 512
                 pattern: ^[A-Za-z_][\w.]*:[A-Za-z_]\w*$
                 type: string
-                description: package.module:build, a function that returns a disttrain Task; the runtime gives loop, sampler,
-                  checkpoints, evaluation.
+                description: A function that returns a disttrain Task, written as package.module:function. The runtime provides
+                  the training loop, sampling, checkpoints and evaluation. Set either entrypoint or command.
               command:
                 maxItems: 64
                 type: array
-                description: "Any torchrun-style program, started once per rank with RANK, WORLD_SIZE, MASTER_ADDR\u2026 set.\
-                  \ Not run in a shell; $(NAME) is replaced by that variable, in args, too."
+                description: A torchrun-style program that is started once per rank, with RANK, WORLD_SIZE, MASTER_ADDR and
+                  related variables set. It does not run in a shell. $(NAME) is replaced by the value of that variable, here
+                  and in args.
                 x-kubernetes-validations:
-                - message: 'accelerate and deepspeed start a process for each GPU, and so does the operator: use command:
-                    [python, train.py]; the script finds its place in RANK, WORLD_SIZE and LOCAL_RANK, as they would tell
-                    it'
+                - message: 'spec.command cannot be accelerate or deepspeed, because the operator already starts one process
+                    per GPU. Use command: [python, train.py]. RANK, WORLD_SIZE and LOCAL_RANK are set as those launchers set
+                    them.'
                   rule: size(self) == 0 || !(self[0] in ['accelerate', 'deepspeed'])
                 items:
                   maxLength: 4096
@@ -341,7 +343,7 @@ spec:
               args:
                 maxItems: 256
                 type: array
-                description: Arguments of the entry point or the command.
+                description: Arguments for the entry point or the command.
                 items:
                   maxLength: 4096
                   type: string
@@ -352,7 +354,7 @@ spec:
                 minimum: 1
                 type: integer
               processesPerWorker:
-                description: 'Ranks in each worker pod; auto: one per GPU, or one without GPU.'
+                description: Number of ranks in each worker pod. auto means one per GPU, or one if there is no GPU.
                 pattern: ^(auto)$
                 x-kubernetes-int-or-string: true
                 anyOf:
@@ -360,26 +362,27 @@ spec:
                 - type: string
               seed:
                 default: 0
-                description: Seed of sample order, initialisation and randomness (entrypoint jobs).
+                description: Seed for the sample order, model initialization and other randomness (entrypoint jobs).
                 maximum: 2147483647
                 minimum: 0
                 type: integer
               elastic:
-                description: Let the group go on smaller when a pod is lost and no standby is ready, and grow back to spec.workers
-                  when it is there again. Also lets spec.workers be changed while the job runs. The global batch and the order
-                  of samples stay the same; a task's learning rate needs no change. May be changed at any time.
+                description: Lets training continue with fewer workers when a pod is lost and no standby is ready, and grow
+                  back to spec.workers when the pod is replaced. Also allows changing spec.workers while the job runs. The
+                  global batch and the sample order stay the same, so a task needs no learning rate change. Can be changed
+                  at any time.
                 required:
                 - minWorkers
                 - maxWorkers
                 type: object
                 properties:
                   minWorkers:
-                    description: With at least this many workers the job goes on while lost ones are made again.
+                    description: Training continues with at least this many workers while lost pods are replaced.
                     maximum: 1024
                     minimum: 1
                     type: integer
                   maxWorkers:
-                    description: spec.workers may be raised to this.
+                    description: The highest value that spec.workers may be set to.
                     maximum: 1024
                     minimum: 1
                     type: integer
@@ -387,9 +390,9 @@ spec:
                 maximum: 64
                 minimum: 0
                 type: integer
-                description: Spare pods that wait with torch imported. When a worker's pod is lost, one of them takes its
-                  place at once and a new standby is made behind it. They ask for the same resources as workers. May be changed
-                  at any time.
+                description: Number of idle pods that wait with torch already imported. When a worker pod is lost, a standby
+                  replaces it immediately and a new standby is created. Standbys request the same resources as workers. Can
+                  be changed at any time.
               resources:
                 description: CPU, memory and GPUs of each worker, as in a container.
                 type: object
@@ -397,7 +400,7 @@ spec:
                   requests:
                     maxProperties: 16
                     type: object
-                    description: What is reserved on the node.
+                    description: Resources to reserve on the node.
                     additionalProperties:
                       pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                       maxLength: 32
@@ -408,7 +411,7 @@ spec:
                   limits:
                     maxProperties: 16
                     type: object
-                    description: What may not be exceeded; GPUs are asked for here.
+                    description: Maximum resources that the worker may use. Request GPUs here.
                     additionalProperties:
                       pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                       maxLength: 32
@@ -417,8 +420,8 @@ spec:
                       - type: integer
                       - type: string
               sharedMemory:
-                description: 'Size of /dev/shm; it counts as memory of the pod. Default: half the memory limit, or 1Gi without
-                  a limit.'
+                description: Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, or
+                  1Gi if there is no limit.
                 pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                 maxLength: 32
                 x-kubernetes-int-or-string: true
@@ -428,46 +431,46 @@ spec:
               volumes:
                 maxItems: 16
                 type: array
-                description: More volumes for the workers, with their mount paths.
+                description: Additional volumes for the workers, with their mount paths.
                 x-kubernetes-validations:
-                - message: 'spec.volumes has two of one name or one mountPath: each needs its own'
+                - message: spec.volumes has a duplicate name or mountPath. Give each volume its own name and mountPath.
                   rule: self.all(v, self.exists_one(w, w.name == v.name) && self.exists_one(w, w.mountPath == v.mountPath))
                 items:
-                  description: A volume and where it is mounted. There are no host paths.
+                  description: A volume and its mount point. hostPath volumes are not supported.
                   required:
                   - name
                   - mountPath
                   type: object
                   x-kubernetes-validations:
-                  - message: set exactly one of persistentVolumeClaim, configMap, secret, emptyDir
+                  - message: set exactly one of persistentVolumeClaim, configMap, secret and emptyDir
                     rule: '[has(self.persistentVolumeClaim), has(self.configMap), has(self.secret), has(self.emptyDir)].filter(x,
                       x).size() == 1'
-                  - message: 'the runtime mounts volumes of its own at /dev/shm, /scratch, /tmp and /var/run/secrets/disttrain:
-                      choose another mountPath; spec.sharedMemory is the size of /dev/shm'
+                  - message: mountPath cannot be /dev/shm, /scratch, /tmp or /var/run/secrets/disttrain, because the runtime
+                      mounts its own volumes there. Choose another mountPath. To resize /dev/shm, set spec.sharedMemory.
                     rule: '!(self.mountPath in [''/dev/shm'', ''/scratch'', ''/tmp'', ''/var/run/secrets/disttrain''])'
-                  - message: 'checkpoints, scratch, shared-memory and token are names of the runtime''s own volumes: choose
-                      another'
+                  - message: checkpoints, scratch, shared-memory and token are reserved for the runtime's volumes. Choose
+                      another name.
                     rule: '!(self.name in [''checkpoints'', ''scratch'', ''shared-memory'', ''token''])'
                   properties:
                     name:
-                      description: Its name.
+                      description: Name of the volume.
                       maxLength: 63
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     mountPath:
-                      description: Where it is mounted.
+                      description: Path in the container at which the volume is mounted.
                       maxLength: 512
                       pattern: ^/[^:]*$
                       type: string
                     readOnly:
                       type: boolean
-                      description: Mount it read-only.
+                      description: If true, the volume is mounted read-only.
                     subPath:
                       maxLength: 512
                       type: string
-                      description: A path inside the volume.
+                      description: Path within the volume to mount instead of its root.
                     persistentVolumeClaim:
-                      description: An existing claim.
+                      description: An existing PersistentVolumeClaim.
                       required:
                       - claimName
                       type: object
@@ -500,7 +503,7 @@ spec:
                           pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                           type: string
                     emptyDir:
-                      description: Scratch space.
+                      description: A temporary directory that is deleted with the pod.
                       type: object
                       properties:
                         medium:
@@ -508,9 +511,9 @@ spec:
                           - ''
                           - Memory
                           type: string
-                          description: Memory for a tmpfs.
+                          description: Set to Memory to use a tmpfs.
                         sizeLimit:
-                          description: Its size.
+                          description: Maximum size of the directory.
                           pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                           maxLength: 32
                           x-kubernetes-int-or-string: true
@@ -520,9 +523,9 @@ spec:
               env:
                 maxItems: 128
                 type: array
-                description: More environment variables.
+                description: Additional environment variables for the workers.
                 items:
-                  description: One environment variable.
+                  description: An environment variable.
                   required:
                   - name
                   type: object
@@ -531,19 +534,19 @@ spec:
                     rule: '!(has(self.value) && has(self.valueFrom))'
                   properties:
                     name:
-                      description: Its name.
+                      description: Name of the variable.
                       maxLength: 256
                       pattern: ^[-._a-zA-Z][-._a-zA-Z0-9]*$
                       type: string
                     value:
                       maxLength: 32768
                       type: string
-                      description: Its value.
+                      description: Literal value of the variable.
                     valueFrom:
-                      description: Where its value comes from.
+                      description: Source of the value. Cannot be combined with value.
                       type: object
                       x-kubernetes-validations:
-                      - message: set exactly one source
+                      - message: set exactly one of configMapKeyRef, secretKeyRef and fieldRef
                         rule: '[has(self.configMapKeyRef), has(self.secretKeyRef), has(self.fieldRef)].filter(x, x).size()
                           == 1'
                       properties:
@@ -555,34 +558,34 @@ spec:
                           type: object
                           properties:
                             name:
-                              description: Name of the object.
+                              description: Name of the ConfigMap or Secret.
                               maxLength: 253
                               pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                               type: string
                             key:
-                              description: The key.
+                              description: The key to select.
                               maxLength: 253
                               type: string
                             optional:
                               type: boolean
-                              description: Start also when it does not exist.
+                              description: If true, the pod starts even if the object or the key does not exist.
                         secretKeyRef:
                           description: A key of a Secret.
                           required: *id001
                           type: object
                           properties:
                             name:
-                              description: Name of the object.
+                              description: Name of the ConfigMap or Secret.
                               maxLength: 253
                               pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                               type: string
                             key:
-                              description: The key.
+                              description: The key to select.
                               maxLength: 253
                               type: string
                             optional:
                               type: boolean
-                              description: Start also when it does not exist.
+                              description: If true, the pod starts even if the object or the key does not exist.
                         fieldRef:
                           description: A field of the pod.
                           required:
@@ -590,7 +593,7 @@ spec:
                           type: object
                           properties:
                             fieldPath:
-                              description: Such as metadata.name or status.podIP.
+                              description: Path of the field, such as metadata.name or status.podIP.
                               maxLength: 253
                               type: string
               nodeSelector:
@@ -605,19 +608,19 @@ spec:
                 type: array
                 description: Taints that workers tolerate.
                 items:
-                  description: As in a pod.
+                  description: A toleration, as in a pod spec.
                   type: object
                   properties:
                     key:
                       maxLength: 316
                       type: string
-                      description: 'The taint''s key; unset with Exists: all.'
+                      description: The taint key. If unset and operator is Exists, all keys match.
                     operator:
                       enum:
                       - Exists
                       - Equal
                       type: string
-                      description: Equal if unset.
+                      description: Exists or Equal. Defaults to Equal.
                     value:
                       maxLength: 63
                       type: string
@@ -628,7 +631,7 @@ spec:
                       - PreferNoSchedule
                       - NoExecute
                       type: string
-                      description: 'The taint''s effect; unset: all.'
+                      description: The taint effect. If unset, all effects match.
                     tolerationSeconds:
                       type: integer
                       description: How long a NoExecute taint is tolerated.
@@ -638,27 +641,27 @@ spec:
                 type: string
                 description: PriorityClass of the workers.
               podTemplate:
-                description: The few other pod settings that a job may choose.
+                description: Additional settings of the worker pods.
                 type: object
                 properties:
                   labels:
                     maxProperties: 32
                     type: object
-                    description: More labels.
+                    description: Additional pod labels.
                     additionalProperties:
                       maxLength: 63
                       type: string
                   annotations:
                     maxProperties: 32
                     type: object
-                    description: More annotations.
+                    description: Additional pod annotations.
                     additionalProperties:
                       maxLength: 8192
                       type: string
                   imagePullSecrets:
                     maxItems: 8
                     type: array
-                    description: Names of pull secrets.
+                    description: Names of the Secrets used to pull the image.
                     items:
                       maxLength: 253
                       pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -669,597 +672,609 @@ spec:
                     - IfNotPresent
                     - Never
                     type: string
-                    description: Kubernetes' own default if unset.
+                    description: Image pull policy. If unset, the Kubernetes default applies.
                   serviceAccountName:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
-                    description: Service account of the workers. Its Kubernetes token is not mounted; only one for the operator's
-                      stream is.
+                    description: Service account of the workers. Its API token is not mounted. Workers get only a token for
+                      connecting to the operator.
                   affinity:
-                    description: As in a pod.
+                    description: Scheduling constraints, as in a pod spec.
                     type: object
                     properties:
                       nodeAffinity:
-                        description: Nodes to run on.
+                        description: Rules for the nodes on which workers run.
                         type: object
                         properties:
                           requiredDuringSchedulingIgnoredDuringExecution:
-                            description: Only these.
+                            description: The pod is scheduled only on matching nodes.
                             required:
                             - nodeSelectorTerms
                             type: object
                             properties:
                               nodeSelectorTerms:
-                                description: The terms.
+                                description: The terms, of which one must match.
                                 maxItems: 32
                                 type: array
                                 items:
-                                  description: All of it must hold.
+                                  description: Selects nodes that meet all of the given requirements.
                                   type: object
                                   properties:
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on node labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: &id002
                                         - key
                                         - operator
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                     matchFields:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on fields.
+                                      description: Requirements on node fields.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                           preferredDuringSchedulingIgnoredDuringExecution:
                             maxItems: 32
                             type: array
-                            description: Rather these.
+                            description: The scheduler prefers matching nodes.
                             items:
-                              description: Nodes that are better than others.
+                              description: A weighted preference for certain nodes.
                               required:
                               - weight
                               - preference
                               type: object
                               properties:
                                 weight:
-                                  description: How much better.
+                                  description: Weight of the preference, from 1 to 100.
                                   maximum: 100
                                   minimum: 1
                                   type: integer
                                 preference:
-                                  description: Which.
+                                  description: The preferred nodes.
                                   type: object
                                   properties:
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on node labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                     matchFields:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on fields.
+                                      description: Requirements on node fields.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                       podAffinity:
-                        description: Pods to run beside.
+                        description: Rules that place workers near other pods.
                         type: object
                         properties:
                           requiredDuringSchedulingIgnoredDuringExecution:
                             maxItems: 32
                             type: array
-                            description: Only these.
+                            description: Terms that the scheduler must satisfy.
                             items:
-                              description: Places where such pods run.
+                              description: Selects the topology domains in which certain pods run.
                               required: &id003
                               - topologyKey
                               type: object
                               properties:
                                 topologyKey:
-                                  description: 'What counts as one place: a label of nodes.'
+                                  description: The node label that defines a topology domain.
                                   maxLength: 317
                                   type: string
                                 labelSelector:
-                                  description: Which pods.
+                                  description: Selects the pods.
                                   type: object
                                   properties:
                                     matchLabels:
                                       maxProperties: 64
                                       type: object
-                                      description: Labels with these very values.
+                                      description: Labels that must have exactly these values.
                                       additionalProperties:
                                         maxLength: 253
                                         type: string
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                 namespaceSelector:
-                                  description: Of which namespaces.
+                                  description: Selects the namespaces of the pods by label.
                                   type: object
                                   properties:
                                     matchLabels:
                                       maxProperties: 64
                                       type: object
-                                      description: Labels with these very values.
+                                      description: Labels that must have exactly these values.
                                       additionalProperties:
                                         maxLength: 253
                                         type: string
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                 namespaces:
                                   maxItems: 64
                                   type: array
-                                  description: The same by name.
+                                  description: Selects the namespaces of the pods by name.
                                   items:
                                     maxLength: 253
                                     type: string
                                 matchLabelKeys:
                                   maxItems: 32
                                   type: array
-                                  description: Labels that are alike.
+                                  description: Labels whose values must equal those of this pod.
                                   items:
                                     maxLength: 317
                                     type: string
                                 mismatchLabelKeys:
                                   maxItems: 32
                                   type: array
-                                  description: Labels that differ.
+                                  description: Labels whose values must differ from those of this pod.
                                   items:
                                     maxLength: 317
                                     type: string
                           preferredDuringSchedulingIgnoredDuringExecution:
                             maxItems: 32
                             type: array
-                            description: Rather these.
+                            description: Terms that the scheduler tries to satisfy.
                             items:
-                              description: Places that are better than others.
+                              description: A weighted pod affinity term.
                               required: &id004
                               - weight
                               - podAffinityTerm
                               type: object
                               properties:
                                 weight:
-                                  description: How much better.
+                                  description: Weight of the preference, from 1 to 100.
                                   maximum: 100
                                   minimum: 1
                                   type: integer
                                 podAffinityTerm:
-                                  description: Which.
+                                  description: The term that the weight applies to.
                                   required: *id003
                                   type: object
                                   properties:
                                     topologyKey:
-                                      description: 'What counts as one place: a label of nodes.'
+                                      description: The node label that defines a topology domain.
                                       maxLength: 317
                                       type: string
                                     labelSelector:
-                                      description: Which pods.
+                                      description: Selects the pods.
                                       type: object
                                       properties:
                                         matchLabels:
                                           maxProperties: 64
                                           type: object
-                                          description: Labels with these very values.
+                                          description: Labels that must have exactly these values.
                                           additionalProperties:
                                             maxLength: 253
                                             type: string
                                         matchExpressions:
                                           maxItems: 64
                                           type: array
-                                          description: Conditions on labels.
+                                          description: Requirements on labels.
                                           items:
-                                            description: One condition on labels or fields.
+                                            description: A selector requirement on a label or field.
                                             required: *id002
                                             type: object
                                             properties:
                                               key:
-                                                description: Of the label or field.
+                                                description: The label or field that the requirement applies to.
                                                 maxLength: 317
                                                 type: string
                                               operator:
-                                                description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
+                                                  Gt and Lt.
                                                 maxLength: 16
                                                 type: string
                                               values:
                                                 maxItems: 256
                                                 type: array
-                                                description: What it is compared with.
+                                                description: The values to compare with.
                                                 items:
                                                   maxLength: 253
                                                   type: string
                                     namespaceSelector:
-                                      description: Of which namespaces.
+                                      description: Selects the namespaces of the pods by label.
                                       type: object
                                       properties:
                                         matchLabels:
                                           maxProperties: 64
                                           type: object
-                                          description: Labels with these very values.
+                                          description: Labels that must have exactly these values.
                                           additionalProperties:
                                             maxLength: 253
                                             type: string
                                         matchExpressions:
                                           maxItems: 64
                                           type: array
-                                          description: Conditions on labels.
+                                          description: Requirements on labels.
                                           items:
-                                            description: One condition on labels or fields.
+                                            description: A selector requirement on a label or field.
                                             required: *id002
                                             type: object
                                             properties:
                                               key:
-                                                description: Of the label or field.
+                                                description: The label or field that the requirement applies to.
                                                 maxLength: 317
                                                 type: string
                                               operator:
-                                                description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
+                                                  Gt and Lt.
                                                 maxLength: 16
                                                 type: string
                                               values:
                                                 maxItems: 256
                                                 type: array
-                                                description: What it is compared with.
+                                                description: The values to compare with.
                                                 items:
                                                   maxLength: 253
                                                   type: string
                                     namespaces:
                                       maxItems: 64
                                       type: array
-                                      description: The same by name.
+                                      description: Selects the namespaces of the pods by name.
                                       items:
                                         maxLength: 253
                                         type: string
                                     matchLabelKeys:
                                       maxItems: 32
                                       type: array
-                                      description: Labels that are alike.
+                                      description: Labels whose values must equal those of this pod.
                                       items:
                                         maxLength: 317
                                         type: string
                                     mismatchLabelKeys:
                                       maxItems: 32
                                       type: array
-                                      description: Labels that differ.
+                                      description: Labels whose values must differ from those of this pod.
                                       items:
                                         maxLength: 317
                                         type: string
                       podAntiAffinity:
-                        description: Pods to keep away from.
+                        description: Rules that keep workers away from other pods.
                         type: object
                         properties:
                           requiredDuringSchedulingIgnoredDuringExecution:
                             maxItems: 32
                             type: array
-                            description: Only these.
+                            description: Terms that the scheduler must satisfy.
                             items:
-                              description: Places where such pods run.
+                              description: Selects the topology domains in which certain pods run.
                               required: *id003
                               type: object
                               properties:
                                 topologyKey:
-                                  description: 'What counts as one place: a label of nodes.'
+                                  description: The node label that defines a topology domain.
                                   maxLength: 317
                                   type: string
                                 labelSelector:
-                                  description: Which pods.
+                                  description: Selects the pods.
                                   type: object
                                   properties:
                                     matchLabels:
                                       maxProperties: 64
                                       type: object
-                                      description: Labels with these very values.
+                                      description: Labels that must have exactly these values.
                                       additionalProperties:
                                         maxLength: 253
                                         type: string
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                 namespaceSelector:
-                                  description: Of which namespaces.
+                                  description: Selects the namespaces of the pods by label.
                                   type: object
                                   properties:
                                     matchLabels:
                                       maxProperties: 64
                                       type: object
-                                      description: Labels with these very values.
+                                      description: Labels that must have exactly these values.
                                       additionalProperties:
                                         maxLength: 253
                                         type: string
                                     matchExpressions:
                                       maxItems: 64
                                       type: array
-                                      description: Conditions on labels.
+                                      description: Requirements on labels.
                                       items:
-                                        description: One condition on labels or fields.
+                                        description: A selector requirement on a label or field.
                                         required: *id002
                                         type: object
                                         properties:
                                           key:
-                                            description: Of the label or field.
+                                            description: The label or field that the requirement applies to.
                                             maxLength: 317
                                             type: string
                                           operator:
-                                            description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
+                                              and Lt.
                                             maxLength: 16
                                             type: string
                                           values:
                                             maxItems: 256
                                             type: array
-                                            description: What it is compared with.
+                                            description: The values to compare with.
                                             items:
                                               maxLength: 253
                                               type: string
                                 namespaces:
                                   maxItems: 64
                                   type: array
-                                  description: The same by name.
+                                  description: Selects the namespaces of the pods by name.
                                   items:
                                     maxLength: 253
                                     type: string
                                 matchLabelKeys:
                                   maxItems: 32
                                   type: array
-                                  description: Labels that are alike.
+                                  description: Labels whose values must equal those of this pod.
                                   items:
                                     maxLength: 317
                                     type: string
                                 mismatchLabelKeys:
                                   maxItems: 32
                                   type: array
-                                  description: Labels that differ.
+                                  description: Labels whose values must differ from those of this pod.
                                   items:
                                     maxLength: 317
                                     type: string
                           preferredDuringSchedulingIgnoredDuringExecution:
                             maxItems: 32
                             type: array
-                            description: Rather these.
+                            description: Terms that the scheduler tries to satisfy.
                             items:
-                              description: Places that are better than others.
+                              description: A weighted pod affinity term.
                               required: *id004
                               type: object
                               properties:
                                 weight:
-                                  description: How much better.
+                                  description: Weight of the preference, from 1 to 100.
                                   maximum: 100
                                   minimum: 1
                                   type: integer
                                 podAffinityTerm:
-                                  description: Which.
+                                  description: The term that the weight applies to.
                                   required: *id003
                                   type: object
                                   properties:
                                     topologyKey:
-                                      description: 'What counts as one place: a label of nodes.'
+                                      description: The node label that defines a topology domain.
                                       maxLength: 317
                                       type: string
                                     labelSelector:
-                                      description: Which pods.
+                                      description: Selects the pods.
                                       type: object
                                       properties:
                                         matchLabels:
                                           maxProperties: 64
                                           type: object
-                                          description: Labels with these very values.
+                                          description: Labels that must have exactly these values.
                                           additionalProperties:
                                             maxLength: 253
                                             type: string
                                         matchExpressions:
                                           maxItems: 64
                                           type: array
-                                          description: Conditions on labels.
+                                          description: Requirements on labels.
                                           items:
-                                            description: One condition on labels or fields.
+                                            description: A selector requirement on a label or field.
                                             required: *id002
                                             type: object
                                             properties:
                                               key:
-                                                description: Of the label or field.
+                                                description: The label or field that the requirement applies to.
                                                 maxLength: 317
                                                 type: string
                                               operator:
-                                                description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
+                                                  Gt and Lt.
                                                 maxLength: 16
                                                 type: string
                                               values:
                                                 maxItems: 256
                                                 type: array
-                                                description: What it is compared with.
+                                                description: The values to compare with.
                                                 items:
                                                   maxLength: 253
                                                   type: string
                                     namespaceSelector:
-                                      description: Of which namespaces.
+                                      description: Selects the namespaces of the pods by label.
                                       type: object
                                       properties:
                                         matchLabels:
                                           maxProperties: 64
                                           type: object
-                                          description: Labels with these very values.
+                                          description: Labels that must have exactly these values.
                                           additionalProperties:
                                             maxLength: 253
                                             type: string
                                         matchExpressions:
                                           maxItems: 64
                                           type: array
-                                          description: Conditions on labels.
+                                          description: Requirements on labels.
                                           items:
-                                            description: One condition on labels or fields.
+                                            description: A selector requirement on a label or field.
                                             required: *id002
                                             type: object
                                             properties:
                                               key:
-                                                description: Of the label or field.
+                                                description: The label or field that the requirement applies to.
                                                 maxLength: 317
                                                 type: string
                                               operator:
-                                                description: In, NotIn, Exists, DoesNotExist; for nodes also Gt, Lt.
+                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
+                                                  Gt and Lt.
                                                 maxLength: 16
                                                 type: string
                                               values:
                                                 maxItems: 256
                                                 type: array
-                                                description: What it is compared with.
+                                                description: The values to compare with.
                                                 items:
                                                   maxLength: 253
                                                   type: string
                                     namespaces:
                                       maxItems: 64
                                       type: array
-                                      description: The same by name.
+                                      description: Selects the namespaces of the pods by name.
                                       items:
                                         maxLength: 253
                                         type: string
                                     matchLabelKeys:
                                       maxItems: 32
                                       type: array
-                                      description: Labels that are alike.
+                                      description: Labels whose values must equal those of this pod.
                                       items:
                                         maxLength: 317
                                         type: string
                                     mismatchLabelKeys:
                                       maxItems: 32
                                       type: array
-                                      description: Labels that differ.
+                                      description: Labels whose values must differ from those of this pod.
                                       items:
                                         maxLength: 317
                                         type: string
@@ -1267,30 +1282,30 @@ spec:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
-                    description: Another scheduler.
+                    description: Scheduler to use instead of the default one.
                   runtimeClassName:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
-                    description: RuntimeClass, such as nvidia.
+                    description: RuntimeClass of the pods, such as nvidia.
                   terminationGracePeriodSeconds:
                     default: 30
-                    description: Time from SIGTERM to SIGKILL; the workers save a checkpoint in it.
+                    description: Seconds between SIGTERM and SIGKILL. Workers save a checkpoint in this time.
                     maximum: 86400
                     minimum: 2
                     type: integer
                   securityContext:
-                    description: User and groups.
+                    description: User and groups of the container.
                     type: object
                     properties:
                       runAsUser:
                         minimum: 1
                         type: integer
-                        description: User id; never 0.
+                        description: User ID of the container. Cannot be 0.
                       runAsGroup:
                         minimum: 0
                         type: integer
-                        description: Group id.
+                        description: Group ID of the container.
                       fsGroup:
                         minimum: 0
                         type: integer
@@ -1298,11 +1313,11 @@ spec:
                       supplementalGroups:
                         maxItems: 32
                         type: array
-                        description: More groups.
+                        description: Additional group IDs.
                         items:
                           type: integer
               strategy:
-                description: How the model and the work are spread, and how replicas stay in step.
+                description: How the model is parallelized and how its replicas are synchronized (entrypoint jobs).
                 type: object
                 x-kubernetes-validations:
                 - message: 'parallelism.pipeline with one stage is no pipeline, and has no use for schedule and microbatches:
@@ -1721,34 +1736,34 @@ spec:
                       pass: one more forward pass, and less memory where blocks hold more than goes into them.'
                     type: boolean
               checkpoint:
-                description: Save state to a volume. Without it a failure that no rank survives starts training again from
-                  step 0.
+                description: Saves checkpoints to a volume. Without it, training restarts from step 0 after a failure that
+                  no rank survives.
                 required:
                 - volume
                 type: object
                 x-kubernetes-validations:
-                - message: set one of everySteps and everySeconds, not both
+                - message: set either everySteps or everySeconds, not both
                   rule: '!(has(self.everySteps) && has(self.everySeconds))'
                 properties:
                   volume:
                     description: The volume that holds checkpoints and logs.
                     type: object
                     x-kubernetes-validations:
-                    - message: set exactly one of claimName (an existing claim) and size (a claim is made for the job)
+                    - message: set exactly one of claimName (to use an existing claim) and size (to create a claim)
                       rule: has(self.claimName) != has(self.size)
-                    - message: 'storageClassName and accessModes belong to a claim made for the job: set them with size, not
-                        with claimName'
+                    - message: storageClassName and accessModes apply only to a claim that is created for the job. Remove
+                        them, or replace claimName with size.
                       rule: '!has(self.claimName) || (!has(self.storageClassName) && !has(self.accessModes))'
                     properties:
                       claimName:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
-                        description: An existing PersistentVolumeClaim of this namespace.
+                        description: An existing PersistentVolumeClaim in the job's namespace.
                       size:
-                        description: 'Make a claim of this size, named JOB-checkpoints. It is kept when the job is deleted:
-                          remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same
-                          name continues from it.'
+                        description: Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is
+                          deleted; remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job
+                          of the same name continues from it.
                         pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                         maxLength: 32
                         x-kubernetes-int-or-string: true
@@ -1759,13 +1774,13 @@ spec:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
-                        description: StorageClass of the claim that is made; the cluster's default if unset.
+                        description: StorageClass of the created claim. Defaults to the cluster's default class.
                       accessModes:
                         maxItems: 3
                         minItems: 1
                         type: array
-                        description: Access modes of the claim that is made; [ReadWriteMany] if unset, so that workers may
-                          sit on any node. Without ReadWriteMany all run on one node.
+                        description: Access modes of the created claim. Defaults to [ReadWriteMany], which lets workers run
+                          on any node. Without ReadWriteMany, all workers run on one node.
                         items:
                           enum:
                           - ReadWriteOnce
@@ -1775,55 +1790,58 @@ spec:
                   everySteps:
                     minimum: 1
                     type: integer
-                    description: 'Save after this many steps. Default: every 60 seconds instead.'
+                    description: Steps between checkpoints. By default, a checkpoint is saved every 60 seconds.
                   everySeconds:
                     minimum: 1
                     type: integer
-                    description: Save when this many seconds have passed, at the next step boundary; less often where training
-                      would wait for saves more than a tenth of the time.
+                    description: Seconds between checkpoints, which are saved at the next step boundary. The interval grows
+                      if saving would block training for more than a tenth of the time.
                   keep:
                     default: 3
-                    description: How many committed checkpoints stay. The newest always does; with 2 or more, so does the
-                      last one that was read back and verified.
+                    description: Number of committed checkpoints to keep. The newest is always kept. With 2 or more, so is
+                      the last one that was read back and verified.
                     maximum: 1000
                     minimum: 1
                     type: integer
                   async:
                     default: true
-                    description: Training stalls for a memory copy only; files are written in the background.
+                    description: If true, training blocks only while the state is copied in memory, and files are written
+                      in the background.
                     type: boolean
                   remote:
                     maxLength: 1024
                     pattern: ^(s3|gs|az|abfs|file)://[A-Za-z0-9._/@=+-]+$
                     type: string
-                    description: 'A second tier: every committed checkpoint is also copied below this place (s3, gs, az, abfs
-                      or file), in NAMESPACE/JOB, and fetched from there when the volume has none that verifies. Credentials
-                      and endpoint come from spec.env. Not with strategy.privacy.'
+                    description: URL of remote storage (s3, gs, az, abfs or file). Every committed checkpoint is copied to
+                      URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Set credentials
+                      and the endpoint in spec.env. Cannot be combined with strategy.privacy.
                   resume:
                     enum:
                     - IfUnchanged
                     - Always
                     - Never
                     type: string
-                    description: 'What a new job does with the checkpoints of an earlier job of the same name (entrypoint
-                      jobs). IfUnchanged, the default: continue from them if entrypoint, args, image, image digest and literal
-                      env values are the same, and otherwise fail with reason RunChanged. Always: continue from them. Never:
-                      keep them under another name and start from step 0. It has no effect on recoveries of a running job.'
+                    description: What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs).
+                      IfUnchanged, the default, continues from them if entrypoint, args, image, image digest and literal env
+                      values are the same, and otherwise fails with reason RunChanged. Always continues from them. Never keeps
+                      them under another name and starts from step 0. This field has no effect on recoveries of a running
+                      job.
               recovery:
-                description: What to do when workers fail.
+                description: How the job responds to worker failures.
                 type: object
                 properties:
                   rules:
                     maxItems: 32
                     type: array
-                    description: 'Tried in order; without a match: RestartGroup, and Fail for EntrypointError.'
+                    description: Rules that are tried in order; the first match applies. Without a match, the action is Fail
+                      for EntrypointError and RestartGroup otherwise.
                     items:
-                      description: The first rule that matches a failure decides.
+                      description: The action to take for failures that match a condition.
                       required:
                       - action
                       type: object
                       x-kubernetes-validations:
-                      - message: set exactly one of onExitCodes, onReason, onLog
+                      - message: set exactly one of onExitCodes, onReason and onLog
                         rule: '[has(self.onExitCodes), has(self.onReason), has(self.onLog)].filter(x, x).size() == 1'
                       - rule: '!has(self.onLog)'
                         message: 'not implemented yet: spec.recovery.rules[].onLog'
@@ -1837,7 +1855,7 @@ spec:
                           maxItems: 64
                           minItems: 1
                           type: array
-                          description: Exit codes of a rank.
+                          description: Matches if the failed rank exited with one of these codes.
                           items:
                             maximum: 255
                             minimum: 1
@@ -1858,14 +1876,15 @@ spec:
                           - PodLost
                           - Image
                           type: string
-                          description: Class of the failure, as in status.recovery.last.class.
+                          description: Matches failures of this class, as shown in status.recovery.last.class.
                         onLog:
                           maxLength: 256
                           type: string
-                          description: A pattern in the log.
+                          description: Matches if the log contains this pattern.
                         action:
-                          description: 'Fail: the job fails at once. RestartGroup: charge the budget and restart. Ignore:
-                            restart without charging the budget. RestartWorker: restart the failed worker alone.'
+                          description: Fail ends the job immediately. RestartGroup restarts all workers and counts the failure
+                            against the budget. Ignore restarts them without counting it. RestartWorker restarts only the
+                            failed worker.
                           enum:
                           - Fail
                           - RestartWorker
@@ -1873,13 +1892,13 @@ spec:
                           - Ignore
                           type: string
                   budget:
-                    description: How many failures a job may have.
+                    description: Limits the number of failures from which the job recovers.
                     type: object
                     properties:
                       failures:
                         default: 5
-                        description: How many failures the job survives; the next one ends it. Node loss, preemption and deleted
-                          pods do not count.
+                        description: Number of failures from which the job recovers. The next one fails the job. Node loss,
+                          preemption and pod deletion do not count.
                         maximum: 1000
                         minimum: 0
                         type: integer
@@ -1887,90 +1906,91 @@ spec:
                         maximum: 2147483647
                         minimum: 1
                         type: integer
-                        description: Only failures within this time count; all of them if unset.
+                        description: Only failures within this many seconds count. If unset, all failures count.
                       refillOnProgress:
                         default: true
-                        description: A newer committed checkpoint forgives the failures before it, and so does an hour without
-                          one.
+                        description: If true, earlier failures stop counting once a newer checkpoint is committed, or after
+                          an hour without a failure.
                         type: boolean
                   avoidUnhealthyNodes:
                     default: true
-                    description: 'New pods prefer nodes on which no job has failed of late through what may be the node''s
-                      fault. false: they go wherever there is room. May be changed at any time.'
+                    description: If true, new pods prefer nodes without recent failures, in any job, that the node may have
+                      caused. Can be changed at any time.
                     type: boolean
                   hangTimeoutSeconds:
                     minimum: 1
                     type: integer
-                    description: 'A rank of a task that makes no progress within a step for this long has hung: its stack
-                      is kept, and it is killed. If unset: 1.8 s or five times the 99th percentile of its steps, whichever
-                      is longer, and 60 s while it loads data. Starting, the first steps, saving and evaluating are given
-                      more time. A command hangs when none of its ranks, nor any process that they started, has computed or
-                      printed anything for this long; not seen where waiting keeps a processor busy, as on most GPUs. If unset,
-                      the only hang noticed in a command is a rank stopped by SIGSTOP, after 1.8 s. Pods that are there keep
-                      the value that they were made with: suspend the job and resume it.'
+                    description: Seconds without progress after which a rank counts as hung. Its stack is saved and it is
+                      killed. For entrypoint jobs, the default is the larger of 1.8 s and five times the 99th percentile of
+                      the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
+                      time. A command job counts as hung when none of its ranks or their child processes has used CPU or written
+                      output for this long. This misses hangs that busy-wait, as on most GPUs. If unset, the only hang detected
+                      in a command job is a rank stopped by SIGSTOP, after 1.8 s. Existing pods keep their value, so suspend
+                      and resume the job to apply a change.
                   buddyEverySteps:
                     minimum: 0
                     type: integer
-                    description: 'A rank of a split model (strategy.parallelism) leaves a copy of its part in the memory of
-                      another worker every so many steps, unless replicas hold that part anyway. If unset: as often as it
-                      costs less than 3 % of the time. 0: never, and a rank that dies sends all back to the volume. Needs
-                      four times a part''s memory on each rank. Pods that are there keep the value that they were made with.'
+                    description: Steps between in-memory copies of each model shard (strategy.parallelism) to another worker,
+                      its buddy. Shards that replicas already hold are not copied. By default, copies are made as often as
+                      possible while costing less than 3 % of the training time. 0 disables them, so that all ranks restore
+                      from the volume after a failure. Each rank needs memory for four times its shard. Existing pods keep
+                      their value.
               evaluation:
-                description: Evaluate while training.
+                description: Evaluation during training (entrypoint jobs).
                 type: object
                 x-kubernetes-validations:
-                - message: evaluation.earlyStop needs evaluation.metric, which says what is better, and evaluation.everySteps
+                - message: evaluation.earlyStop compares periodic evaluations. Set evaluation.metric and evaluation.everySteps.
                   rule: '!has(self.earlyStop) || (has(self.metric) && has(self.everySteps))'
-                - message: 'evaluation.mode belongs to evaluation.metric: name the metric'
+                - message: evaluation.mode has no effect without evaluation.metric. Set the metric or remove the mode.
                   rule: '!has(self.mode) || self.mode == ''min'' || has(self.metric)'
                 properties:
                   everySteps:
                     minimum: 1
                     type: integer
-                    description: Evaluate after this many steps. The end of training is always evaluated.
+                    description: Steps between evaluations. The model is always evaluated at the end of training.
                   metric:
                     maxLength: 64
                     minLength: 1
                     type: string
-                    description: 'The metric that tells better from worse: evalLoss, or one of the task''s. The checkpoint
-                      of the best evaluation is kept beside the newest ones.'
+                    description: 'The metric by which evaluations are ranked: evalLoss or one of the task''s metrics. The
+                      checkpoint of the best evaluation is kept in addition to the newest ones.'
                   mode:
                     default: min
-                    description: Whether less or more of the metric is better.
+                    description: Whether lower (min) or higher (max) values are better.
                     enum:
                     - min
                     - max
                     type: string
                   earlyStop:
-                    description: End training well when it gains nothing more.
+                    description: Finish training successfully when the metric no longer improves.
                     required:
                     - patience
                     type: object
                     properties:
                       patience:
-                        description: Stop after this many evaluations in a row that were no better.
+                        description: Stop after this many consecutive evaluations without improvement.
                         maximum: 10000
                         minimum: 1
                         type: integer
                       minDelta:
                         default: 0.0
-                        description: What the metric must gain to count as better.
+                        description: The smallest change of the metric that counts as an improvement.
                         minimum: 0
                         type: number
               drill:
                 maxItems: 16
                 type: array
-                description: 'For test clusters: faults that are made on purpose while the job trains, one after the other,
-                  each once. status.drills tells what was measured. The operator must allow it (chart value allowDrills).'
+                description: Faults to inject during training, intended for test clusters. Each is injected once, in order,
+                  and its result appears in status.drills. Requires the chart value allowDrills.
                 items:
-                  description: One fault that happens to this job on purpose.
+                  description: A fault that is injected into the job to test its recovery.
                   required:
                   - fault
                   type: object
                   properties:
                     fault:
-                      description: 'kill-rank (SIGKILL), stop-rank (SIGSTOP: it hangs), partition (the rank''s worker is cut
-                        off) or kill-pod. Others, such as a full disk: `disttrain drill`.'
+                      description: kill-rank (SIGKILL), stop-rank (SIGSTOP, which simulates a hang), partition (disconnects
+                        the rank's worker) or kill-pod. Use `disttrain drill` for other faults, such as a full disk.
                       enum:
                       - kill-rank
                       - stop-rank
@@ -1979,37 +1999,39 @@ spec:
                       type: string
                     rank:
                       default: 0
-                      description: The rank that is hit, or the one whose pod is.
+                      description: The target rank. For partition and kill-pod, the target is this rank's pod.
                       minimum: 0
                       type: integer
                     atStep:
                       default: 0
-                      description: Once this step is finished, and the drill before is recovered from.
+                      description: The fault is injected once this step is complete and the job has recovered from the previous
+                        drill.
                       minimum: 0
                       type: integer
               suspend:
                 default: false
-                description: 'true: workers save a checkpoint and their pods are removed; false: the job goes on from it.'
+                description: If true, the workers save a checkpoint and their pods are deleted. Set it back to false to resume
+                  from that checkpoint.
                 type: boolean
               activeDeadlineSeconds:
                 maximum: 2147483647
                 minimum: 1
                 type: integer
-                description: The job fails when it has been active (not suspended) for longer.
+                description: The job fails if it is active (not suspended) for longer than this.
               startupDeadlineSeconds:
                 maximum: 2147483647
                 minimum: 1
                 type: integer
-                description: The job fails when it has never reached Running within this time.
+                description: The job fails if it does not reach Running for the first time within this time.
               ttlSecondsAfterFinished:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: Delete the job this long after it finished. The checkpoint claim stays.
+                description: The job is deleted this many seconds after it finishes. The checkpoint claim is kept.
               cleanPodPolicy:
                 default: Running
-                description: 'Which pods are removed when the job finishes: the running ones (finished ones keep their logs),
-                  All, or None.'
+                description: 'Which pods are deleted when the job finishes: Running (terminated pods are kept for their logs),
+                  All or None.'
                 enum:
                 - Running
                 - All
@@ -2019,30 +2041,31 @@ spec:
                 maxLength: 253
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                 type: string
-                description: Kueue queue.
+                description: Name of the Kueue queue.
               managedBy:
                 maxLength: 63
                 type: string
-                description: Who reconciles this job; the operator leaves it alone unless this is unset or disttrain.dev/operator.
+                description: The controller that reconciles this job. The operator ignores the job unless this is unset or
+                  disttrain.dev/operator.
           status:
-            description: What the operator has seen.
+            description: The state of the job, as observed by the operator.
             type: object
             properties:
               observedGeneration:
                 type: integer
-                description: The generation of the spec that this status is for.
+                description: The generation of the spec on which this status is based.
               state:
                 type: string
-                description: One word for people; programs read the conditions.
+                description: A one-word summary for display. Programs should read the conditions.
               conditions:
                 maxItems: 32
                 type: array
-                description: The truth, one per type.
+                description: The current conditions of the job, one per type.
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
                 items:
-                  description: metav1.Condition.
+                  description: A standard Kubernetes condition (metav1.Condition).
                   required:
                   - type
                   - status
@@ -2066,26 +2089,26 @@ spec:
                     observedGeneration:
                       minimum: 0
                       type: integer
-                      description: The generation of the spec that this was seen for.
+                      description: The generation of the spec on which the condition is based.
                     lastTransitionTime:
-                      description: When status last changed.
+                      description: When the status of the condition last changed.
                       format: date-time
                       type: string
                     reason:
-                      description: One CamelCase word; the event of the same moment carries it too.
+                      description: The cause in CamelCase. The corresponding event has the same reason.
                       maxLength: 1024
                       type: string
                     message:
-                      description: What happened, and what to do.
+                      description: A description of what happened and what to do about it.
                       maxLength: 32768
                       type: string
               incarnation:
                 type: integer
-                description: The n-th group of workers; raised by every restart.
+                description: Number of the current worker group. It increases with every restart.
               attempts:
                 type: integer
-                description: Failures that were charged to spec.recovery.budget, since the beginning. What counts of them
-                  now is in recovery.charged.
+                description: Total number of failures that were ever counted against spec.recovery.budget. Those that still
+                  count are listed in recovery.charged.
               startTime:
                 format: date-time
                 type: string
@@ -2093,15 +2116,15 @@ spec:
               firstRunTime:
                 format: date-time
                 type: string
-                description: When all workers ran for the first time.
+                description: When all workers were first running.
               completionTime:
                 format: date-time
                 type: string
-                description: When it finished.
+                description: When the job finished.
               restartAfter:
                 format: date-time
                 type: string
-                description: 'Back-off: the next incarnation starts no earlier.'
+                description: End of the restart backoff. The next incarnation does not start earlier.
               replacing:
                 maxItems: 4096
                 type: array
@@ -2112,40 +2135,39 @@ spec:
               members:
                 maxItems: 1024
                 type: array
-                description: 'Which pod holds which place in the group of this incarnation: the n-th entry is the worker index
-                  of the pod with group rank n, so [0, 3, 2] says that pod JOB-3 has taken the place of JOB-1. Pods that are
-                  not listed stand by.'
+                description: Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, 2]
+                  means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.
                 items:
                   type: integer
               finished:
                 maxItems: 1024
                 type: array
-                description: Worker indices whose ranks have all ended well in this incarnation. Their pods may go while others
-                  still work.
+                description: Indices of the workers whose ranks all succeeded in this incarnation. Their pods may be deleted
+                  while other workers still run.
                 items:
                   type: integer
               standby:
-                description: The trouble that standbys have had; none as a rule.
+                description: Recent failures of standby pods. Usually absent.
                 type: object
                 properties:
                   failures:
                     type: integer
-                    description: How many in a row; ten quiet minutes end the row.
+                    description: Number of consecutive failures. It resets after ten minutes without one.
                   failedAt:
                     format: date-time
                     type: string
-                    description: When the last one was found dead.
+                    description: When the last failure was detected.
                   cause:
                     maxLength: 32768
                     type: string
-                    description: Why it died.
+                    description: The cause of the last failure.
               workers:
                 description: Counts of worker pods.
                 type: object
                 properties:
                   desired:
                     default: 0
-                    description: As asked for.
+                    description: The value of spec.workers.
                     type: integer
                   ready:
                     default: 0
@@ -2157,50 +2179,50 @@ spec:
                     type: integer
                   succeeded:
                     default: 0
-                    description: Workers whose ranks all ended with exit code 0.
+                    description: Workers whose ranks all exited with code 0.
                     type: integer
                   failed:
                     default: 0
-                    description: Workers that are failed now.
+                    description: Workers that are currently failed.
                     type: integer
                   standby:
                     type: integer
-                    description: Connected pods that wait for a place (spec.standby).
+                    description: Connected standby pods (spec.standby).
                   summary:
                     type: string
                     description: ready/desired, for the printer column.
               progress:
-                description: Where training is.
+                description: Training progress.
                 type: object
                 properties:
                   step:
                     default: 0
-                    description: Finished steps.
+                    description: Number of completed steps.
                     type: integer
                   totalSteps:
                     type: integer
-                    description: Steps of the whole training.
+                    description: Total number of steps to train.
                   epoch:
                     type: integer
-                    description: Passes over the data, from 0.
+                    description: The current epoch, counted from 0.
                   loss:
                     type: number
                     description: Training loss.
                   samplesPerSecond:
                     type: number
-                    description: Samples per second, all ranks together.
+                    description: Throughput of all ranks combined.
                   etaSeconds:
                     type: integer
-                    description: Time to the last step at the present speed.
+                    description: Estimated time until the last step, at the current speed.
                   metrics:
                     maxProperties: 64
                     type: object
-                    description: Latest evaluation, and what the strategy measures of itself.
+                    description: Results of the latest evaluation, and metrics that the strategy reports.
                     additionalProperties:
                       type: number
                   best:
-                    description: The best evaluation, if spec.evaluation.metric says what is best. With spec.checkpoint the
-                      checkpoint of its step is kept.
+                    description: The best evaluation, if spec.evaluation.metric is set. With spec.checkpoint, the checkpoint
+                      of its step is kept.
                     required:
                     - metric
                     - value
@@ -2208,16 +2230,16 @@ spec:
                     type: object
                     properties:
                       metric:
-                        description: Its name.
+                        description: Name of the metric.
                         type: string
                       value:
-                        description: What it was.
+                        description: Best value of the metric.
                         type: number
                       step:
-                        description: After which step. The checkpoint of that step is kept.
+                        description: The step at which it was measured. Its checkpoint is kept.
                         type: integer
                   ended:
-                    description: Why training ended before its last step, if it did.
+                    description: Set if training finished before its last step.
                     required:
                     - reason
                     - message
@@ -2227,69 +2249,71 @@ spec:
                         description: EarlyStop or TargetEpsilonReached.
                         type: string
                       message:
-                        description: The sentence.
+                        description: A human-readable explanation.
                         maxLength: 32768
                         type: string
               checkpoint:
-                description: What could be restored.
+                description: The checkpoints from which the job can restore.
                 type: object
                 properties:
                   lastCommitted:
-                    description: The newest one.
+                    description: The newest committed checkpoint.
                     required:
                     - step
                     - digest
                     type: object
                     properties:
                       step:
-                        description: It holds the state after this step.
+                        description: The step after which the state was saved.
                         type: integer
                       digest:
-                        description: SHA-256 of its manifest, which holds the digests of all its files.
+                        description: SHA-256 digest of the manifest, which lists the digests of all files.
                         type: string
                       time:
                         type: string
-                        description: When it was committed.
+                        description: When the checkpoint was committed.
                       path:
                         type: string
-                        description: Where it is on the volume.
+                        description: Path of the checkpoint on the volume.
                       incarnation:
                         type: integer
-                        description: Which incarnation wrote it.
+                        description: The incarnation that wrote the checkpoint.
                       bytes:
                         type: integer
-                        description: Its size on the volume.
+                        description: Size of the checkpoint in bytes.
                       seconds:
                         type: number
-                        description: How long the write took.
+                        description: Time taken to write the checkpoint.
                       stalledSeconds:
                         type: number
-                        description: How long training has waited for checkpoints in that incarnation, all together.
+                        description: Total time for which checkpoints have blocked training in that incarnation.
                   inheritedStep:
                     type: integer
-                    description: The step of an earlier job's checkpoint from which training went on. Set until this job has
-                      committed one itself.
+                    description: Step of the earlier job's checkpoint from which this job resumed. Set until this job commits
+                      its own checkpoint.
                   inheritedPath:
                     maxLength: 32768
                     type: string
-                    description: Where that checkpoint is on the volume. It holds the model of a job that trained 0 steps.
+                    description: Path of the inherited checkpoint. If this job had no steps left to train, it holds the final
+                      model.
                   lostSteps:
                     type: integer
-                    description: 'Of a job that is suspended or has failed: finished steps that are in no checkpoint. 0: the
-                      last one was saved in time. Of a job that runs: finished steps that its last resize made it run again.'
+                    description: For a suspended or failed job, the completed steps that no checkpoint contains; 0 means that
+                      the last step was saved. For a running job, the completed steps that had to be repeated after its last
+                      resize.
                   resizedAtStep:
                     type: integer
-                    description: 'While a resized group runs steps again: the last one that was told before.'
+                    description: The last step reported before a resize. Set while the resized group repeats steps.
               recovery:
-                description: Failures so far.
+                description: The job's failure history.
                 type: object
                 properties:
                   count:
                     default: 0
-                    description: Restarts of the group.
+                    description: Number of times that the group was restarted.
                     type: integer
                   last:
-                    description: The newest one.
+                    description: The most recent failure.
                     type: object
                     properties:
                       incarnation:
@@ -2298,75 +2322,73 @@ spec:
                       cause:
                         maxLength: 32768
                         type: string
-                        description: The first failing rank's own words.
+                        description: The error message of the first rank that failed.
                       class:
                         type: string
-                        description: "CodeError, OutOfMemory, Signal, Node, \u2026"
+                        description: Class of the failure, such as CodeError, OutOfMemory, Signal or Node.
                       rank:
                         type: integer
-                        description: The first failing rank.
+                        description: The first rank that failed.
                       pod:
                         type: string
-                        description: Its pod.
+                        description: The pod that failed.
                       node:
                         type: string
-                        description: Its node.
+                        description: The node on which the pod ran.
                       exitCode:
                         type: integer
-                        description: Its exit code.
+                        description: Exit code of the rank.
                       traceback:
                         maxLength: 32768
                         type: string
-                        description: The end of its traceback.
+                        description: The last part of the rank's traceback.
                       failedAt:
                         format: date-time
                         type: string
-                        description: When the operator heard of it.
+                        description: When the operator learned of the failure.
                       step:
                         type: integer
-                        description: The last step seen before it.
+                        description: The last step reported before the failure.
                       restoredStep:
                         type: integer
-                        description: The step that training went on from.
+                        description: The step from which training continued.
                       source:
                         type: string
-                        description: 'Where the state came from: survivor (the memory of a living rank), buddy (copies of
-                          a split model''s parts in memory), volume, remote (checkpoint.remote), or none for step 0.'
+                        description: 'Where the state was restored from: survivor (the memory of a surviving rank), buddy
+                          (in-memory copies of model shards), volume, remote (spec.checkpoint.remote) or none (step 0).'
                       detectSeconds:
                         type: number
-                        description: From the failure to the operator's decision.
+                        description: Time from the failure to the operator's decision.
                       recoverSeconds:
                         type: number
-                        description: From the failure to the first new step; of a command, until its ranks run.
+                        description: Time from the failure to the first new step or, for a command job, until its ranks run.
                       lostSteps:
                         type: integer
-                        description: Finished steps that had to be run again.
+                        description: Completed steps that had to be repeated.
                       drill:
                         maxLength: 64
                         type: string
-                        description: 'The fault of the fire drill that it was (disttrain drill, spec.drill); unset: it was
-                          none.'
+                        description: The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill).
                   charged:
                     maxItems: 1001
                     type: array
-                    description: When the failures happened that count against the budget.
+                    description: Times of the failures that currently count against spec.recovery.budget.
                     items:
                       format: date-time
                       type: string
                   chargedStep:
                     type: integer
-                    description: Newest committed step at the last of them.
+                    description: The newest committed step at the time of the last counted failure.
                   withoutProgress:
                     type: integer
-                    description: How many charged failures in a row have come without any progress. The back-off follows from
-                      it.
+                    description: Number of consecutive counted failures without progress. It determines the restart backoff.
                   nodeFailures:
                     maxItems: 64
                     type: array
-                    description: The last failures that speak against a node. Those of all jobs together mark nodes, which
-                      new pods then avoid.
+                    description: Recent failures that count against a node. The operator combines them across jobs to decide
+                      which nodes new pods should avoid.
                     items:
-                      description: A failure that speaks against the node on which it happened.
+                      description: A failure that counts against the node on which it happened.
                       required:
                       - node
                       - class
@@ -2374,62 +2396,62 @@ spec:
                       type: object
                       properties:
                         node:
-                          description: The node.
+                          description: Name of the node.
                           maxLength: 253
                           type: string
                         class:
-                          description: 'Node (it was lost), or what may be its fault: Signal, Hang, Storage, Divergence. Others
-                            steer this job alone.'
+                          description: Class of the failure. Node, Signal, Hang, Storage and Divergence affect the scheduling
+                            of all jobs. Other classes affect only this job.
                           maxLength: 64
                           type: string
                         at:
-                          description: When.
+                          description: When the failure happened.
                           format: date-time
                           type: string
               goodput:
-                description: Where the job's time went.
+                description: A breakdown of the job's time into productive time and overhead.
                 type: object
                 properties:
                   current:
                     type: string
-                    description: What the time is spent on now.
+                    description: The category to which time is currently attributed.
                   since:
                     format: date-time
                     type: string
-                    description: Since when.
+                    description: When the current category began.
                   ratio:
                     type: number
-                    description: Productive share of all time but suspended time, once the job has ended.
+                    description: Productive time divided by all time that was not suspended. Set once the job has finished.
                   queuedSeconds:
                     type: number
-                    description: Not admitted yet, or a worker pod finds no room in the cluster.
+                    description: Time spent waiting for admission or for pods to be scheduled.
                   suspendedSeconds:
                     type: number
-                    description: Suspended.
+                    description: Time spent suspended.
                   startingSeconds:
                     type: number
-                    description: Pods, images, imports, up to the first step.
+                    description: Time spent starting pods, pulling images and importing, up to the first step.
                   productiveSeconds:
                     type: number
-                    description: New steps; of a command, all the time that its ranks run.
+                    description: Time spent on new steps. For a command job, all time during which its ranks run.
                   checkpointStallSeconds:
                     type: number
-                    description: Training waited for a checkpoint.
+                    description: Time for which checkpoints blocked training.
                   detectingSeconds:
                     type: number
-                    description: From a failure to the operator's knowledge of it.
+                    description: Time between failures and their detection by the operator.
                   recoveringSeconds:
                     type: number
-                    description: From there until state is restored and steps are made.
+                    description: Time from detection until the state is restored and training continues.
                   recomputingSeconds:
                     type: number
-                    description: Steps that had been finished before a failure.
+                    description: Time spent repeating steps that were lost in a failure.
               drills:
                 maxItems: 64
                 type: array
-                description: 'Fire drills, oldest first: those of spec.drill, and the last of disttrain drill.'
+                description: 'Results of drills, oldest first: those of spec.drill and the most recent ones of disttrain drill.'
                 items:
-                  description: A fire drill, and what was measured of it.
+                  description: The measured result of a drill.
                   required:
                   - fault
                   - where
@@ -2438,7 +2460,7 @@ spec:
                   type: object
                   properties:
                     fault:
-                      description: What was broken.
+                      description: The injected fault.
                       enum:
                       - kill-rank
                       - stop-rank
@@ -2449,66 +2471,66 @@ spec:
                       - partition
                       type: string
                     where:
-                      description: The rank, pod or disk that was hit.
+                      description: The rank, pod or disk that the fault targeted.
                       maxLength: 32768
                       type: string
                     step:
-                      description: The last step that was known when the fault was made.
+                      description: The last known step when the fault was injected.
                       maximum: 9007199254740992
                       minimum: 0
                       type: integer
                     recovered:
-                      description: Whether the job went on in time.
+                      description: Whether the job recovered in time.
                       type: boolean
                     class:
                       maxLength: 32768
                       type: string
-                      description: What the operator said it was.
+                      description: How the operator classified the failure.
                     cause:
                       maxLength: 32768
                       type: string
-                      description: The same in a sentence.
+                      description: The operator's description of the failure.
                     detectSeconds:
                       maximum: 9007199254740992
                       minimum: 0
                       type: number
-                      description: From the fault until the API said so.
+                      description: Time from the fault until the job status showed it.
                     recoverSeconds:
                       maximum: 9007199254740992
                       minimum: 0
                       type: number
-                      description: From there to the first new step.
+                      description: Time from then to the first new step.
                     source:
                       maxLength: 32768
                       type: string
-                      description: 'Where the state came from; unset: nothing had to be restored.'
+                      description: Where the state was restored from. Unset if no restore was needed.
                     lostSteps:
                       maximum: 9007199254740992
                       minimum: 0
                       type: integer
-                      description: Finished steps that had to be run again.
+                      description: Completed steps that had to be repeated.
                     incarnation:
                       maximum: 9007199254740992
                       minimum: 0
                       type: integer
-                      description: 'Of a drill of spec.drill: the incarnation that it ended. Unset: disttrain drill has made
-                        it.'
+                      description: For spec.drill, the incarnation that the fault ended. Unset for disttrain drill.
                     pod:
                       maxLength: 32768
                       type: string
-                      description: 'The same: the pod that was hit.'
+                      description: For spec.drill, the target pod.
                     rank:
                       maximum: 9007199254740992
                       minimum: 0
                       type: integer
-                      description: 'The same: the rank.'
+                      description: For spec.drill, the target rank.
                     injected:
                       type: boolean
                       description: Whether a fault of spec.drill happened. If false, cause gives the reason, and where and
                         step are only what was planned. Unset while the fault is pending, or if it could not be confirmed.
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 52
-          message: 'metadata.name must have at most 52 characters: pods are named NAME-INDEX and their host names have at
-            most 63'
+          message: metadata.name must have at most 52 characters, because pods are named NAME-INDEX and a host name has at
+            most 63. Use a shorter name.
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-          message: 'metadata.name must start with a letter and hold only a-z, 0-9 and ''-'': it names a Service too'
+          message: metadata.name must start with a letter and contain only a-z, 0-9 and '-', because it is also the name of
+            a Service.

@@ -87,7 +87,7 @@ def test_a_group_in_which_everybody_waits_for_everybody_starts_anew() -> None:
     assert (last.failure_class, last.pod, last.step) == (FailureClass.HANG, "mnist-1", 40)
     assert "all ranks wait for each other after step 40, mnist-1 in its synchronizing phase" in last.cause
     assert (last.rank, last.traceback) == (1, "in forward")
-    assert "; the stacks of all ranks are in the logs of their pods; if that may take so long, set" in last.cause
+    assert "; the stacks of all ranks are in the logs of their pods; if this duration is normal, set" in last.cause
     kept = run_plan(make_job(status=running(), claim=ClaimSpec(name="data")), *pods).status.last_recovery.cause
     assert "the stacks of all ranks are in /checkpoints/mnist/logs/incarnation-0001/stacks-*.txt and" in kept
     assert condition(answer, ConditionType.RESTARTING).reason == "Hang"

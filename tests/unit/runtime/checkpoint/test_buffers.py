@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import SHARED_FROM, SnapshotBuffers
+from disttrain_runtime.checkpoint.buffers import PARALLEL_COPY_BYTES, SnapshotBuffers
 from disttrain_runtime.checkpoint.tensor_file import parse
 
 pytestmark = pytest.mark.torch
@@ -46,7 +46,7 @@ def test_state_that_has_grown_gets_more_memory() -> None:
 
 def test_what_two_threads_copy_is_all_there_when_training_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
-    model = {str(n): torch.full((SHARED_FROM // 32,), float(n)) for n in range(1, 17)}
+    model = {str(n): torch.full((PARALLEL_COPY_BYTES // 32,), float(n)) for n in range(1, 17)}
     capture = SnapshotBuffers().capture({"model": model})
     for weight in reversed(model.values()):
         weight.zero_()

@@ -21,7 +21,7 @@ from disttrain_runtime.checkpoint import buffers, saver, writer_process
 from disttrain_runtime.checkpoint import checkpointer as checkpointing
 from disttrain_runtime.checkpoint.checkpointer import MAX_SAVE_SHARE, Checkpointer
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.read_back import was_read
+from disttrain_runtime.checkpoint.read_back import is_verified
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group
@@ -138,9 +138,9 @@ def test_what_training_went_on_from_counts_as_read(tmp_path: Path) -> None:
     rank.checkpoints.save(1, now=0.0)
     rank.checkpoints.abandon()
     saved = Volume(tmp_path / "job").path(1)
-    assert not was_read(saved)
+    assert not is_verified(saved)
     Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
-    assert was_read(saved)
+    assert is_verified(saved)
 
 
 def test_what_is_being_written_is_not_changed_by_the_memory_that_is_made_for_the_next_one(

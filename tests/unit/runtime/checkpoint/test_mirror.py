@@ -64,7 +64,7 @@ def mirror_of(job: CheckpointDir, url: str, mirrors: list[Mirror], keep: int = 2
 
 def copy(job: CheckpointDir, mirror: Mirror, step: int) -> RemoteCopy:
     committed(job, step)
-    events = mirror.offer(job.fence, step) + mirror.settle(60)
+    events = mirror.offer(job.fence, step) + mirror.flush(60)
     return events[-1]
 
 
@@ -110,7 +110,7 @@ def test_a_bit_flips_in_the_store_and_the_copy_before_it_serves(
 
 
 def flip(store: Store, step: str) -> None:
-    (name,) = [n for n in store.folders("checkpoints") if n.startswith(step)]
+    (name,) = [n for n in store.list_directories("checkpoints") if n.startswith(step)]
     path = f"checkpoints/{name}/model.safetensors"
     data = bytearray(store.get(path, 10**6) or b"")
     data[len(data) // 2] ^= 0x10
@@ -158,7 +158,7 @@ def test_training_does_not_wait_for_a_store_that_hangs(
             committed(job, step)
             assert mirror.offer(job.fence, step) == []
         assert mirror.poll() == []
-        (late,) = mirror.settle(0.2)
+        (late,) = mirror.flush(0.2)
         assert (late.step, late.reason) == (10, "RemoteSlow")
         mirror.close()
 
@@ -172,7 +172,7 @@ def test_of_what_is_committed_meanwhile_only_the_newest_is_copied(
         committed(job, step)
     for step in (10, 20, 30):  # faster than any process starts
         mirror.offer(job.fence, step)
-    assert [e.step for e in mirror.settle(60)] == [10, 30]
+    assert [e.step for e in mirror.flush(60)] == [10, 30]
     assert good(connect(url)) == [30, 10]
 
 
@@ -185,7 +185,7 @@ def test_the_last_one_is_copied_although_the_copy_before_it_fails(
     committed(job, 20)
     mirror.offer(job.fence, 10)
     mirror.offer(job.fence, 20)
-    assert [(e.step, e.reason) for e in mirror.settle(60)] == [(10, "NotVerified"), (20, "")]
+    assert [(e.step, e.reason) for e in mirror.flush(60)] == [(10, "NotVerified"), (20, "")]
     assert good(connect(url)) == [20]
 
 

@@ -268,4 +268,4 @@ def test_new_run_keeps_remote_copies_and_never_restores_them(tmp_path: Path, sto
     replacement = replace(CHANGED, image_digest="sha256:" + "b" * 64)
     assert fetch(store, start(tmp_path / "lost", replacement, policy, 2), replacement, policy).step == 20
     assert read_files(tmp_path / "remote/checkpoints") == before and good(store) == [60]
-    assert sorted(store.folders("")) == ["checkpoints", "checkpoints-2"]
+    assert sorted(store.list_directories("")) == ["checkpoints", "checkpoints-2"]

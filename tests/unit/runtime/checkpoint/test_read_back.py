@@ -15,9 +15,9 @@ pytest.importorskip("torch")
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import read_back, writer_process
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.read_back import ReadBack, mark_verified, was_read
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, mark_verified, is_verified
 from disttrain_runtime.checkpoint.saver import Saver
-from disttrain_runtime.checkpoint.writer import retire
+from disttrain_runtime.checkpoint.writer import apply_retention
 from support.checkpoints import CheckpointDir, block_commits, state_of, wait_for_draft
 
 pytestmark = pytest.mark.torch
@@ -45,17 +45,17 @@ def flip(checkpoint: Path) -> None:
     file.write_bytes(data)
 
 
-@pytest.mark.parametrize("save", [CheckpointDir.save, CheckpointDir.save_parts], ids=["in one piece", "in parts"])
+@pytest.mark.parametrize("save", [CheckpointDir.save, CheckpointDir.save_sharded], ids=["in one piece", "in parts"])
 def test_a_bit_that_flips_behind_a_commit_does_not_cost_the_last_good_one(
     job: CheckpointDir, save: Callable[[CheckpointDir, int], Path]
 ) -> None:
     for step in (10, 20):
         save(job, step)
-    retire(job.volume, job.fence, 20, (), keep=1)
+    apply_retention(job.volume, job.fence, 20, (), keep=1)
     assert job.volume.steps() == (20,), "it was read, so the one before may go"
     flip(save(job, 30))
     with pytest.raises(RejectedError, match="safetensors does not match its digest"):
-        retire(job.volume, job.fence, 30, (), keep=1)
+        apply_retention(job.volume, job.fence, 30, (), keep=1)
     assert job.volume.steps() == (20,), "what is damaged leaves its room to the next"
 
 
@@ -86,14 +86,14 @@ def test_what_is_large_is_not_read_while_somebody_waits_or_all_the_time(
     mark_verified(job.save(10))
     for step in (20, 30, 40):
         job.save(step)
-    retire(job.volume, job.fence, 40, (), keep=2, reader=ReadBack(hurried=lambda: True))
+    apply_retention(job.volume, job.fence, 40, (), keep=2, verifier=ReadBackVerifier(is_urgent=lambda: True))
     assert job.volume.steps() == (40, 10), "it has the place of the second newest"
-    reader = ReadBack()
-    reader.rests_until = float("inf")
-    assert not reader.passes(job.volume.path(40), 40)
-    reader.rests_until = 0.0
-    assert reader.passes(job.volume.path(40), 40) and was_read(job.volume.path(40))
-    assert not reader.passes(job.volume.path(40), 40), "now it rests"
+    verifier = ReadBackVerifier()
+    verifier.paused_until = float("inf")
+    assert not verifier.try_verify(job.volume.path(40), 40)
+    verifier.paused_until = 0.0
+    assert verifier.try_verify(job.volume.path(40), 40) and is_verified(job.volume.path(40))
+    assert not verifier.try_verify(job.volume.path(40), 40), "now it rests"
 
 
 def test_what_cannot_be_read_now_may_be_whole(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,9 +105,9 @@ def test_what_cannot_be_read_now_may_be_whole(job: CheckpointDir, monkeypatch: p
 
     with monkeypatch.context() as patch:
         patch.setattr(read_back, "_forget", away)
-        retire(job.volume, job.fence, 20, (), keep=1)
+        apply_retention(job.volume, job.fence, 20, (), keep=1)
     assert job.volume.steps() == (20, 10)
-    retire(job.volume, job.fence, 20, (), keep=1)
+    apply_retention(job.volume, job.fence, 20, (), keep=1)
     assert job.volume.steps() == (20,)
 
 
@@ -115,7 +115,7 @@ def test_who_keeps_one_checkpoint_needs_room_for_no_other(job: CheckpointDir, mo
     monkeypatch.setattr(read_back, "AT_ONCE_BYTES", 0)
     mark_verified(job.save(10))
     job.save(20)
-    retire(job.volume, job.fence, 20, (), keep=1, reader=ReadBack(hurried=lambda: True))
+    apply_retention(job.volume, job.fence, 20, (), keep=1, verifier=ReadBackVerifier(is_urgent=lambda: True))
     assert job.volume.steps() == (20,), "though nobody has read it yet"
 
 
@@ -123,7 +123,7 @@ def test_it_is_the_disk_that_is_read(job: CheckpointDir, monkeypatch: pytest.Mon
     """What has just been written would come out of the kernel's memory."""
     dropped: list[int] = []
     monkeypatch.setattr(os, "posix_fadvise", lambda fd, *_: dropped.append(os.lseek(fd, 0, os.SEEK_CUR)))
-    ReadBack().passes(job.save(10), 10)
+    ReadBackVerifier().try_verify(job.save(10), 10)
     assert dropped[0] == 0, "before anything is read"
 
 

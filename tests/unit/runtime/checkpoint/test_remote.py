@@ -17,8 +17,8 @@ from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote import claim as remote_claim
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
-from disttrain_runtime.checkpoint.remote.claim import Claim, believed, folder_name
-from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect, explained, forget
+from disttrain_runtime.checkpoint.remote.claim import Claim, select_trusted, make_directory_name
+from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect, to_store_error, clear_client_cache
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import FencedError
 from support.checkpoints import CheckpointDir
@@ -124,7 +124,7 @@ def broken(call: Callable[..., None], calls: Any, at: int) -> Callable[..., None
 @pytest.mark.parametrize("damage", ["flip", "cut", "empty", "missing", "longer"])
 def test_a_damaged_copy_is_passed_over(job: CheckpointDir, store: Store, file: str, damage: str) -> None:
     copied(job, store, 10, 20)
-    path = f"checkpoints/{folder_name(20, job.fence.claimant)}/{file}"
+    path = f"checkpoints/{make_directory_name(20, job.fence.claimant)}/{file}"
     whole = store.get(path, 10**6) or b""
     middle = len(whole) // 2
     if damage == "missing":
@@ -206,19 +206,19 @@ def test_a_clean_up_that_is_overtaken_removes_nothing_any_more(
 ) -> None:
     """The next incarnation found the newest copy damaged, took an older one, and made one of its own."""
     old = copied(job, store, 10, 30)
-    honest = store.folders
+    honest = store.list_directories
 
-    def folders(path: str) -> Any:
+    def list_directories(path: str) -> Any:
         monkeypatch.setattr(store, "folders", honest)
-        store.put(f"checkpoints/{folder_name(30, job.fence.claimant)}/model.safetensors", b"damaged")
+        store.put(f"checkpoints/{make_directory_name(30, job.fence.claimant)}/model.safetensors", b"damaged")
         fresh, got = fetched(job, store, FenceHolder("uid", 2))
         assert got.step == 10
         committed(fresh, 20)
         RemoteCheckpoints(store, fresh.fence).copy(fresh.volume, 20, KEEP)
         return honest(path)
 
-    monkeypatch.setattr(store, "folders", folders)
-    old._retire(old.claim(), 30, keep=1)
+    monkeypatch.setattr(store, "folders", list_directories)
+    old._apply_retention(old.claim(), 30, keep=1)
     assert good(store) == [30, 20, 10]
 
 
@@ -227,7 +227,7 @@ def test_a_manifest_that_an_old_incarnation_writes_late_is_not_believed(job: Che
     old, seen = RemoteCheckpoints(store, job.fence), committed(job, 500)
     copied(job, store, 10)
     new, got = fetched(job, store, FenceHolder("uid", 2))
-    place = folder_name(500, job.fence.claimant)
+    place = make_directory_name(500, job.fence.claimant)
     for file in sorted(seen.iterdir(), key=lambda f: f.name == "manifest.json"):
         store.put(f"checkpoints/{place}/{file.name}", file.read_bytes())
     assert old is not None and got.step == 10
@@ -303,32 +303,32 @@ def test_only_plain_stores_are_opened() -> None:
     ],
 )
 def test_an_error_says_who_must_act(error: Exception, reason: str) -> None:
-    found = explained(error, "s3://bucket/prefix")
+    found = to_store_error(error, "s3://bucket/prefix")
     assert found.reason == reason
     assert "s3://bucket/prefix" in str(found)
 
 
-NAMES = st.lists(st.builds(folder_name, st.integers(0, 10**9), st.sampled_from(["a" * 32, "b" * 32])), unique=True)
+NAMES = st.lists(st.builds(make_directory_name, st.integers(0, 10**9), st.sampled_from(["a" * 32, "b" * 32])), unique=True)
 
 
 @given(names=NAMES, accepted=st.data())
 def test_only_the_owners_and_what_it_found_counts(names: list[str], accepted: st.DataObject) -> None:
     found = tuple(accepted.draw(st.lists(st.sampled_from(names), unique=True))) if names else ()
     claim = Claim(FenceHolder("uid", 3), "a" * 32, found)
-    assert set(believed(names, claim)) == {n for n in names if n in found or n.endswith("a" * 8)}
+    assert set(select_trusted(names, claim)) == {n for n in names if n in found or n.endswith("a" * 8)}
     assert remote_claim.decode(remote_claim.encode(claim)) == claim
 
 
 @given(at=st.integers(0, 10**6), bit=st.integers(0, 7))
 def test_a_claim_with_a_flipped_bit_is_none(at: int, bit: int) -> None:
-    data = bytearray(remote_claim.encode(Claim(FenceHolder("uid", 3), "a" * 32, (folder_name(7, "b" * 32),))))
+    data = bytearray(remote_claim.encode(Claim(FenceHolder("uid", 3), "a" * 32, (make_directory_name(7, "b" * 32),))))
     data[at % len(data)] ^= 1 << bit
     assert remote_claim.decode(bytes(data)) is None
 
 
 def test_open_files_of_a_folder_outlive_it(job: CheckpointDir) -> None:
     path = committed(job, 10)
-    with CheckpointReader(path) as folder, folder.opened(["structure.json"]) as (file,):
+    with CheckpointReader(path) as folder, folder.open_files(["structure.json"]) as (file,):
         job.volume.discard(path)
         assert file.read() == b"{}"
 
@@ -349,5 +349,5 @@ def test_a_store_that_has_refused_is_connected_to_anew() -> None:
     url = "file:///tmp/anywhere"
     assert connect(url)._fs is connect(url)._fs
     before = connect(url)._fs
-    forget(url)
+    clear_client_cache(url)
     assert connect(url)._fs is not before

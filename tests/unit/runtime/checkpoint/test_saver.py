@@ -26,7 +26,7 @@ from disttrain_runtime.errors import FencedError
 from support.checkpoints import (
     CheckpointDir,
     block_commits,
-    kill_a_leader_in_mid_save,
+    kill_rank_zero_during_save,
     running,
     state_of,
     wait_for_draft,
@@ -229,7 +229,7 @@ def test_sigterm_to_the_writer_is_not_for_it(job: CheckpointDir, saver: Saver) -
 
 def test_a_writer_dies_with_its_rank_and_gives_the_lock_back(job: CheckpointDir) -> None:
     """The rank is killed in the middle of a save: the next one must find neither a process nor a held lock."""
-    kill_a_leader_in_mid_save(job)
+    kill_rank_zero_during_save(job)
     Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
     assert job.volume.steps() == (1,)
 
@@ -281,7 +281,7 @@ def test_what_only_an_update_changes_is_copied_beside_the_next_step(job: Checkpo
 def test_weights_among_what_is_quiet_are_copied_at_once(job: CheckpointDir, saver_of: MakeSaver) -> None:
     """The part of a model that is cut is one file."""
     saver, live = saver_of(job), {"part_0": training_state()}
-    saver.save(live, job.metadata(1), quiet={"part_0"}, restless=[live["part_0"]["model"]["w"]])
+    saver.save(live, job.metadata(1), deferred_keys={"part_0"}, eager_tensors=[live["part_0"]["model"]["w"]])
     live["part_0"]["model"]["w"].fill_(9.0)
     (event,) = saver.finish()
     assert (event.step, saved(job, 1)) == (1, (1.0, 1.0))

@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.restore import assemble, find_latest, verify
 from disttrain_runtime.checkpoint.saver import Saver
-from disttrain_runtime.checkpoint.sharded import PartError, ShardedTarget, make_draft_name
+from disttrain_runtime.checkpoint.sharded import ShardError, ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, commit_sharded
 from disttrain_runtime.errors import FencedError
@@ -26,7 +26,7 @@ from support.checkpoints import CheckpointDir
 pytestmark = pytest.mark.torch
 
 MakeSaver = Callable[..., Saver]
-NAME = make_draft_name(20, 7, parts=2)
+NAME = make_draft_name(20, 7, num_shards=2)
 
 
 def write_half(
@@ -113,7 +113,7 @@ def test_a_note_that_is_none_counts_as_missing(job: CheckpointDir, saver_of: Mak
 def test_what_dead_ranks_left_goes_with_the_first_commit_and_the_parts_stay(
     job: CheckpointDir, saver_of: MakeSaver
 ) -> None:
-    left = job.volume.open_sharded_draft(make_draft_name(15, 6, parts=2))
+    left = job.volume.open_sharded_draft(make_draft_name(15, 6, num_shards=2))
     for rank in (0, 1):
         write_half(saver_of(job), job, rank)
     leader = saver_of(job)
@@ -128,7 +128,7 @@ def test_a_group_that_begins_anew_commits_what_nobody_was_left_to(job: Checkpoin
     job.save(10)
     for rank in (0, 1):
         write_half(saver_of(job), job, rank)
-    write_half(saver_of(job), job, 0, make_draft_name(30, 8, parts=2))
+    write_half(saver_of(job), job, 0, make_draft_name(30, 8, num_shards=2))
     (found,) = commit_orphaned_drafts(job.volume, job.fence)
     assert found.step == 20
     assert [path.name for path in sorted(job.volume.checkpoints.iterdir())] == ["step-00000010", "step-00000020"]
@@ -209,7 +209,7 @@ def test_who_was_overtaken_leaves_the_parts_to_the_new_owner(job: CheckpointDir,
     new = Fence(job.volume.job_dir, FenceHolder("uid", 2))
     new.claim()
     draft = job.volume.open_sharded_draft(NAME)
-    with pytest.raises(PartError):
+    with pytest.raises(ShardError):
         commit_sharded(job.volume, job.fence, draft)
     assert commit_orphaned_drafts(job.volume, job.fence) == []
     write_half(saver_of(job), job, 1)

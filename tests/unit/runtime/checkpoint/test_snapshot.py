@@ -11,7 +11,7 @@ from disttrain_runtime.checkpoint.snapshot import SharedMemory
 
 
 def test_who_is_given_the_descriptor_sees_the_same_bytes() -> None:
-    mine = SharedMemory.make(100)
+    mine = SharedMemory.create(100)
     theirs = SharedMemory.attach(os.dup(mine.fd), 100)
     mine.map[:5] = b"hello"
     assert theirs.map[:5] == b"hello"
@@ -20,7 +20,7 @@ def test_who_is_given_the_descriptor_sees_the_same_bytes() -> None:
 
 
 def test_a_block_that_is_closed_or_forgotten_gives_its_descriptor_back() -> None:
-    closed, forgotten = SharedMemory.make(10), SharedMemory.make(10)
+    closed, forgotten = SharedMemory.create(10), SharedMemory.make(10)
     numbers = (closed.fd, forgotten.fd)
     closed.close()
     del forgotten
@@ -31,7 +31,7 @@ def test_a_block_that_is_closed_or_forgotten_gives_its_descriptor_back() -> None
 
 
 def test_a_view_outlives_the_block() -> None:
-    block = SharedMemory.make(10)
+    block = SharedMemory.create(10)
     view = memoryview(block.map)
     block.close()
     view[0] = 7

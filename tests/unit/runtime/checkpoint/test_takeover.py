@@ -20,7 +20,7 @@ from disttrain_runtime.checkpoint.opening import open_volume
 from disttrain_runtime.checkpoint.restore import find_latest, verify
 from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.errors import FencedError, StorageError
-from support.checkpoints import CheckpointDir, block_commits, kill_a_leader_in_mid_save, state_of, wait_for_draft
+from support.checkpoints import CheckpointDir, block_commits, kill_rank_zero_during_save, state_of, wait_for_draft
 
 pytestmark = pytest.mark.torch
 
@@ -110,7 +110,7 @@ def test_the_stall_is_counted_for_each_incarnation(job: CheckpointDir, saver_of:
 
 def test_another_rank_takes_over_from_a_leader_that_died_in_mid_save(job: CheckpointDir, saver_of: MakeSaver) -> None:
     """It was rank 1, has the state of step 2 in memory, and needs nothing of the dead one's half-made files."""
-    kill_a_leader_in_mid_save(job)
+    kill_rank_zero_during_save(job)
     assert drafts(job)
     volume, fence = open_volume(job.volume.job_dir, FenceHolder("uid", 2))
     saver = saver_of(CheckpointDir(volume, fence), committed=1)

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
-from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES, lay_out, parse
+from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES, compute_layout, parse
 from disttrain_runtime.errors import TaskError
 
 pytestmark = pytest.mark.torch
@@ -46,7 +46,7 @@ def test_views_and_tied_weights_are_written_as_what_they_are() -> None:
 
 def test_data_is_aligned_and_equal_state_gives_equal_files() -> None:
     a, b = torch.ones(3, dtype=torch.uint8), torch.ones(5, dtype=torch.float64)
-    layout = lay_out({"a": a, "b": b})
+    layout = compute_layout({"a": a, "b": b})
     assert len(layout.header) % 8 == 0
     assert [s.name for s in layout.slots] == ["b", "a"]
     assert all(s.offset % s.dtype.itemsize == 0 for s in layout.slots)
@@ -55,7 +55,7 @@ def test_data_is_aligned_and_equal_state_gives_equal_files() -> None:
 
 def test_a_sparse_tensor_is_refused_by_name() -> None:
     with pytest.raises(TaskError, match="tensor w cannot be saved"):
-        lay_out({"w": torch.ones(2, 2).to_sparse()})
+        compute_layout({"w": torch.ones(2, 2).to_sparse()})
 
 
 @pytest.mark.parametrize(

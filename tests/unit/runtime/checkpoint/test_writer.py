@@ -23,7 +23,7 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error, retire, write_checkpoint
+from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error, apply_retention, write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 CHANGES = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")
@@ -42,7 +42,7 @@ def metadata(step: int) -> CheckpointMetadata:
 
 
 def snapshot(step: int) -> Snapshot:
-    block = SharedMemory.make(100)
+    block = SharedMemory.create(100)
     block.map[:] = bytes([step]) * 100
     return Snapshot({"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)})
 
@@ -105,7 +105,7 @@ def commits_of(
         failing = Failing(patch, at, error)
         try:
             write_checkpoint(volume, fence, snapshot(2), metadata(2))
-            retire(volume, fence, 2, (), keep=1)
+            apply_retention(volume, fence, 2, (), keep=1)
         except (Crash, OSError):
             return volume, failing, False
         return volume, failing, True
@@ -189,10 +189,10 @@ def test_retention_runs_after_the_commit_and_forgives_what_cannot_be_deleted(
     for step in (1, 2, 3, 4):
         write_checkpoint(volume, fence, snapshot(step), metadata(step))
     monkeypatch.setattr(os, "rename", lambda *_a, **_k: (_ for _ in ()).throw(OSError(errno.EIO, "Input/output error")))
-    retire(volume, fence, 4, (), keep=2)
+    apply_retention(volume, fence, 4, (), keep=2)
     assert volume.steps() == (4, 3, 2, 1)
     monkeypatch.undo()
-    retire(volume, fence, 4, (), keep=2)
+    apply_retention(volume, fence, 4, (), keep=2)
     assert volume.steps() == (4, 3)
 
 
@@ -204,9 +204,9 @@ def test_an_overtaken_writer_cleans_nothing_up(tmp_path: Path) -> None:
         write_checkpoint(volume, old, snapshot(step), metadata(step))
     successor, new = opened(tmp_path / "mnist", incarnation=2)
     write_checkpoint(successor, new, snapshot(20), metadata(20))
-    retire(volume, old, 30, (), keep=1)
+    apply_retention(volume, old, 30, (), keep=1)
     assert volume.steps() == (30, 20, 10)
-    retire(successor, new, 20, {30}, keep=1)
+    apply_retention(successor, new, 20, {30}, keep=1)
     assert volume.steps() == (30, 20), "the owner's clean-up is its own business"
 
 
@@ -227,7 +227,7 @@ def test_a_clean_up_that_has_begun_is_over_for_whoever_reads_next(
         real(path)
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
-    retire(volume, fence, 30, (), keep=1)
+    apply_retention(volume, fence, 30, (), keep=1)
     assert seen == [(30,), (30,)]
     assert [path.name for path in volume.checkpoints.iterdir()] == ["step-00000030"]
 

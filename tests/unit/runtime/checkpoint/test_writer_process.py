@@ -22,7 +22,7 @@ from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, Snapsh
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, write_checkpoint
 from disttrain_runtime.checkpoint.writer_main import attempt
-from disttrain_runtime.checkpoint.writer_process import WriterDiedError, WriterProcess
+from disttrain_runtime.checkpoint.writer_process import HelperDiedError, WriterProcess
 from support.checkpoints import CheckpointDir
 from support.faulty_writer import WriterFault
 
@@ -40,7 +40,7 @@ def request_of(job_dir: Path, step: int, incarnation: int) -> SaveRequest:
     volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", incarnation))
     volume.create()
     fence.claim()
-    block = SharedMemory.make(1000)
+    block = SharedMemory.create(1000)
     block.map[:] = bytes([step]) * 1000
     files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)}
     return SaveRequest(
@@ -81,7 +81,7 @@ def ask(request: SaveRequest) -> Checkpoint | CheckpointProblem | None:
     try:
         process.ask(request)
         answer = process.answer()
-    except WriterDiedError:
+    except HelperDiedError:
         return None
     finally:
         process.close()
@@ -152,7 +152,7 @@ def test_a_writer_may_die_at_any_call_of_a_checkpoint_in_parts(
     that commits has died: who takes the volume over finishes it."""
     outcomes = []
     for at in range(1, 200):
-        job_dir, name = tmp_path / f"job-{at}", make_draft_name(2, at, parts=2)
+        job_dir, name = tmp_path / f"job-{at}", make_draft_name(2, at, num_shards=2)
         first = request_of(job_dir, 1, incarnation=1)
         write_checkpoint(Volume(job_dir), first.fence, first.snapshot, first.metadata)
         request = request_of(job_dir, 2, incarnation=2)

@@ -1,14 +1,14 @@
-"""The second tier: copies of committed checkpoints in a store that fsspec can reach (s3, gs, az, abfs, file).
+"""Uploads and downloads checkpoints in remote storage (s3, gs, az, abfs or file URLs). Runs in the mirror process.
 
-<url>/fence.json                            the claim: who owns the copies (see `remote_claim`)
-<url>/checkpoints/step-00000040-1f2e3d4c/   the files of a checkpoint; its manifest comes last and is the commit
-<url>/checkpoints/run.json                  the run that these checkpoints belong to (see `run_record`)
+    <url>/fence.json                            the current claim (see `claim`)
+    <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
+    <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
 
-Object stores cannot rename a directory. A job that must not continue from the copies therefore leaves them where they
-are and starts `checkpoints-2`, then `checkpoints-3`, by writing its record there. The highest number is the current one.
+Object stores cannot rename directories. A job that must not resume from existing checkpoints therefore leaves them in
+place and writes its run record to `checkpoints-2`, then `checkpoints-3`. The highest number is current.
 
-Every file is read back and compared with its digest before the manifest is written. Nothing here is pickled, and no
-name in the store is trusted: only those that the manifest gives, which cannot point elsewhere.
+Every uploaded file is read back and compared with its digest before the manifest is written. Only files that the
+manifest lists are downloaded, and their names cannot point outside the directory.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from functools import partial
 
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.paths import CHECKPOINTS, FENCE, MANIFEST, RUN_RECORD
+from disttrain_runtime.checkpoint import run_record
 from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory, write_file
 from disttrain_runtime.checkpoint.fence import Fence, may_claim
 from disttrain_runtime.checkpoint.manifest import (
@@ -33,19 +34,12 @@ from disttrain_runtime.checkpoint.manifest import (
     check,
     decode,
 )
-from disttrain_runtime.checkpoint.remote import claim as remote_claim
-from disttrain_runtime.checkpoint.remote.claim import Claim, believed, folder_name, step_of
-from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.retention import to_delete
-from disttrain_runtime.checkpoint.run_record import (
-    MAX_RECORD_BYTES,
-    Action,
-    RunRecord,
-    build_refusal,
-    choose_action,
-    decode_record,
-    encode_record,
+from disttrain_runtime.checkpoint.remote.claim import (
+    MAX_CLAIM_BYTES, Claim, decode_claim, encode_claim, select_trusted, make_directory_name, parse_step
 )
+from disttrain_runtime.checkpoint.remote.store import Store
+from disttrain_runtime.checkpoint.retention import select_expired
+from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
 
@@ -54,7 +48,7 @@ _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 @dataclass(frozen=True, slots=True)
 class FetchResult:
-    """The outcome of a search in the store; without a name nothing good was found."""
+    """The result of a download. An empty `name` means that no valid checkpoint was found."""
 
     name: str = ""
     step: int = 0
@@ -64,7 +58,7 @@ class FetchResult:
 
 
 class RemoteCheckpoints:
-    """The copies of one job, from the point of view of one holder of its volume."""
+    """The remote checkpoints of one job, as seen by the holder of its fence. Methods may raise StoreError."""
 
     def __init__(
         self, store: Store, fence: Fence, run: RunRecord | None = None, resume: str = ResumePolicy.IF_UNCHANGED
@@ -74,50 +68,53 @@ class RemoteCheckpoints:
         self._directory = CHECKPOINTS
 
     def claim(self) -> Claim:
-        """Own the copies. What older owners put there from now on does not count.
+        """Claim the remote checkpoints, so that later uploads of older incarnations are ignored.
 
-        Raises FencedError when a newer incarnation owns them, StoreError when the store cannot be used.
+        Raises:
+            FencedError: A newer incarnation has claimed them.
         """
-        present = self._read_claim()
+        current = self._read_claim()
         holder, claimant = self._fence.holder, self._fence.claimant
-        if present is not None and (present.holder, present.claimant) == (holder, claimant):
-            return present
-        if present is not None and not may_claim(present.holder, holder):
-            raise self._overtaken(present)
-        claim = Claim(holder, claimant, believed(self._complete(), present))
-        self._store.put(FENCE, remote_claim.encode(claim))
-        self._require_mine()
+        if current is not None and (current.holder, current.claimant) == (holder, claimant):
+            return current
+        if current is not None and not may_claim(current.holder, holder):
+            raise self._make_fenced_error(current)
+        claim = Claim(holder, claimant, select_trusted(self._list_complete(), current))
+        self._store.put(FENCE, encode_claim(claim))
+        self._check_claim()
         return claim
 
     def copy(self, volume: Volume, step: int, keep: int) -> str:
-        """Copy a committed checkpoint unless it is there, then apply retention. Gives its digest.
+        """Upload a committed checkpoint unless it is already there, apply retention and return the manifest's digest.
 
-        Raises RejectedError when what lies on the volume, or what comes back from the store, is not what its manifest
-        says; FencedError; StoreError.
+        Raises:
+            RejectedError: The source or the uploaded copy does not match the manifest.
+            FencedError: A newer incarnation has claimed the remote checkpoints.
         """
         if self._select_directory(restoring=False):
             self._write_record()
         claim = self.claim()
-        with CheckpointReader(volume.path(step)) as folder:
-            written = folder.read(MANIFEST, at_most=MAX_BYTES)
-            manifest, digest = decode(written)
+        with CheckpointReader(volume.path(step)) as reader:
+            manifest_bytes = reader.read(MANIFEST, at_most=MAX_BYTES)
+            manifest, digest = decode(manifest_bytes)
             if manifest.step != step:
-                raise RejectedError(f"its manifest is of step {manifest.step}")
-            kept = next((n for n in believed(self._complete(), claim) if self._has(n, written)), None)
-            if kept is None:
-                kept = folder_name(step, claim.claimant)
-                self._upload(folder, manifest.files, written, kept)
-        self._retire(claim, step, keep)
+                raise RejectedError(f"its manifest is for step {manifest.step}")
+            if not any(self._is_uploaded(name, manifest_bytes) for name in select_trusted(self._list_complete(), claim)):
+                self._upload(reader, manifest.files, manifest_bytes, make_directory_name(step, claim.claimant))
+        self._apply_retention(claim, step, keep)
         return digest
 
     def fetch(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
-        """Bring the newest good copy to the volume and commit it there.
+        """Download the newest valid checkpoint whose name is not in `avoid`, and commit it on the volume.
 
-        Raises RunChangedError (the store is then unchanged), FencedError, StoreError, or OSError (the volume).
+        Raises:
+            RunChangedError: The resume policy forbids using the checkpoints. The store is unchanged.
+            FencedError: A newer incarnation has claimed the store or the volume.
+            OSError: The volume cannot be written.
         """
         needs_record = self._select_directory(restoring=True)
         fetched = self._fetch_newest(volume, expected, avoid)
-        if needs_record and (fetched.name or not fetched.foreign):  # Copies that do not fit keep their own record.
+        if needs_record and (fetched.name or not fetched.foreign):  # Checkpoints of another task keep their record.
             self._write_record()
         return fetched
 
@@ -127,37 +124,38 @@ class RemoteCheckpoints:
         A job that already trains from its volume is never refused. It starts a new directory instead, so that a later
         restore cannot return a checkpoint of the other run.
         """
-        numbers = (_NUMBERED_DIRECTORY.fullmatch(name) for name in self._store.folders(""))
+        numbers = (_NUMBERED_DIRECTORY.fullmatch(name) for name in self._store.list_directories(""))
         number = max((int(match[1]) for match in numbers if match), default=1)
         self._directory = CHECKPOINTS if number == 1 else f"{CHECKPOINTS}-{number}"
         if (run := self._run) is None:
             return False
-        recorded = decode_record(self._store.get(f"{self._directory}/{RUN_RECORD}", MAX_RECORD_BYTES))
+        data = self._store.get(f"{self._directory}/{RUN_RECORD}", run_record.MAX_RECORD_BYTES)
+        recorded = run_record.decode_record(data)
         if recorded is not None and recorded.job_uid == run.job_uid:
             return False
         claim = self._read_claim()
-        if not self._complete() or (claim is not None and claim.holder.job_uid == run.job_uid):
+        if not self._list_complete() or (claim is not None and claim.holder.job_uid == run.job_uid):
             return True
-        action = choose_action(self._resume, recorded, run, has_checkpoints=True)
+        action = run_record.choose_action(self._resume, recorded, run, has_checkpoints=True)
         if action is Action.USE:
             return True
         if action is Action.REFUSE and restoring:
-            raise build_refusal(f"{self._store.url}/{self._directory}", recorded, run)
+            raise run_record.build_refusal(f"{self._store.url}/{self._directory}", recorded, run)
         self._directory = f"{CHECKPOINTS}-{number + 1}"
         self._write_record()
         return False
 
     def _write_record(self) -> None:
         assert self._run is not None
-        self._store.put(f"{self._directory}/{RUN_RECORD}", encode_record(self._run))
+        self._store.put(f"{self._directory}/{RUN_RECORD}", run_record.encode_record(self._run))
 
     def _fetch_newest(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
         skipped: list[str] = []
         foreign: list[str] = []
-        for name in believed(self._complete(), self.claim()):
+        for name in select_trusted(self._list_complete(), self.claim()):
             if name in avoid:
                 continue
-            step = step_of(name) or 0
+            step = parse_step(name) or 0
             try:
                 digest = self._download(name, step, volume, expected)
             except RejectedError as error:
@@ -168,32 +166,32 @@ class RemoteCheckpoints:
                 return FetchResult(name, step, digest, tuple(skipped), tuple(foreign))
         return FetchResult(skipped=tuple(skipped), foreign=tuple(foreign))
 
-    def _upload(self, folder: CheckpointReader, files: Iterable[FileEntry], manifest: bytes, name: str) -> None:
-        """Files first, read back; then the manifest. Retention may delete the source meanwhile: its files are open."""
-        place = f"{self._directory}/{name}"
-        with folder.opened([entry.name for entry in files]) as sources:
+    def _upload(self, reader: CheckpointReader, files: Iterable[FileEntry], manifest: bytes, name: str) -> None:
+        """Upload and verify the files, then the manifest. All are opened first, since retention may delete them."""
+        remote_dir = f"{self._directory}/{name}"
+        with reader.open_files([entry.name for entry in files]) as sources:
             for entry, source in zip(files, sources, strict=True):
-                sent = _Count()
-                self._store.write(f"{place}/{entry.name}", sent.over(iter(partial(source.read, CHUNK), b"")))
-                if not sent.is_(entry):
+                sent = _StreamDigest()
+                self._store.write(f"{remote_dir}/{entry.name}", sent.track(iter(partial(source.read, CHUNK), b"")))
+                if not sent.matches(entry):
                     raise RejectedError(f"{entry.name} on the volume does not match its digest")
-                self._verify(f"{place}/{entry.name}", entry)
-        self._require_mine()
-        self._store.put(f"{place}/{MANIFEST}", manifest)
-        if self._store.get(f"{place}/{MANIFEST}", MAX_BYTES) != manifest:
-            raise RejectedError("its manifest came back from the store changed")
-        self._require_mine()
+                self._verify(f"{remote_dir}/{entry.name}", entry)
+        self._check_claim()
+        self._store.put(f"{remote_dir}/{MANIFEST}", manifest)
+        if self._store.get(f"{remote_dir}/{MANIFEST}", MAX_BYTES) != manifest:
+            raise RejectedError("its manifest differs after the upload")
+        self._check_claim()
 
     def _verify(self, path: str, entry: FileEntry) -> None:
-        back = _Count()
-        for _ in back.over(self._store.read(path)):
+        received = _StreamDigest()
+        for _ in received.track(self._store.read(path)):
             pass
-        if not back.is_(entry):
-            raise RejectedError(f"{entry.name} came back from the store changed")
+        if not received.matches(entry):
+            raise RejectedError(f"{entry.name} differs after the upload")
 
     def _download(self, name: str, step: int, volume: Volume, expected: ExpectedCheckpoint) -> str:
-        place = f"{self._directory}/{name}"
-        data = self._store.get(f"{place}/{MANIFEST}", MAX_BYTES)
+        remote_dir = f"{self._directory}/{name}"
+        data = self._store.get(f"{remote_dir}/{MANIFEST}", MAX_BYTES)
         if data is None:
             raise RejectedError(f"{MANIFEST} is missing")
         manifest, digest = decode(data)
@@ -201,7 +199,7 @@ class RemoteCheckpoints:
         draft = volume.create_draft(step)
         try:
             for entry in manifest.files:
-                if write_file(draft / entry.name, self._pieces(place, entry)) != (entry.bytes, entry.sha256):
+                if write_file(draft / entry.name, self._read_bounded(remote_dir, entry)) != (entry.bytes, entry.sha256):
                     raise RejectedError(f"{entry.name} does not match its digest")
             write_file(draft / MANIFEST, [data])
             sync_directory(draft)
@@ -212,68 +210,67 @@ class RemoteCheckpoints:
             raise
         return digest
 
-    def _pieces(self, place: str, entry: FileEntry) -> Iterator[bytes]:
-        """Never more than the manifest says: a store that goes on for ever must not fill the volume."""
+    def _read_bounded(self, remote_dir: str, entry: FileEntry) -> Iterator[bytes]:
+        """Stream a file, but no more bytes than the manifest lists, so that a faulty store cannot fill the volume."""
         seen = 0
-        for piece in self._store.read(f"{place}/{entry.name}"):
-            seen += len(piece)
+        for chunk in self._store.read(f"{remote_dir}/{entry.name}"):
+            seen += len(chunk)
             if seen > entry.bytes:
                 raise RejectedError(f"{entry.name} has more than {entry.bytes} bytes")
-            yield piece
+            yield chunk
 
-    def _retire(self, claim: Claim, latest: int, keep: int) -> None:
-        """What retention no longer wants, and what never became a checkpoint. Never fails: the commit before it counts.
+    def _apply_retention(self, claim: Claim, latest: int, keep: int) -> None:
+        """Delete expired, incomplete and untrusted directories. Errors are ignored, because the upload succeeded.
 
-        A store has no lock, so the claim is looked at before each removal, behind the listing: what is removed was there
-        before anybody else could have put it there.
+        The store has no lock, so the claim is checked after the listing and before each deletion. Whatever is deleted
+        therefore existed before a newer holder could have written it.
         """
         with suppress(Exception):
-            good = believed(self._complete(), claim)
-            old = to_delete({step_of(n) or 0 for n in good}, latest, (), keep)
-            kept = {n for n in good if step_of(n) not in old}
-            for name in self._store.folders(self._directory):
-                if step_of(name) is not None and name not in kept:
-                    self._require_mine()
+            trusted = select_trusted(self._list_complete(), claim)
+            expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep)
+            retained = {n for n in trusted if parse_step(n) not in expired}
+            for name in self._store.list_directories(self._directory):
+                if parse_step(name) is not None and name not in retained:
+                    self._check_claim()
                     self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
 
-    def _complete(self) -> tuple[str, ...]:
-        names = (n for n in self._store.folders(self._directory) if step_of(n) is not None)
+    def _list_complete(self) -> tuple[str, ...]:
+        names = (n for n in self._store.list_directories(self._directory) if parse_step(n) is not None)
         return tuple(n for n in names if self._store.exists(f"{self._directory}/{n}/{MANIFEST}"))
 
-    def _has(self, name: str, manifest: bytes) -> bool:
-        """Already there: the same manifest, and each file as long as it says. Its bytes were verified when it was made."""
+    def _is_uploaded(self, name: str, manifest: bytes) -> bool:
+        """Return whether a directory has this manifest and files of the right sizes, verified when uploaded."""
         path = f"{self._directory}/{name}"
         if self._store.get(f"{path}/{MANIFEST}", MAX_BYTES) != manifest:
             return False
         return all(self._store.size(f"{path}/{e.name}") == e.bytes for e in decode(manifest)[0].files)
 
     def _read_claim(self) -> Claim | None:
-        data = self._store.get(FENCE, remote_claim.MAX_BYTES)
-        return remote_claim.decode(data) if data is not None else None
+        data = self._store.get(FENCE, MAX_CLAIM_BYTES)
+        return decode_claim(data) if data is not None else None
 
-    def _require_mine(self) -> None:
-        present = self._read_claim()
-        if present is None or present.claimant != self._fence.claimant:
-            raise self._overtaken(present)
+    def _check_claim(self) -> None:
+        current = self._read_claim()
+        if current is None or current.claimant != self._fence.claimant:
+            raise self._make_fenced_error(current)
 
-    def _overtaken(self, present: Claim | None) -> FencedError:
-        owner = f"incarnation {present.holder.incarnation}" if present else "nobody (its fence.json is gone)"
-        return FencedError(
-            f"the remote copies now belong to {owner}; incarnation {self._fence.holder.incarnation} copies nothing any more"
-        )
+    def _make_fenced_error(self, current: Claim | None) -> FencedError:
+        owner = f"incarnation {current.holder.incarnation}" if current else "nobody (fence.json is missing)"
+        incarnation = self._fence.holder.incarnation
+        return FencedError(f"the remote copies now belong to {owner}, so incarnation {incarnation} stopped uploading")
 
 
-class _Count:
-    """Size and digest of what passes."""
+class _StreamDigest:
+    """Computes the size and SHA-256 digest of a stream as it passes through."""
 
     def __init__(self) -> None:
         self._digest, self._size = hashlib.sha256(), 0
 
-    def over(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        for piece in pieces:
-            self._digest.update(piece)
-            self._size += len(piece)
-            yield piece
+    def track(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
+            self._digest.update(chunk)
+            self._size += len(chunk)
+            yield chunk
 
-    def is_(self, entry: FileEntry) -> bool:
+    def matches(self, entry: FileEntry) -> bool:
         return (self._size, self._digest.hexdigest()) == (entry.bytes, entry.sha256)

@@ -1,9 +1,9 @@
-"""Which checkpoints of the second tier count. Pure values.
+"""Fencing for remote storage: decides which remote checkpoints are trusted. Does no I/O.
 
-An object store has no lock and no rename, so nothing can stop a process of an old incarnation from writing there late.
-Instead, what it writes is not believed: every folder carries the mark of the claimant that made it, and the claim of
-the present owner lists the folders that were complete when it took over. A folder counts when it is in that list or
-carries the owner's mark.
+An object store has no locks or renames, so a process of an old incarnation cannot be prevented from writing. Its late
+writes are ignored instead. Every directory name ends with the token of the claimant that wrote it, and the current
+claim lists the directories that were complete when it was made. A directory is trusted if it is in that list or has the
+current claimant's token.
 """
 
 from __future__ import annotations
@@ -18,49 +18,52 @@ from typing import Any
 from disttrain_contract.paths import step_dir_name
 from disttrain_runtime.checkpoint.fence import FenceHolder
 
-MAX_BYTES = 1024 * 1024
-"""Of a claim: a name takes 30 bytes and `keep` is at most 1000."""
-_MARK = 8
-"""Characters of a claimant's random name: two owners of one job that share them are one in four thousand million."""
-_NAME = re.compile(r"step-(\d{8,18})-([0-9a-f]{8})")
+MAX_CLAIM_BYTES = 1024 * 1024
+"""The largest accepted claim. A directory name takes 30 bytes, and `keep` is at most 1000."""
+_TOKEN_LENGTH = 8
+"""Hex digits of the token in a directory name. Two claimants collide with a probability of 1 in 4 billion."""
+_NAME_PATTERN = re.compile(r"step-(\d{8,18})-([0-9a-f]{8})")
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Who owns the remote copies, and what it found when it took over."""
+    """The holder of the remote checkpoints, and the directories that it accepted from its predecessors."""
 
     holder: FenceHolder
     claimant: str
     accepted: tuple[str, ...]
 
 
-def folder_name(step: int, claimant: str) -> str:
-    """Where a claimant puts the checkpoint of a step."""
-    return f"{step_dir_name(step)}-{claimant[:_MARK]}"
+def make_directory_name(step: int, claimant: str) -> str:
+    """Return the name of the directory to which a claimant uploads a step."""
+    return f"{step_dir_name(step)}-{claimant[:_TOKEN_LENGTH]}"
 
 
-def step_of(name: str) -> int | None:
-    """None: not a folder of ours."""
-    match = _NAME.fullmatch(name)
-    return int(match[1]) if match and name == folder_name(int(match[1]), match[2]) else None
+def parse_step(name: str) -> int | None:
+    """Return the step in a directory name, or None if the name is not that of a checkpoint."""
+    match = _NAME_PATTERN.fullmatch(name)
+    return int(match[1]) if match and name == make_directory_name(int(match[1]), match[2]) else None
 
 
-def believed(names: Iterable[str], claim: Claim | None) -> tuple[str, ...]:
-    """Those that count, newest first. Without a claim that can be read all do: better a doubtful copy than none."""
-    steps = {name: step for name in names if (step := step_of(name)) is not None}
-    mine = f"-{claim.claimant[:_MARK]}" if claim is not None else ""
-    counted = [n for n in steps if claim is None or n in claim.accepted or n.endswith(mine)]
-    return tuple(sorted(counted, key=lambda n: (steps[n], n), reverse=True))
+def select_trusted(names: Iterable[str], claim: Claim | None) -> tuple[str, ...]:
+    """Return the trusted directories, newest first.
+
+    Without a readable claim, all are trusted, because a doubtful checkpoint is better than none.
+    """
+    steps = {name: step for name in names if (step := parse_step(name)) is not None}
+    suffix = f"-{claim.claimant[:_TOKEN_LENGTH]}" if claim is not None else ""
+    trusted = [n for n in steps if claim is None or n in claim.accepted or n.endswith(suffix)]
+    return tuple(sorted(trusted, key=lambda n: (steps[n], n), reverse=True))
 
 
-def encode(claim: Claim) -> bytes:
-    """With its own digest, so that a damaged claim is not obeyed."""
+def encode_claim(claim: Claim) -> bytes:
+    """Serialize a claim with a digest, so that damage can be detected."""
     body = asdict(claim)
     return json.dumps(body | {"digest": _digest(body)}).encode()
 
 
-def decode(data: bytes) -> Claim | None:
-    """None when it is not one of ours, whole."""
+def decode_claim(data: bytes) -> Claim | None:
+    """Parse a claim, or return None if it is damaged."""
     try:
         body = json.loads(data)
         if body.pop("digest") != _digest(body):

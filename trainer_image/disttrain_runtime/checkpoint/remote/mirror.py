@@ -1,4 +1,7 @@
-"""The second tier as the leading rank sees it: offer what was committed, hear what became of it, never wait for it."""
+"""Rank 0's client for the mirror process (`mirror_main`), which transfers checkpoints to and from remote storage.
+
+Uploads never block training: `offer` announces a commit, and `poll` collects results and retries failures.
+"""
 
 from __future__ import annotations
 
@@ -13,24 +16,24 @@ from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_answer
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_response
 from disttrain_runtime.checkpoint.run_record import RunRecord
 
 PROGRAM = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from disttrain_runtime.checkpoint.remote.mirror_main import main; main(int(sys.argv[2]), int(sys.argv[3]))"
 )
-"""Run isolated (-I), but with site packages: fsspec and the store's library are there."""
+"""Runs isolated (-I) but with site packages, which provide fsspec and the storage library."""
 RETRY_SECONDS = 30.0
-"""After a failure, when no newer checkpoint asks sooner."""
-LAST_SECONDS = 300.0
-"""What the end of training waits for its last copy: well below the 600 s after which a rank that saves has hung."""
+"""The delay before a failed upload is retried, unless a newer checkpoint is offered first."""
+FLUSH_TIMEOUT_SECONDS = 300.0
+"""How long the end of training waits for the last upload. A rank that saves for 600 s counts as hung."""
 
 
 class MirrorProcess(HelperProcess):
-    """Takes requests to copy."""
+    """The handle on the mirror process."""
 
-    task = "copies checkpoints to the second tier"
+    task = "copies checkpoints to remote storage"
 
     @override
     def command(self) -> list[str]:
@@ -38,7 +41,7 @@ class MirrorProcess(HelperProcess):
 
 
 class Mirror:
-    """One process, one copy at a time; of what is committed meanwhile only the newest is copied next."""
+    """Uploads one checkpoint at a time. Of those committed during an upload, only the newest is uploaded next."""
 
     def __init__(
         self,
@@ -54,96 +57,105 @@ class Mirror:
         self._url, self._job_dir, self._keep, self._clock = url, job_dir, keep, clock
         self._process = MirrorProcess()
         self._fence: Fence | None = None
-        self._flight: int | None = None
-        self._wanted: int | None = None
-        """The step that is to be copied; stays until it is there."""
+        self._uploading_step: int | None = None
+        self._target_step: int | None = None
+        """The step to upload. It stays set until the upload succeeds."""
         self._not_before = 0.0
 
     @property
     def pid(self) -> int | None:
-        """Of the process; None before it is needed."""
+        """The PID of the mirror process, or None if it has not been started."""
         return self._process.pid
 
     def fetch(self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str]) -> MirrorResponse:
-        """Bring the newest copy that fits to the volume, and wait for it: there is nothing to train from. A copy under way is broken off."""
-        if self._flight is not None:  # the next answer would be about that one
+        """Download the newest matching checkpoint to the volume and wait for it. Cancels an upload in progress.
+
+        Args:
+            fence: Guards the commit on the volume.
+            expected: What the checkpoint must match.
+            avoid: Names of remote checkpoints that were downloaded before and could not be loaded.
+        """
+        if self._uploading_step is not None:  # Otherwise the upload's response would be mistaken for ours.
             self._process.close()
-            self._flight = None
+            self._uploading_step = None
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=fence.holder, claimant=fence.claimant,
             expected=expected, avoid=tuple(avoid), run=self._run, resume=self._resume,
         )  # fmt: skip
         try:
-            self._process.tell(request.send)
-            return decode_answer(self._process.line())
+            self._process.send_request(request.send)
+            return decode_response(self._process.read_response())
         except (HelperDiedError, OSError) as error:
-            return _lost(0, error)
+            return _make_died_response(0, error)
 
     def offer(self, fence: Fence, step: int) -> list[RemoteCopy]:
-        """This step was committed. Gives what has become of the last copy."""
-        self._fence, self._wanted, self._not_before = fence, step, 0.0
+        """Schedule the upload of a committed step, and return the results of finished uploads."""
+        self._fence, self._target_step, self._not_before = fence, step, 0.0
         return self.poll()
 
     def poll(self) -> list[RemoteCopy]:
-        """What has ended since; begins what is to be done. Never waits."""
-        events = self._heard() if self._flight is not None and self._process.answered() else []
-        if self._flight is None and self._wanted is not None and self._clock() >= self._not_before:
-            events += self._begin(self._wanted)
+        """Return the results of finished uploads and start the next one if it is due. Never blocks."""
+        events = self._receive_result() if self._uploading_step is not None and self._process.has_response() else []
+        if self._uploading_step is None and self._target_step is not None and self._clock() >= self._not_before:
+            events += self._start_upload(self._target_step)
         return events
 
-    def settle(self, timeout: float = LAST_SECONDS) -> list[RemoteCopy]:
-        """The end of training: wait until the last one is copied, has failed, or takes too long."""
+    def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> list[RemoteCopy]:
+        """Wait up to `timeout` seconds for the last offered step to be uploaded or to fail, and return the results."""
         self._not_before = 0.0
         events = self.poll()
-        end = self._clock() + timeout
-        while self._flight is not None and (left := end - self._clock()) > 0:
-            if self._process.answered(left):
+        deadline = self._clock() + timeout
+        while self._uploading_step is not None and (remaining := deadline - self._clock()) > 0:
+            if self._process.has_response(remaining):
                 events += self.poll()
-        if self._flight is not None:
-            late = f"it was not done {timeout:.0f} s after the end of training; the volume has it"
-            events.append(self._event(MirrorResponse(step=self._flight, reason="RemoteSlow", message=late)))
+        if self._uploading_step is not None:
+            message = (
+                f"the upload had not finished {timeout:.0f} s after the end of training; "
+                "the checkpoint is on the volume"
+            )
+            events.append(self._make_event(MirrorResponse(step=self._uploading_step, reason="RemoteSlow", message=message)))
         return events
 
     def close(self) -> None:
-        """End the process, in the middle of a copy if need be: without its manifest it does not count."""
-        self._flight = self._wanted = None
+        """Kill the mirror process. An unfinished upload has no manifest and is ignored."""
+        self._uploading_step = self._target_step = None
         self._process.close()
 
-    def _begin(self, step: int) -> list[RemoteCopy]:
+    def _start_upload(self, step: int) -> list[RemoteCopy]:
         assert self._fence is not None
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
             keep=self._keep, step=step, run=self._run, resume=self._resume,
         )  # fmt: skip
         try:
-            self._process.tell(request.send)
+            self._process.send_request(request.send)
         except (HelperDiedError, OSError) as error:
-            return [self._ended(_lost(step, error))]
-        self._flight = step
+            return [self._record_result(_make_died_response(step, error))]
+        self._uploading_step = step
         return []
 
-    def _heard(self) -> list[RemoteCopy]:
-        assert self._flight is not None
+    def _receive_result(self) -> list[RemoteCopy]:
+        assert self._uploading_step is not None
         try:
-            answer = decode_answer(self._process.line())
+            response = decode_response(self._process.read_response())
         except HelperDiedError as error:
-            answer = _lost(self._flight, error)
-        self._flight = None
-        return [self._ended(answer)]
+            response = _make_died_response(self._uploading_step, error)
+        self._uploading_step = None
+        return [self._record_result(response)]
 
-    def _ended(self, answer: MirrorResponse) -> RemoteCopy:
-        if self._wanted == answer.step:  # else a newer one is wanted, which does not wait because this one failed
-            if answer.reason:
+    def _record_result(self, response: MirrorResponse) -> RemoteCopy:
+        if self._target_step == response.step:  # A newer step is not delayed by the failure of an older one.
+            if response.reason:
                 self._not_before = self._clock() + RETRY_SECONDS
             else:
-                self._wanted = None
-        return self._event(answer)
+                self._target_step = None
+        return self._make_event(response)
 
-    def _event(self, answer: MirrorResponse) -> RemoteCopy:
+    def _make_event(self, response: MirrorResponse) -> RemoteCopy:
         return RemoteCopy(
-            step=answer.step, url=self._url, digest=answer.digest, reason=answer.reason, message=answer.message
+            step=response.step, url=self._url, digest=response.digest, reason=response.reason, message=response.message
         )
 
 
-def _lost(step: int, error: Exception) -> MirrorResponse:
+def _make_died_response(step: int, error: Exception) -> MirrorResponse:
     return MirrorResponse(step=step, reason="MirrorDied", message=str(error))

@@ -1,7 +1,8 @@
-"""The mirror process: copies committed checkpoints to the second tier, and back when the volume has none.
+"""The entry point of the mirror process, which copies checkpoints between the volume and remote storage.
 
-Neither training nor the writer waits for it: it reads what is already committed. It knows no torch; the libraries of the
-store (and their event loops, threads and tens of megabytes) live here and die with it. The rank's end is `mirror`.
+It uploads only committed checkpoints, so neither training nor the writer waits for it. It does not import torch, and it
+keeps the storage libraries, with their event loops, threads and memory, out of the rank. The rank's end of the
+connection is `mirror`.
 """
 
 from __future__ import annotations
@@ -16,50 +17,50 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
-from disttrain_runtime.checkpoint.remote.store import StoreError, connect, forget
+from disttrain_runtime.checkpoint.remote.store import StoreError, connect, clear_client_cache
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error
 from disttrain_runtime.errors import FencedError, RunChangedError
 from disttrain_runtime.system import process
 
 NICENESS = 15
-"""Below the writer: the volume comes first."""
+"""A lower priority than the writer process, because the volume matters more."""
 FENCED = "RemoteFenced"
 RUN_CHANGED = "RunChanged"
 
 
-def main(fd: int, rank: int) -> None:
-    """Serve one rank until it ends, however it ends."""
-    process.kill_on_parent_exit(rank)
+def main(fd: int, rank_pid: int) -> None:
+    """Serve requests on the socket `fd` until the rank closes it or exits."""
+    process.kill_on_parent_exit(rank_pid)
     process.set_command_line(["disttrain-checkpoint-mirror"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # meant for the rank
+        signal.signal(number, signal.SIG_IGN)  # These are meant for the rank.
     os.nice(NICENESS)
-    line = socket.socket(fileno=fd)
-    with line.makefile("rb") as requests:
+    connection = socket.socket(fileno=fd)
+    with connection.makefile("rb") as requests:
         for text in requests:
-            line.sendall(attempt(decode_request(text)).encode())
+            connection.sendall(attempt(decode_request(text)).encode())
 
 
 def attempt(request: MirrorRequest) -> MirrorResponse:
-    """One request, whatever becomes of it."""
+    """Execute an upload or download request. Failures are returned in the response, not raised."""
     step, volume = request.step or 0, Volume(Path(request.job_dir))
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
         remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume)
         if request.expected is None:
             return MirrorResponse(step=step, digest=remote.copy(volume, step, request.keep))
-        got = remote.fetch(volume, request.expected, request.avoid)
-        return MirrorResponse(name=got.name, step=got.step, digest=got.digest, skipped=got.skipped, foreign=got.foreign)
+        fetched = remote.fetch(volume, request.expected, request.avoid)
+        return MirrorResponse(name=fetched.name, step=fetched.step, digest=fetched.digest, skipped=fetched.skipped, foreign=fetched.foreign)
     except StoreError as error:
-        with suppress(Exception):  # there may be no library for it
-            forget(request.url)
+        with suppress(Exception):  # The storage library may not be installed.
+            clear_client_cache(request.url)
         return MirrorResponse(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
         return MirrorResponse(step=step, reason=FENCED, message=str(error))
     except RunChangedError as error:
         return MirrorResponse(step=step, reason=RUN_CHANGED, message=str(error))
     except RejectedError as error:
-        return MirrorResponse(step=step, reason="NotVerified", message=f"it did not verify on its way: {error}")
+        return MirrorResponse(step=step, reason="NotVerified", message=f"the checkpoint failed verification: {error}")
     except OSError as error:
         return MirrorResponse(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))

@@ -1,4 +1,4 @@
-"""What a rank asks of its mirror process and what it hears: one JSON object a line."""
+"""The messages between rank 0 (`mirror`) and its mirror process (`mirror_main`), one JSON object per line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from disttrain_runtime.checkpoint.run_record import RunRecord
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MirrorRequest:
-    """Complete in itself: the process remembers nothing. Either a step to copy, or what a fetched one must fit."""
+    """A self-contained request to upload `step`, or to download a checkpoint that matches `expected`."""
 
     url: str
     job_dir: str
@@ -25,21 +25,21 @@ class MirrorRequest:
     step: int | None = None
     expected: ExpectedCheckpoint | None = None
     avoid: tuple[str, ...] = ()
-    """Copies that were fetched before and turned out to be of no use."""
+    """Names of remote checkpoints that were downloaded before and could not be loaded."""
     run: RunRecord | None = None
     resume: str = ResumePolicy.IF_UNCHANGED
 
-    def send(self, line: socket.socket) -> None:
-        """Raises OSError when nobody is there to read it."""
-        line.sendall(json.dumps(asdict(self)).encode() + b"\n")
+    def send(self, connection: socket.socket) -> None:
+        """Send the request. Raises OSError if the mirror process has exited."""
+        connection.sendall(json.dumps(asdict(self)).encode() + b"\n")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MirrorResponse:
-    """How it went. With a reason: not at all."""
+    """The result of a request. A non-empty `reason` means that it failed."""
 
     name: str = ""
-    """Of the copy that was fetched; empty: there is none."""
+    """The name of the downloaded checkpoint, or empty if none was found."""
     step: int = 0
     digest: str = ""
     skipped: tuple[str, ...] = ()
@@ -48,15 +48,15 @@ class MirrorResponse:
     message: str = ""
 
     def encode(self) -> bytes:
-        """One line."""
+        """Serialize the response as one line."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
 def decode_request(line: bytes) -> MirrorRequest:
-    """Raises ValueError."""
+    """Parse a request. Raises ValueError if it is malformed."""
     return build(MirrorRequest, parse_object(line))
 
 
-def decode_answer(line: bytes) -> MirrorResponse:
-    """Raises ValueError."""
+def decode_response(line: bytes) -> MirrorResponse:
+    """Parse a response. Raises ValueError if it is malformed."""
     return build(MirrorResponse, parse_object(line))

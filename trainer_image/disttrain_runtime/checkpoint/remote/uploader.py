@@ -43,7 +43,7 @@ class RemoteUploader:
     def settle(self) -> None:
         """The end of training: wait for the last copy."""
         if self._mirror is not None:
-            self._tell(self._mirror.settle())
+            self._tell(self._mirror.flush())
 
     def close(self) -> None:
         """This rank leads no more."""
