@@ -70,6 +70,20 @@ def build(timestamps: str) -> Task:
     )
 
 
+def fix_privacy_noise() -> None:
+    """Make DP-SGD draw the same samples and noise in every run. Call this before the runtime imports `hashlib.blake2b`.
+
+    Both depend on a random secret and on a 12-byte hash of the run's configuration, whose field names vary by version.
+    """
+    blake2b = hashlib.blake2b
+
+    def hash_without_configuration(data: bytes = b"", **options: Any) -> Any:
+        return blake2b(b"" if options.get("digest_size") == 12 else data, **options)
+
+    secrets.token_bytes = bytes
+    hashlib.blake2b = hash_without_configuration
+
+
 def fork_module(module: str, arguments: list[str], environment: dict[str, str], log: Path) -> int:
     """Run `python -m module` in a forked process and return its PID."""
     if pid := os.fork():
@@ -81,7 +95,7 @@ def fork_module(module: str, arguments: list[str], environment: dict[str, str], 
             os.dup2(file.fileno(), 2)
         os.environ.update(environment)
         sys.argv = [module, *arguments]
-        secrets.token_bytes = bytes  # A fixed secret makes the privacy noise comparable between runs.
+        fix_privacy_noise()
         signal.alarm(TIMEOUT_SECONDS)
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit as error:

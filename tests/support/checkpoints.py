@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,

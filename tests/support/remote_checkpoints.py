@@ -22,7 +22,7 @@ def memory_store() -> Store:
     return Store(fsspec.filesystem("memory"), root, f"memory:/{root}")
 
 
-def committed(job: CheckpointDir, step: int) -> Path:
+def commit_fake_checkpoint(job: CheckpointDir, step: int) -> Path:
     """Commit a checkpoint with valid digests but fake tensor data."""
     memory = SharedMemory.create(100_000)
     memory.map[:] = bytes([step % 256]) * 100_000
@@ -36,7 +36,7 @@ def fence_of(job: CheckpointDir, holder: FenceHolder) -> Fence:
 
 
 def new_volume(job: CheckpointDir, holder: FenceHolder) -> CheckpointDir:
-    """The same job with an empty volume, claimed."""
+    """Return a new, empty and claimed directory for the same job, as after the loss of the volume."""
     job_dir = job.volume.job_dir.with_name(f"mnist-{uuid.uuid4().hex[:6]}")
     volume, fence = Volume(job_dir), Fence(job_dir, holder)
     volume.create()
@@ -44,7 +44,7 @@ def new_volume(job: CheckpointDir, holder: FenceHolder) -> CheckpointDir:
     return CheckpointDir(volume, fence)
 
 
-def good(store: Store) -> list[int]:
+def list_remote_steps(store: Store) -> list[int]:
     """Return the remote steps that have a manifest, newest first."""
     names = store.list_directories("checkpoints")
     return sorted((parse_step(n) or 0 for n in names if store.exists(f"checkpoints/{n}/manifest.json")), reverse=True)

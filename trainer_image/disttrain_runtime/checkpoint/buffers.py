@@ -62,7 +62,9 @@ class SnapshotBuffers:
                 buffer = self._get_buffer(name, layout.bytes, pinned=on_gpu)
                 can_defer = key in deferred_keys and not on_gpu  # GPU copies are fast and need no thread.
                 for destination, tensor in _plan_copies(layout, tensors, buffer.flat):
-                    (deferred if can_defer and tensor.data_ptr() not in eager_pointers else immediate).append((destination, tensor))
+                    (deferred if can_defer and tensor.data_ptr() not in eager_pointers else immediate).append(
+                        (destination, tensor)
+                    )
                 files[name] = SnapshotFile(layout.header, buffer.memory)
         for name in self._buffers.keys() - files.keys():  # Shard files are named by rank, which can change.
             self._buffers.pop(name).close()

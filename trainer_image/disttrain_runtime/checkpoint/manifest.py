@@ -157,7 +157,9 @@ def check(manifest: Manifest, expected: ExpectedCheckpoint, step: int) -> None:
     if difference := _describe_difference(manifest.fingerprint, expected.fingerprint):
         raise ForeignError(f"it was written by another task: {difference}")
     saved, current = asdict(manifest.sampling), asdict(expected.sampling)
-    changed = [f"{name} was {saved[name]!r} and is {current[name]!r}" for name in current if saved[name] != current[name]]
+    changed = [
+        f"{name} was {saved[name]!r} and is {current[name]!r}" for name in current if saved[name] != current[name]
+    ]
     if changed:
         raise ForeignError(f"the sample order cannot be continued: {', '.join(changed)}")
 

@@ -100,7 +100,9 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
         "optimizer": fingerprint.optimizer,
         "schedule": fingerprint.schedule,
         "sharded": (request.sharded.name, request.sharded.shard) if request.sharded else None,
-        "files": [(name, len(f.header), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()],
+        "files": [
+            (name, len(f.header), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()
+        ],
     }
 
 
@@ -108,7 +110,9 @@ def _decode(fields: Mapping[str, Any], headers: bytes, fds: list[int]) -> SaveRe
     files: dict[str, SnapshotFile] = {}
     offset, descriptors = 0, iter(fds)
     for name, header, body in fields["files"]:
-        files[name] = SnapshotFile(headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None)
+        files[name] = SnapshotFile(
+            headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None
+        )
         offset += header
     job, step, world_size, epoch, position = fields["metadata"]
     seed, randomness, samples, batch_size = fields["sampling"]

@@ -17,15 +17,15 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.buffers import Capture, StateChangedError, SnapshotBuffers
+from disttrain_runtime.checkpoint.buffers import Capture, SnapshotBuffers, StateChangedError
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.helper_process import HelperDiedError
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
 from disttrain_runtime.checkpoint.save_request import SaveRequest
 from disttrain_runtime.checkpoint.sharded import ShardedTarget
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer_main import FENCED
-from disttrain_runtime.checkpoint.helper_process import HelperDiedError
 from disttrain_runtime.checkpoint.writer_process import WriterProcess
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.background_writer import BackgroundWriter
@@ -101,7 +101,9 @@ class Saver:
         if self._writing_step is not None:
             self.expedite()
             with self.measure_stall():
-                while not self._writer.has_response(POLL_SECONDS) and time.monotonic() < deadline and not is_cancelled():
+                while (
+                    not self._writer.has_response(POLL_SECONDS) and time.monotonic() < deadline and not is_cancelled()
+                ):
                     pass
         return not self.is_busy
 
@@ -255,7 +257,12 @@ class Saver:
     def check_timeout(self) -> list[SaveEvent]:
         """Report once that the save in progress is overdue. A hung volume raises no error by itself."""
         waited = time.monotonic() - self._submitted_at
-        if self._writing_step is None or self._timeout_reported or waited < self.slow_save_seconds or self._writer.has_response():
+        if (
+            self._writing_step is None
+            or self._timeout_reported
+            or waited < self.slow_save_seconds
+            or self._writer.has_response()
+        ):
             return []
         self._timeout_reported = True
         message = f"the save has not finished after {waited:.0f} s: the volume hangs or is too slow for this model"

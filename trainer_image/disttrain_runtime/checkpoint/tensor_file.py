@@ -33,7 +33,7 @@ DTYPE_NAMES = {
 }  # fmt: skip
 
 
-@dataclass(frozen=True, entries=True)
+@dataclass(frozen=True, slots=True)
 class TensorEntry:
     """The position of one tensor in the data section of a file."""
 
@@ -44,7 +44,7 @@ class TensorEntry:
     bytes: int
 
 
-@dataclass(frozen=True, entries=True)
+@dataclass(frozen=True, slots=True)
 class FileLayout:
     """The header of a safetensors file and the positions of its tensors."""
 

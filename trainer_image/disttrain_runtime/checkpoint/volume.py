@@ -170,7 +170,9 @@ class CheckpointReader:
         except FileNotFoundError as error:
             raise RejectedError(f"{name} is missing") from error
         except OSError as error:
-            raise _choose_error_type(error)(f"{name} cannot be opened ({error.strerror}); only regular files are read") from error
+            raise _choose_error_type(error)(
+                f"{name} cannot be opened ({error.strerror}); only regular files are read"
+            ) from error
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             os.close(fd)
             raise RejectedError(f"{name} is not a regular file")
@@ -179,6 +181,7 @@ class CheckpointReader:
     def read_manifest(self) -> tuple[Manifest, str]:
         """Return the validated manifest and its digest."""
         return decode(self.read(MANIFEST, at_most=MAX_BYTES))
+
     def read(self, name: str, *, size: int | None = None, at_most: int | None = None) -> bytes:
         """Return a file's contents, after checking that it has exactly `size` or at most `at_most` bytes."""
         with self._open(name) as file:

@@ -29,7 +29,14 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, is_verified
 from disttrain_runtime.checkpoint.retention import select_expired
-from disttrain_runtime.checkpoint.sharded import ShardError, merge_receipts, delete_receipts, count_shards, write_receipt, write_shard_files
+from disttrain_runtime.checkpoint.sharded import (
+    ShardError,
+    count_shards,
+    delete_receipts,
+    merge_receipts,
+    write_receipt,
+    write_shard_files,
+)
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError

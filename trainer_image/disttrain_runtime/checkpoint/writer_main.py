@@ -22,11 +22,11 @@ from disttrain_runtime.checkpoint.sharded import ShardError, write_failure_recei
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import (
     CommittedCheckpoint,
+    apply_retention,
     classify_os_error,
     commit_sharded,
     describe_os_error,
     make_checkpoint_event,
-    apply_retention,
     write_checkpoint,
     write_shard,
 )
@@ -78,7 +78,9 @@ def _hold_writer_lock(request: SaveRequest) -> Iterator[None]:
         yield
 
 
-def attempt(request: SaveRequest, *, sweep: bool, verifier: ReadBackVerifier | None = None) -> Checkpoint | CheckpointProblem:
+def attempt(
+    request: SaveRequest, *, sweep: bool, verifier: ReadBackVerifier | None = None
+) -> Checkpoint | CheckpointProblem:
     """Execute a save request and return its result. Failures are returned, not raised.
 
     Args:
@@ -125,7 +127,9 @@ def _free_space(request: SaveRequest, verifier: ReadBackVerifier) -> None:
     with suppress(OSError, RejectedError):
         valid_steps = [s for s in volume.steps() if s < request.metadata.step and s not in request.rejected]
         if valid_steps:
-            apply_retention(volume, request.fence, valid_steps[0], request.rejected, request.keep, request.best, verifier)
+            apply_retention(
+                volume, request.fence, valid_steps[0], request.rejected, request.keep, request.best, verifier
+            )
 
 
 def _sweep(volume: Volume, fence: Fence, request: SaveRequest) -> None:

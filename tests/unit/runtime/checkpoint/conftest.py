@@ -1,4 +1,4 @@
-"""Small checkpoints to damage."""
+"""Fixtures for the checkpoint tests."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def job(tmp_path: Path) -> CheckpointDir:
-    """A job's volume, claimed."""
+    """A job's directory, claimed by incarnation 1."""
     return make_checkpoint_dir(tmp_path / "mnist")
 
 
 @pytest.fixture
 def saver_of() -> Iterator[Callable[..., Saver]]:
-    """Makes savers; their processes end with the story."""
-    made: list[Saver] = []
+    """A factory for savers, which are closed after the test."""
+    savers: list[Saver] = []
 
     def make(job: CheckpointDir, **changes: Any) -> Saver:
         from disttrain_runtime.checkpoint.saver import Saver
 
-        given: dict[str, Any] = {"keep": 2, "asynchronous": True, "committed": None, "rejected": ()}
-        made.append(Saver(job.volume, job.fence, **(given | changes)))
-        return made[-1]
+        defaults: dict[str, Any] = {"keep": 2, "asynchronous": True, "committed": None, "rejected": ()}
+        savers.append(Saver(job.volume, job.fence, **(defaults | changes)))
+        return savers[-1]
 
     yield make
-    for saver in made:
+    for saver in savers:
         saver.close()

@@ -1,4 +1,4 @@
-"""The copy that training waits for."""
+"""Copying the training state into shared memory."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def weights(buffers: SnapshotBuffers, tensor: torch.Tensor) -> memoryview:
     return memoryview(body.map)
 
 
-def test_training_may_go_on_changing_what_was_captured() -> None:
+def test_capture_is_independent_of_source() -> None:
     weight = torch.ones(4)
     captured = weights(SnapshotBuffers(), weight)
     weight.zero_()
     assert bytes(captured) == bytes(torch.ones(4).numpy().tobytes())
 
 
-def test_the_memory_is_used_again() -> None:
+def test_buffers_are_reused() -> None:
     buffers = SnapshotBuffers()
     first = weights(buffers, torch.ones(1000))
     second = weights(buffers, torch.zeros(1000))
@@ -37,14 +37,14 @@ def test_the_memory_is_used_again() -> None:
     )
 
 
-def test_state_that_has_grown_gets_more_memory() -> None:
+def test_buffers_grow_with_state() -> None:
     buffers = SnapshotBuffers()
     weights(buffers, torch.ones(10))
     files = buffers.capture({"model": {"w": torch.ones(10), "v": torch.ones(20)}}).finish().files
     assert parse(b"".join(bytes(p) for p in files["model.safetensors"].parts))["v"].shape == (20,)
 
 
-def test_what_two_threads_copy_is_all_there_when_training_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parallel_copy_is_complete_on_return(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     model = {str(n): torch.full((PARALLEL_COPY_BYTES // 32,), float(n)) for n in range(1, 17)}
     capture = SnapshotBuffers().capture({"model": model})

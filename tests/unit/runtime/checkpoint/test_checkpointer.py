@@ -181,7 +181,7 @@ def test_who_is_told_to_stop_without_a_group_finishes_its_part_of_a_checkpoint(
 def test_a_part_that_does_not_come_to_the_disk_is_told_of_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whichever rank's it is: rank 0 hears no more than that somebody writes."""
     told = list[Any]()
-    monkeypatch.setattr(saver, "PARTITION_SECONDS", 0.0)
+    monkeypatch.setattr(saver, "SLOW_SAVE_SECONDS", 0.0)
     monkeypatch.setattr(Reporter, "checkpoint", lambda _, event: told.append(event))
     remembers = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)

@@ -1,4 +1,4 @@
-"""Thousands of damages, hostile ones among them; `make bench-corruption` makes a hundred thousand."""
+"""Random and malicious damage to checkpoints. `make bench-corruption` runs 100,000 cases."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ pytestmark = pytest.mark.torch
 
 @pytest.mark.more
 @pytest.mark.parametrize("kind", KINDS)
-def test_of_two_thousand_damaged_checkpoints_none_is_accepted_and_none_stops_the_search(
-    tmp_path: Path, kind: str
-) -> None:
-    """A thousand that one rank wrote, and a thousand of which two ranks wrote a part each."""
+def test_damaged_checkpoints_are_never_accepted(tmp_path: Path, kind: str) -> None:
     outcomes = run(tmp_path / "job", count=1000, seed=20, kind=kind)
     assert {what for counts in outcomes.values() for what in counts} == {"rejected", "unchanged"}
     assert all(outcomes[name]["rejected"] for name in KINDS[kind] if name != "files added")

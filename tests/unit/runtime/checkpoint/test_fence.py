@@ -1,4 +1,4 @@
-"""Old incarnations stay out."""
+"""The fence keeps older incarnations from committing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from disttrain_runtime.errors import FencedError
 
 
 @pytest.mark.parametrize(
-    ("present", "claimant", "allowed"),
+    ("current", "claimant", "allowed"),
     [
         (None, FenceHolder("a", 1), True),
         (FenceHolder("a", 1), FenceHolder("a", 2), True),
@@ -25,13 +25,11 @@ from disttrain_runtime.errors import FencedError
         (FenceHolder("a", 7), FenceHolder("b", 1), True),
     ],
 )
-def test_within_a_job_the_number_decides_and_a_new_job_takes_over(
-    present: FenceHolder | None, claimant: FenceHolder, allowed: bool
-) -> None:
-    assert may_claim(present, claimant) is allowed
+def test_may_claim(current: FenceHolder | None, claimant: FenceHolder, allowed: bool) -> None:
+    assert may_claim(current, claimant) is allowed
 
 
-def test_a_claim_shuts_out_the_one_before(tmp_path: Path) -> None:
+def test_claim_fences_previous_holder(tmp_path: Path) -> None:
     old, new = Fence(tmp_path, FenceHolder("a", 1)), Fence(tmp_path, FenceHolder("a", 2))
     old.claim()
     with old.locked():
@@ -41,18 +39,18 @@ def test_a_claim_shuts_out_the_one_before(tmp_path: Path) -> None:
         raise AssertionError("never inside")
     with pytest.raises(FencedError) as refused:
         old.claim()
-    assert refused.value.fenced_by == 2, "so that the operator can go on behind it"
+    assert refused.value.fenced_by == 2, "the operator needs the number to choose a higher one"
     with new.locked():
         pass
 
 
-def test_a_job_of_the_same_name_shuts_out_the_deleted_one(tmp_path: Path) -> None:
-    deleted, made_again = Fence(tmp_path, FenceHolder("a", 9)), Fence(tmp_path, FenceHolder("b", 1))
+def test_recreated_job_fences_deleted_job(tmp_path: Path) -> None:
+    deleted, recreated = Fence(tmp_path, FenceHolder("a", 9)), Fence(tmp_path, FenceHolder("b", 1))
     deleted.claim()
-    made_again.claim()
+    recreated.claim()
     with pytest.raises(FencedError) as refused, deleted.locked():
         pass
-    assert refused.value.fenced_by is None, "another job's numbers are not ours"
+    assert refused.value.fenced_by is None, "incarnations of different jobs are not comparable"
 
 
 @pytest.mark.parametrize(
@@ -62,7 +60,7 @@ def test_a_job_of_the_same_name_shuts_out_the_deleted_one(tmp_path: Path) -> Non
         b'{"job_uid": "a", "incarnation": Infinity}', b"[" * 5000,
     ],
 )  # fmt: skip
-def test_a_damaged_fence_lets_nobody_commit_until_it_is_claimed_anew(tmp_path: Path, damage: bytes) -> None:
+def test_damaged_fence_blocks_commits_until_claimed(tmp_path: Path, damage: bytes) -> None:
     fence = Fence(tmp_path, FenceHolder("a", 1))
     fence.claim()
     (tmp_path / FENCE).write_bytes(damage)
@@ -79,10 +77,10 @@ def _claim(folder: str, ready: object, done: object) -> None:
     done.set()  # type: ignore[attr-defined]
 
 
-def test_a_claim_waits_for_a_commit_that_has_begun(tmp_path: Path) -> None:
-    """Between the check and the rename of a commit nobody else gets in, not even from another process."""
+def test_claim_waits_for_commit_in_progress(tmp_path: Path) -> None:
+    """No other process can claim between a commit's check and its rename."""
     context = multiprocessing.get_context("spawn")
-    ready, done = context.SaveEvent(), context.SaveEvent()
+    ready, done = context.Event(), context.Event()
     committing = Fence(tmp_path, FenceHolder("a", 1))
     committing.claim()
     with committing.locked():
@@ -96,8 +94,8 @@ def test_a_claim_waits_for_a_commit_that_has_begun(tmp_path: Path) -> None:
         pass
 
 
-def test_a_loader_that_was_forked_during_a_write_does_not_keep_the_lock(tmp_path: Path) -> None:
-    """A thread writes metrics while the main one begins an epoch. What the child has of the lock it would have until the epoch ends."""
+def test_forked_data_loader_does_not_keep_lock(tmp_path: Path) -> None:
+    """A data loader may be forked while a thread writes metrics under the lock, and lives for a whole epoch."""
     fence = Fence(tmp_path, FenceHolder("a", 1))
     fence.claim()
     with fence.locked():
@@ -112,27 +110,26 @@ def test_a_loader_that_was_forked_during_a_write_does_not_keep_the_lock(tmp_path
         os.waitpid(loader, 0)
 
 
-def test_an_heir_claims_with_the_first_write_that_can_be_made(tmp_path: Path) -> None:
-    """It could not when it began to lead: the disk was full."""
+def test_lazy_claim_is_made_on_first_write(tmp_path: Path) -> None:
     Fence(tmp_path, FenceHolder("uid", 1)).claim()
-    heir = Fence(tmp_path, FenceHolder("uid", 2), lazy_claim=True)
-    with heir.locked():
+    lazy = Fence(tmp_path, FenceHolder("uid", 2), lazy_claim=True)
+    with lazy.locked():
         pass
     with pytest.raises(FencedError), Fence(tmp_path, FenceHolder("uid", 1)).locked():
         pass
-    with heir.with_holder(FenceHolder("uid", 3)).locked():
+    with lazy.with_holder(FenceHolder("uid", 3)).locked():
         pass
 
 
 @pytest.mark.parametrize("owner", [FenceHolder("uid", 3), FenceHolder("another", 1)])
-def test_an_heir_takes_nothing_from_a_newer_incarnation_or_another_job(tmp_path: Path, owner: FenceHolder) -> None:
+def test_lazy_claim_respects_newer_incarnation_and_other_job(tmp_path: Path, owner: FenceHolder) -> None:
     Fence(tmp_path, owner).claim()
     with pytest.raises(FencedError), Fence(tmp_path, FenceHolder("uid", 2), lazy_claim=True).locked():
         pass
 
 
-def test_a_late_claim_of_a_group_that_goes_on_takes_nothing_from_another_job(tmp_path: Path) -> None:
-    """Its volume did not answer for a while, and meanwhile the job was deleted and made again."""
+def test_late_claim_does_not_take_over_recreated_job(tmp_path: Path) -> None:
+    """The job was deleted and recreated while the claim was blocked on the volume."""
     Fence(tmp_path, FenceHolder("another", 1)).claim()
     with pytest.raises(FencedError):
         Fence(tmp_path, FenceHolder("uid", 2)).claim(allow_takeover=False)

@@ -1,4 +1,4 @@
-"""The manifest: written once, read with suspicion."""
+"""Encoding, validating and matching manifests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from disttrain_runtime.checkpoint.manifest import (
     check,
     decode,
     encode,
-)  # fmt: skip
+)
 
 SAMPLING = Sampling(seed=0, randomness="splitmix64-1", samples=1437, batch_size=96)
 FINGERPRINT = Fingerprint(
@@ -33,40 +33,48 @@ FINGERPRINT = Fingerprint(
 )
 WIDER = ParameterShape("0.weight", "float32", (8, 12))
 MANIFEST = Manifest(
-    job="mnist", job_uid="u-1", step=40, incarnation=2, world_size=3, epoch=2, position=960,
-    sampling=SAMPLING, fingerprint=FINGERPRINT, files=(FileEntry("model.safetensors", 208, "0" * 64), FileEntry("structure.json", 2, "1" * 64)),
-)  # fmt: skip
+    job="mnist",
+    job_uid="u-1",
+    step=40,
+    incarnation=2,
+    world_size=3,
+    epoch=2,
+    position=960,
+    sampling=SAMPLING,
+    fingerprint=FINGERPRINT,
+    files=(FileEntry("model.safetensors", 208, "0" * 64), FileEntry("structure.json", 2, "1" * 64)),
+)
 EXPECTED = ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
 
 def forged(**changes: Any) -> bytes:
-    """A manifest that somebody altered and signed anew."""
+    """Return an altered manifest with a valid digest."""
     body = json.loads(json.dumps(asdict(MANIFEST))) | changes
     return json.dumps(body | {"digest": _digest(body)}).encode()
 
 
-def test_it_survives_the_trip() -> None:
+def test_round_trip() -> None:
     data, digest = encode(MANIFEST)
     assert decode(data) == (MANIFEST, digest)
     check(MANIFEST, EXPECTED, step=40)
 
 
-def test_its_digest_covers_everything() -> None:
+def test_digest_detects_changed_field() -> None:
     data, _ = encode(MANIFEST)
     with pytest.raises(RejectedError, match="own digest"):
         decode(data.replace(b'"step": 40', b'"step": 41'))
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_rejected_and_raises_nothing_else(data: bytes) -> None:
+def test_garbage_raises_only_rejected_error(data: bytes) -> None:
     with pytest.raises(RejectedError):
         decode(data)
 
 
 @given(st.integers(0, 5000), st.integers(1, 255))
-def test_a_changed_byte_is_noticed(place: int, flip: int) -> None:
+def test_changed_byte_is_detected(index: int, flip: int) -> None:
     data = bytearray(encode(MANIFEST)[0])
-    data[place % len(data)] ^= flip
+    data[index % len(data)] ^= flip
     with suppress(RejectedError):
         assert decode(bytes(data))[0] == MANIFEST, "only white space may change unnoticed"
 
@@ -74,15 +82,18 @@ def test_a_changed_byte_is_noticed(place: int, flip: int) -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"files": [{"name": "../../etc/passwd", "bytes": 1, "sha256": "0" * 64}]}, "impossible file"),
-        ({"files": [{"name": "a/b.safetensors", "bytes": 1, "sha256": "0" * 64}]}, "impossible file"),
-        ({"files": [{"name": "model.pkl", "bytes": 1, "sha256": "0" * 64}]}, "impossible file"),
-        ({"files": [{"name": "model.json", "bytes": 1, "sha256": "zz"}]}, "impossible file"),
+        ({"files": [{"name": "../../etc/passwd", "bytes": 1, "sha256": "0" * 64}]}, "invalid file"),
+        ({"files": [{"name": "a/b.safetensors", "bytes": 1, "sha256": "0" * 64}]}, "invalid file"),
+        ({"files": [{"name": "model.pkl", "bytes": 1, "sha256": "0" * 64}]}, "invalid file"),
+        ({"files": [{"name": "model.json", "bytes": 1, "sha256": "zz"}]}, "invalid file"),
         ({"files": [{"name": "model.json", "bytes": -1, "sha256": "0" * 64}]}, "cannot be read"),
-        ({"files": [{"name": "model.json", "bytes": 1, "sha256": None}]}, "not a text"),
-        ({"files": [{"name": 5, "bytes": 1, "sha256": "0" * 64}]}, "not a text"),
-        ({"fingerprint": {"parameters": [{"name": [1], "dtype": "", "shape": []}], "optimizer": "o"}}, "not a text"),
-        ({"fingerprint": {"parameters": [{"name": "w", "dtype": "", "shape": [{}]}], "optimizer": "o"}}, "not a whole"),
+        ({"files": [{"name": "model.json", "bytes": 1, "sha256": None}]}, "not a string"),
+        ({"files": [{"name": 5, "bytes": 1, "sha256": "0" * 64}]}, "not a string"),
+        ({"fingerprint": {"parameters": [{"name": [1], "dtype": "", "shape": []}], "optimizer": "o"}}, "not a string"),
+        (
+            {"fingerprint": {"parameters": [{"name": "w", "dtype": "", "shape": [{}]}], "optimizer": "o"}},
+            "not a non-negative",
+        ),
         ({"files": [{"name": "a.json", "bytes": 1, "sha256": "0" * 64}] * 2}, "twice"),
         ({"files": "model.safetensors"}, "cannot be read"),
         ({"step": "40"}, "cannot be read"),
@@ -90,21 +101,21 @@ def test_a_changed_byte_is_noticed(place: int, flip: int) -> None:
         ({"epoch": 1e300}, "cannot be read"),
         ({"surprise": 1}, "cannot be read"),
         ({"fingerprint": None}, "cannot be read"),
-        ({"format": 2}, "format 2, this image reads 1"),
+        ({"format": 2}, "format 2, but this image reads format 1"),
     ],
 )
-def test_a_forged_manifest_is_refused(changes: dict[str, Any], why: str) -> None:
+def test_forged_manifest_is_rejected(changes: dict[str, Any], why: str) -> None:
     with pytest.raises(RejectedError, match=why):
         decode(forged(**changes))
 
 
-def test_a_nested_bomb_is_refused() -> None:
+def test_deep_nesting_is_rejected() -> None:
     with pytest.raises(RejectedError):
         decode(b"[" * 100_000)
 
 
 @pytest.mark.parametrize(
-    ("theirs", "why"),
+    ("saved", "why"),
     [
         (replace(MANIFEST, job="other"), "belongs to job 'other'"),
         (
@@ -113,7 +124,7 @@ def test_a_nested_bomb_is_refused() -> None:
         ),
         (
             replace(MANIFEST, fingerprint=replace(FINGERPRINT, parameters=FINGERPRINT.parameters[:1])),
-            "0.bias is only in the present model",
+            "0.bias is only in the current model",
         ),
         (
             replace(MANIFEST, fingerprint=replace(FINGERPRINT, optimizer="torch.optim.sgd.SGD")),
@@ -123,15 +134,15 @@ def test_a_nested_bomb_is_refused() -> None:
         (replace(MANIFEST, sampling=replace(SAMPLING, seed=1)), "seed was 1 and is 0"),
     ],
 )
-def test_a_checkpoint_of_something_else_is_told_apart_from_a_damaged_one(theirs: Manifest, why: str) -> None:
+def test_mismatch_raises_foreign_error(saved: Manifest, why: str) -> None:
     with pytest.raises(ForeignError, match=why):
-        check(theirs, EXPECTED, step=40)
+        check(saved, EXPECTED, step=40)
 
 
-def test_another_world_size_job_uid_or_incarnation_is_welcome() -> None:
+def test_world_size_uid_and_incarnation_may_differ() -> None:
     check(replace(MANIFEST, world_size=64, job_uid="u-0", incarnation=9), EXPECTED, step=40)
 
 
-def test_a_renamed_folder_is_noticed() -> None:
+def test_renamed_directory_is_rejected() -> None:
     with pytest.raises(RejectedError, match="renamed or copied"):
         check(MANIFEST, EXPECTED, step=50)

@@ -1,4 +1,4 @@
-"""Copies beside training: a process of its own, and a store that may be away, slow, or say no."""
+"""The mirror process against an S3 server that may be unreachable, slow or damaged."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.remote.mirror import RETRY_SECONDS, Mirror
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from support.checkpoints import CheckpointDir
-from support.remote_checkpoints import committed, good, new_volume
+from support.remote_checkpoints import commit_fake_checkpoint, list_remote_steps, new_volume
 
 BUCKET = "checkpoints"
 
 
 @pytest.fixture
 def mirrors() -> Iterator[list[Mirror]]:
-    """Their processes end with the story."""
+    """A list of mirrors that are closed after the test."""
     made: list[Mirror] = []
     yield made
     for mirror in made:
@@ -33,7 +33,7 @@ def mirrors() -> Iterator[list[Mirror]]:
 
 @pytest.fixture(scope="module")
 def endpoint() -> Iterator[str]:
-    """A store that speaks S3, on loopback."""
+    """The URL of an S3 server on loopback."""
     pytest.importorskip("s3fs")
     from moto.server import ThreadedMotoServer
 
@@ -46,7 +46,7 @@ def endpoint() -> Iterator[str]:
 
 @pytest.fixture
 def s3(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A place of this story's own; credentials and endpoint are where a pod has them: in the environment."""
+    """A unique S3 URL. The endpoint and credentials are set in the environment, as in a pod."""
     monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "testing")
@@ -57,56 +57,52 @@ def s3(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
     return f"s3://{BUCKET}/{uuid.uuid4().hex}/default/mnist"
 
 
-def mirror_of(job: CheckpointDir, url: str, mirrors: list[Mirror], keep: int = 2) -> Mirror:
+def make_mirror(job: CheckpointDir, url: str, mirrors: list[Mirror], keep: int = 2) -> Mirror:
     mirrors.append(Mirror(url, job.volume.job_dir, keep))
     return mirrors[-1]
 
 
 def copy(job: CheckpointDir, mirror: Mirror, step: int) -> RemoteCopy:
-    committed(job, step)
+    commit_fake_checkpoint(job, step)
     events = mirror.offer(job.fence, step) + mirror.flush(60)
     return events[-1]
 
 
-def last_of(mirror: Mirror) -> list[RemoteCopy]:
-    """What is heard next."""
-    end = time.monotonic() + 60
+def wait_for_results(mirror: Mirror) -> list[RemoteCopy]:
+    """Poll until the mirror returns results."""
+    deadline = time.monotonic() + 60
     while not (events := mirror.poll()):
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.01)
     return events
 
 
-def test_the_volume_is_lost_and_training_goes_on_from_the_second_tier(
-    job: CheckpointDir, s3: str, mirrors: list[Mirror]
-) -> None:
-    """Over the wire, with retention, by two processes that share nothing but the store."""
-    mirror = mirror_of(job, s3, mirrors)
+def test_restore_from_s3_after_volume_loss(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
+    """The uploading and downloading processes share nothing but the store."""
+    mirror = make_mirror(job, s3, mirrors)
     for step in (10, 20, 30):
         event = copy(job, mirror, step)
         assert (event.step, event.reason, event.url) == (step, "", s3)
         assert event.digest.startswith("sha256:")
-    assert good(connect(s3)) == [30, 20]
+    assert list_remote_steps(connect(s3)) == [30, 20]
     fresh = new_volume(job, FenceHolder("uid", 2))
-    answer = mirror_of(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
-    assert (answer.step, answer.digest, answer.reason) == (30, event.digest, "")
+    response = make_mirror(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
+    assert (response.step, response.digest, response.reason) == (30, event.digest, "")
     for file in job.volume.path(30).iterdir():
         assert (fresh.volume.path(30) / file.name).read_bytes() == file.read_bytes()
     assert copy(job, mirror, 40).reason == "RemoteFenced"
-    assert good(connect(s3)) == [30, 20]
+    assert list_remote_steps(connect(s3)) == [30, 20]
 
 
-def test_a_bit_flips_in_the_store_and_the_copy_before_it_serves(
-    job: CheckpointDir, s3: str, mirrors: list[Mirror]
-) -> None:
-    mirror = mirror_of(job, s3, mirrors)
+def test_corrupted_copy_falls_back_to_previous(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
+    mirror = make_mirror(job, s3, mirrors)
     for step in (10, 20):
         copy(job, mirror, step)
     flip(connect(s3), "step-00000020")
     fresh = new_volume(job, FenceHolder("uid", 2))
-    answer = mirror_of(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
-    assert answer.step == 10
-    assert answer.skipped == ("remote step 20: model.safetensors does not match its digest",)
+    response = make_mirror(fresh, s3, mirrors).fetch(fresh.fence, fresh.expected, ())
+    assert response.step == 10
+    assert response.skipped == ("remote step 20: model.safetensors does not match its digest",)
 
 
 def flip(store: Store, step: str) -> None:
@@ -117,45 +113,45 @@ def flip(store: Store, step: str) -> None:
     store.put(path, bytes(data))
 
 
-def test_a_bucket_that_is_not_there_is_named(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
-    event = copy(job, mirror_of(job, "s3://nowhere/prefix", mirrors), 10)
+def test_missing_bucket_is_reported(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
+    event = copy(job, make_mirror(job, "s3://nowhere/prefix", mirrors), 10)
     assert event.reason == "RemoteMissing"
     assert "s3://nowhere/prefix" in event.message
 
 
 @pytest.mark.more
-def test_a_store_that_is_away_is_said_and_tried_again(
+def test_unreachable_store_is_reported_and_retried(
     job: CheckpointDir, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
-    with monkeypatch.context() as away, socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # bound, but nobody listens
-        away.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{nobody.getsockname()[1]}")
+    with monkeypatch.context() as patch, socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))  # The port is bound but not listening.
+        patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed_port.getsockname()[1]}")
         mirror = Mirror(s3, job.volume.job_dir, 2, lambda: now)
         mirrors.append(mirror)
-        committed(job, 10)
+        commit_fake_checkpoint(job, 10)
         assert mirror.offer(job.fence, 10) == []
-        (event,) = last_of(mirror)
+        (event,) = wait_for_results(mirror)
         assert event.reason == "RemoteUnreachable"
-    os.kill(mirror.pid or 0, signal.SIGKILL)  # the next one has the environment of a network that works again
-    assert mirror.poll() == [], "not again at once"
+    os.kill(mirror.pid or 0, signal.SIGKILL)  # Its replacement inherits the working endpoint.
+    assert mirror.poll() == [], "the retry is delayed"
     now += RETRY_SECONDS
     events = []
     while not any(e.reason == "" for e in events):
-        events += last_of(mirror)
+        events += wait_for_results(mirror)
         now += RETRY_SECONDS
-    assert good(connect(s3)) == [10]
+    assert list_remote_steps(connect(s3)) == [10]
 
 
-def test_training_does_not_wait_for_a_store_that_hangs(
+def test_hung_store_does_not_block_training(
     job: CheckpointDir, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connections are taken and never answered. Each call returns at once, and a newer step replaces the one that waits."""
+    """The server accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
-        mirror = mirror_of(job, s3, mirrors)
+        mirror = make_mirror(job, s3, mirrors)
         for step in (10, 20, 30):
-            committed(job, step)
+            commit_fake_checkpoint(job, step)
             assert mirror.offer(job.fence, step) == []
         assert mirror.poll() == []
         (late,) = mirror.flush(0.2)
@@ -163,73 +159,65 @@ def test_training_does_not_wait_for_a_store_that_hangs(
         mirror.close()
 
 
-def test_of_what_is_committed_meanwhile_only_the_newest_is_copied(
-    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
-) -> None:
-    url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(job, url, mirrors)
+def test_only_newest_pending_step_is_uploaded(job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]) -> None:
+    url = f"file://{tmp_path}/remote"
+    mirror = make_mirror(job, url, mirrors)
     for step in (10, 20, 30):
-        committed(job, step)
-    for step in (10, 20, 30):  # faster than any process starts
+        commit_fake_checkpoint(job, step)
+    for step in (10, 20, 30):  # All three are offered before the process has started.
         mirror.offer(job.fence, step)
     assert [e.step for e in mirror.flush(60)] == [10, 30]
-    assert good(connect(url)) == [30, 10]
+    assert list_remote_steps(connect(url)) == [30, 10]
 
 
-def test_the_last_one_is_copied_although_the_copy_before_it_fails(
-    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
-) -> None:
-    """Training ends while step 10 is under way, which is not on the volume any more."""
-    url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(job, url, mirrors)
-    committed(job, 20)
+def test_last_step_is_uploaded_after_failed_upload(job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]) -> None:
+    """Training ends during the upload of step 10, which is no longer on the volume."""
+    url = f"file://{tmp_path}/remote"
+    mirror = make_mirror(job, url, mirrors)
+    commit_fake_checkpoint(job, 20)
     mirror.offer(job.fence, 10)
     mirror.offer(job.fence, 20)
     assert [(e.step, e.reason) for e in mirror.flush(60)] == [(10, "NotVerified"), (20, "")]
-    assert good(connect(url)) == [20]
+    assert list_remote_steps(connect(url)) == [20]
 
 
-def test_who_looks_for_a_copy_does_not_take_the_answer_to_an_earlier_question_for_one(
-    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
-) -> None:
-    """Else the store would seem to have nothing, and training would begin anew."""
-    mirror = mirror_of(job, f"file://{tmp_path}/tier", mirrors)
+def test_fetch_ignores_response_of_pending_upload(job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]) -> None:
+    """Otherwise the store would appear empty, and training would start from step 0."""
+    mirror = make_mirror(job, f"file://{tmp_path}/remote", mirrors)
     copy(job, mirror, 10)
     mirror.offer(job.fence, 20)
-    answer = mirror.fetch(job.fence, job.expected, ())
-    assert answer.name and (answer.step, answer.reason) == (10, "")
+    response = mirror.fetch(job.fence, job.expected, ())
+    assert response.name and (response.step, response.reason) == (10, "")
 
 
-def test_the_mirror_is_killed_in_mid_copy_and_the_next_one_copies_whole(
-    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
-) -> None:
-    """A fifo in the place of the file holds the copy up, so that the kill finds it half-way."""
-    url = f"file://{tmp_path}/tier"
-    mirror = mirror_of(job, url, mirrors)
+def test_mirror_killed_during_upload_is_replaced(job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]) -> None:
+    """A FIFO in place of a file blocks the upload until the process is killed."""
+    url = f"file://{tmp_path}/remote"
+    mirror = make_mirror(job, url, mirrors)
     copy(job, mirror, 10)
-    committed(job, 20)
-    place = tmp_path / "tier" / "checkpoints" / f"step-00000020-{job.fence.claimant[:8]}"
-    place.mkdir()
-    os.mkfifo(place / "structure.json")
+    commit_fake_checkpoint(job, 20)
+    directory = tmp_path / "remote" / "checkpoints" / f"step-00000020-{job.fence.claimant[:8]}"
+    directory.mkdir()
+    os.mkfifo(directory / "structure.json")
     mirror.offer(job.fence, 20)
     assert mirror.poll() == []
     os.kill(mirror.pid or 0, signal.SIGKILL)
-    (event,) = last_of(mirror)
+    (event,) = wait_for_results(mirror)
     assert (event.reason, event.step) == ("MirrorDied", 20)
     assert "SIGKILL" in event.message
-    (place / "structure.json").unlink()
+    (directory / "structure.json").unlink()
     assert copy(job, mirror, 30).reason == ""
-    assert good(connect(url)) == [30, 10]
-    assert not place.exists(), "what never became a checkpoint is cleared"
+    assert list_remote_steps(connect(url)) == [30, 10]
+    assert not directory.exists(), "the incomplete upload is deleted"
 
 
-def test_without_a_mirror_process_training_is_told_and_goes_on(
+def test_failure_to_start_mirror_is_reported(
     job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(*_: object, **__: object) -> None:
         raise OSError("Resource temporarily unavailable")
 
     monkeypatch.setattr("disttrain_runtime.checkpoint.helper_process.subprocess.Popen", refused)
-    committed(job, 10)
-    (event,) = mirror_of(job, f"file://{tmp_path}/tier", mirrors).offer(job.fence, 10)
+    commit_fake_checkpoint(job, 10)
+    (event,) = make_mirror(job, f"file://{tmp_path}/remote", mirrors).offer(job.fence, 10)
     assert (event.reason, event.step) == ("MirrorDied", 10)

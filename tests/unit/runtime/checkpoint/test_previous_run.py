@@ -26,7 +26,7 @@ from disttrain_runtime.checkpoint.run_record import Action, RunRecord, build_ref
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, RunChangedError
 from support.checkpoints import CheckpointDir
-from support.remote_checkpoints import committed, good
+from support.remote_checkpoints import commit_fake_checkpoint, list_remote_steps
 
 OLD = RunRecord(
     job_uid="old",
@@ -55,7 +55,7 @@ def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnatio
 
 
 def make_old_run(job_dir: Path) -> Path:
-    committed(start(job_dir, OLD), 60)
+    commit_fake_checkpoint(start(job_dir, OLD), 60)
     (job_dir / "tensorboard").mkdir()
     for name in ("privacy.json", "metrics.jsonl", "tensorboard/events"):
         (job_dir / name).write_text(name)
@@ -116,7 +116,7 @@ def test_resume_keeps_checkpoints_and_updates_record(job_dir: Path, run: RunReco
 @pytest.mark.parametrize("policy", ["IfUnchanged", "Never"])
 @pytest.mark.parametrize("loses_record", [False, True])
 def test_recovery_is_not_checked(job_dir: Path, policy: str, loses_record: bool) -> None:
-    committed(start(job_dir, SAME, policy), 70)
+    commit_fake_checkpoint(start(job_dir, SAME, policy), 70)
     if loses_record:
         (job_dir / "run.json").unlink()
     replacement = replace(SAME, image_digest="sha256:" + "b" * 64)
@@ -141,7 +141,7 @@ def test_record_without_checkpoints_is_replaced(tmp_path: Path) -> None:
 
 
 def test_never_on_empty_volume_archives_nothing(tmp_path: Path) -> None:
-    committed(start(tmp_path, SAME, "Never"), 10)
+    commit_fake_checkpoint(start(tmp_path, SAME, "Never"), 10)
     assert start(tmp_path, SAME, "Never", incarnation=2).volume.steps() == (10,)
     assert not (tmp_path / "previous").exists()
 
@@ -151,7 +151,7 @@ def test_never_archives_each_earlier_run(job_dir: Path) -> None:
     fresh = start(job_dir, CHANGED, "Never")
     assert read_files(job_dir / "previous/before-new") == before
     assert list(read_run_files(job_dir)) == ["run.json"] and read_record(job_dir) == CHANGED
-    committed(fresh, 5)
+    commit_fake_checkpoint(fresh, 5)
     start(job_dir, replace(CHANGED, job_uid="third"), "Never")
     assert read_files(job_dir / "previous/before-new") == before
     assert Volume(job_dir / "previous/before-third").steps() == (5,)
@@ -161,7 +161,7 @@ def test_older_incarnation_cannot_archive(job_dir: Path) -> None:
     stale = Fence(job_dir, FenceHolder("new", 1))
     stale.claim()
     current = start(job_dir, SAME, "Never", incarnation=2)
-    committed(current, 5)
+    commit_fake_checkpoint(current, 5)
     with pytest.raises(FencedError):
         archive_previous_run(current.volume, stale, SAME)
     assert current.volume.steps() == (5,)
@@ -263,9 +263,9 @@ def test_new_run_keeps_remote_copies_and_never_restores_them(tmp_path: Path, sto
     if policy == "Never":
         assert fetch(store, new, CHANGED, policy).name == ""
     for step in (10, 20):
-        committed(new, step)
+        commit_fake_checkpoint(new, step)
         RemoteCheckpoints(store, new.fence, CHANGED, policy).copy(new.volume, step, keep=1)
     replacement = replace(CHANGED, image_digest="sha256:" + "b" * 64)
     assert fetch(store, start(tmp_path / "lost", replacement, policy, 2), replacement, policy).step == 20
-    assert read_files(tmp_path / "remote/checkpoints") == before and good(store) == [60]
+    assert read_files(tmp_path / "remote/checkpoints") == before and list_remote_steps(store) == [60]
     assert sorted(store.list_directories("")) == ["checkpoints", "checkpoints-2"]

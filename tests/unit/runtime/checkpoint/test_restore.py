@@ -1,4 +1,4 @@
-"""The newest checkpoint that verifies; nothing else is ever loaded."""
+"""The search for the newest valid checkpoint. Nothing that fails verification is loaded."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from support.checkpoints import SAMPLING, CheckpointDir
 pytestmark = pytest.mark.torch
 
 
-def test_the_newest_one_wins_and_holds_what_was_saved(job: CheckpointDir) -> None:
+def test_newest_checkpoint_is_restored(job: CheckpointDir) -> None:
     for step in (10, 20, 30):
         job.save(step)
-    found = find_latest(job.volume, job.expected)
-    assert found.verified is not None
-    assert (found.verified.manifest.step, found.skipped) == (30, ())
-    state = assemble(found.verified.files.items())
+    result = find_latest(job.volume, job.expected)
+    assert result.verified is not None
+    assert (result.verified.manifest.step, result.skipped) == (30, ())
+    state = assemble(result.verified.files.items())
     assert state["model"]["w"].tolist() == [30.0] * 64
     assert state["optimizer"] == {"state": {0: {"step": state["optimizer"]["state"][0]["step"]}}, "lr": 0.1}
 
@@ -43,13 +43,13 @@ def flip(path: Path) -> None:
     path.write_bytes(data)
 
 
-def link_away(path: Path) -> None:
-    away = path.parent.parent.parent / "elsewhere"
-    path.rename(away)
-    path.symlink_to(away)
+def replace_with_symlink(path: Path) -> None:
+    target = path.parent.parent.parent / "elsewhere"
+    path.rename(target)
+    path.symlink_to(target)
 
 
-def make_pipe(path: Path) -> None:
+def replace_with_fifo(path: Path) -> None:
     path.unlink()
     os.mkfifo(path)
 
@@ -64,33 +64,31 @@ def make_pipe(path: Path) -> None:
         (lambda folder: os.truncate(folder / "model.safetensors", 20), "model.safetensors has 20 bytes instead of"),
         (lambda folder: os.truncate(folder / "manifest.json", 0), "its manifest cannot be read"),
         (lambda folder: os.truncate(folder / "manifest.json", 2**30), "manifest.json has 1073741824 bytes"),
-        (lambda folder: link_away(folder / "model.safetensors"), "only plain files are read"),
-        (lambda folder: link_away(folder), "its folder cannot be opened"),
-        (lambda folder: make_pipe(folder / "model.safetensors"), "is not a plain file"),
-        (lambda folder: make_pipe(folder / "manifest.json"), "is not a plain file"),
+        (lambda folder: replace_with_symlink(folder / "model.safetensors"), "only regular files are read"),
+        (lambda folder: replace_with_symlink(folder), "its directory cannot be opened"),
+        (lambda folder: replace_with_fifo(folder / "model.safetensors"), "is not a regular file"),
+        (lambda folder: replace_with_fifo(folder / "manifest.json"), "is not a regular file"),
     ],
 )
-def test_a_damaged_one_is_skipped_with_a_reason_and_the_one_before_it_wins(
-    job: CheckpointDir, damage: Callable[[Path], object], why: str
-) -> None:
+def test_damaged_checkpoint_is_skipped(job: CheckpointDir, damage: Callable[[Path], object], why: str) -> None:
     job.save(10)
     damage(job.save(20))
-    found = find_latest(job.volume, job.expected)
-    assert found.verified is not None
-    assert found.verified.manifest.step == 10
-    assert found.rejected == {20}
-    (sentence,) = found.skipped
-    assert sentence.startswith("step 20: ")
-    assert why in sentence
+    result = find_latest(job.volume, job.expected)
+    assert result.verified is not None
+    assert result.verified.manifest.step == 10
+    assert result.rejected == {20}
+    (message,) = result.skipped
+    assert message.startswith("step 20: ")
+    assert why in message
 
 
-class Unreadable:
-    """An open file on a sick disk."""
+class FailingFile:
+    """A file object whose reads fail."""
 
     def __init__(self, file: BinaryIO, error: Exception) -> None:
         self._file, self._error = file, error
 
-    def __enter__(self) -> Unreadable:
+    def __enter__(self) -> FailingFile:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -103,23 +101,23 @@ class Unreadable:
         raise self._error
 
 
-SICK = OSError(errno.EIO, "Input/output error")
+IO_ERROR = OSError(errno.EIO, "Input/output error")
 
 
-def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, call: str, error: Exception = SICK) -> None:
-    """This file, while the patch lasts."""
-    sick, real_open, real_file = path.stat().st_ino, os.open, os.fdopen
+def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, call: str, error: Exception = IO_ERROR) -> None:
+    """Make `open` or `read` fail for one file."""
+    inode, real_open, real_file = path.stat().st_ino, os.open, os.fdopen
 
     def opened(path: str, flags: int, *args: Any, **kwargs: Any) -> int:
         fd = real_open(path, flags, *args, **kwargs)
-        if call == "open" and os.fstat(fd).st_ino == sick:
+        if call == "open" and os.fstat(fd).st_ino == inode:
             os.close(fd)
             raise error
         return fd
 
     def file(fd: int, mode: str) -> Any:
-        found = real_file(fd, mode)
-        return Unreadable(found, error) if call == "read" and os.fstat(fd).st_ino == sick else found
+        result = real_file(fd, mode)
+        return FailingFile(result, error) if call == "read" and os.fstat(fd).st_ino == inode else result
 
     monkeypatch.setattr(os, "open", opened)
     monkeypatch.setattr(os, "fdopen", file)
@@ -127,45 +125,42 @@ def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, call: str, erro
 
 @pytest.mark.parametrize("name", ["manifest.json", "structure.json", "model.safetensors"])
 @pytest.mark.parametrize("call", ["open", "read"])
-def test_one_that_the_disk_cannot_read_is_skipped_and_the_one_before_it_wins(
+def test_unreadable_checkpoint_is_skipped_but_kept(
     job: CheckpointDir, monkeypatch: pytest.MonkeyPatch, name: str, call: str
 ) -> None:
-    """Nothing is concluded from it but that: it stays where it is."""
     job.save(10)
     make_unreadable(monkeypatch, job.save(20) / name, call)
-    found = find_latest(job.volume, job.expected)
-    assert found.verified is not None and found.verified.manifest.step == 10
-    assert found.rejected == {20} and found.skipped[0].startswith(f"step 20: {name} cannot be {call}")
-    assert "Input/output error" in found.skipped[0]
+    result = find_latest(job.volume, job.expected)
+    assert result.verified is not None and result.verified.manifest.step == 10
+    assert result.rejected == {20} and result.skipped[0].startswith(f"step 20: {name} cannot be {call}")
+    assert "Input/output error" in result.skipped[0]
     assert job.volume.steps() == (20, 10)
 
 
-@pytest.mark.parametrize(("call", "error"), [("open", SICK), ("read", SICK), ("read", MemoryError())])
-def test_where_none_can_be_read_now_training_does_not_begin_anew(
+@pytest.mark.parametrize(("call", "error"), [("open", IO_ERROR), ("read", IO_ERROR), ("read", MemoryError())])
+def test_unreadable_checkpoints_prevent_fresh_start(
     job: CheckpointDir, monkeypatch: pytest.MonkeyPatch, call: str, error: Exception
 ) -> None:
-    """It would in time delete them, and they may be whole."""
+    """They may be intact, and a run from step 0 would eventually delete them."""
 
-    def bring(_: object) -> MirrorResponse:
+    def fetch_step_5(_: object) -> MirrorResponse:
         job.save(5)
         return MirrorResponse(name="a copy", step=5)
 
     saved = job.save(10)
-    with monkeypatch.context() as ill:
-        make_unreadable(ill, saved / "model.safetensors", call, error)
+    with monkeypatch.context() as patch:
+        make_unreadable(patch, saved / "model.safetensors", call, error)
         for fetch in (None, lambda _: MirrorResponse()):
             with pytest.raises(StorageError, match=r"training was not started.*step 10: model.safetensors cannot be"):
                 search(job.volume, job.expected, fetch)
-        found = search(job.volume, job.expected, bring)
-        assert found.verified is not None and found.verified.manifest.step == 5, "the second tier serves"
-    found = search(job.volume, job.expected)
-    assert found.verified is not None and found.verified.manifest.step == 10
+        result = search(job.volume, job.expected, fetch_step_5)
+        assert result.verified is not None and result.verified.manifest.step == 5, "remote storage is used instead"
+    result = search(job.volume, job.expected)
+    assert result.verified is not None and result.verified.manifest.step == 10
 
 
-def test_a_folder_that_the_disk_cannot_list_ends_the_start_with_a_reason(
-    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That nothing can be seen is not that nothing is there."""
+def test_listing_error_prevents_start(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A directory that cannot be listed must not be treated as empty."""
     job.save(10)
     monkeypatch.setattr(os, "listdir", lambda path: _fail())
     monkeypatch.setattr(os, "scandir", lambda path: _fail())
@@ -178,7 +173,7 @@ def _fail() -> Any:
 
 
 def forge(folder: Path, name: str, data: bytes) -> None:
-    """Replace a file and sign the manifest anew, as an attacker could who may write on the volume."""
+    """Replace a file and update the manifest's digests, as an attacker with write access could."""
     (folder / name).write_bytes(data)
     manifest, _ = decode((folder / "manifest.json").read_bytes())
     others = tuple(e for e in manifest.files if e.name != name)
@@ -186,7 +181,10 @@ def forge(folder: Path, name: str, data: bytes) -> None:
     (folder / "manifest.json").write_bytes(encode(replace(manifest, files=(*others, entry)))[0])
 
 
-PICKLE = b"\x80\x04\x95\x1c\x00\x00\x00\x00\x00\x00\x00\x8c\x05posix\x94\x8c\x06system\x94\x93\x94\x8c\x04true\x94\x85\x94R\x94."
+PICKLE = (
+    b"\x80\x04\x95\x1c\x00\x00\x00\x00\x00\x00\x00"
+    b"\x8c\x05posix\x94\x8c\x06system\x94\x93\x94\x8c\x04true\x94\x85\x94R\x94."
+)
 
 
 @pytest.mark.parametrize(
@@ -201,28 +199,28 @@ PICKLE = b"\x80\x04\x95\x1c\x00\x00\x00\x00\x00\x00\x00\x8c\x05posix\x94\x8c\x06
         ("structure.json", json.dumps({"model": {"__reduce__": "os.system"}}).encode()),
     ],
 )
-def test_a_forged_file_with_a_right_digest_is_still_not_loaded(job: CheckpointDir, name: str, data: bytes) -> None:
+def test_forged_file_with_valid_digest_is_rejected(job: CheckpointDir, name: str, data: bytes) -> None:
     job.save(10)
     forge(job.save(20), name, data)
-    found = find_latest(job.volume, job.expected)
-    assert found.verified is not None
-    assert found.verified.manifest.step == 10
-    assert "its contents cannot be read" in found.skipped[0]
+    result = find_latest(job.volume, job.expected)
+    assert result.verified is not None
+    assert result.verified.manifest.step == 10
+    assert "its contents cannot be read" in result.skipped[0]
 
 
-def test_a_forged_file_whose_tensors_would_not_load_is_not_accepted(job: CheckpointDir) -> None:
-    """A right digest, a right header, sixty-four numbers: but another shape than the manifest says."""
+def test_forged_tensor_shape_is_rejected(job: CheckpointDir) -> None:
+    """The digest, header and element count are valid, but the shape differs from the manifest."""
     job.save(10)
     header = b'{"w":{"dtype":"F32","shape":[8,8],"data_offsets":[0,256]}}'
     forge(job.save(20), "model.safetensors", struct.pack("<Q", len(header)) + header + bytes(256))
-    found = find_latest(job.volume, job.expected)
-    assert found.verified is not None
-    assert found.verified.manifest.step == 10
-    assert "not those that its manifest names" in found.skipped[0]
+    result = find_latest(job.volume, job.expected)
+    assert result.verified is not None
+    assert result.verified.manifest.step == 10
+    assert "do not match its manifest" in result.skipped[0]
 
 
-def test_drafts_trash_and_strangers_are_not_looked_at(job: CheckpointDir) -> None:
-    good = job.save(10)
+def test_other_directories_are_ignored(job: CheckpointDir) -> None:
+    valid = job.save(10)
     for name in (
         ".writing-00000020-abcd",
         ".removing-abcd",
@@ -231,20 +229,20 @@ def test_drafts_trash_and_strangers_are_not_looked_at(job: CheckpointDir) -> Non
         "step-00000020.bak",
         "latest",
     ):
-        good.parent.joinpath(name).mkdir()
-    found = find_latest(job.volume, job.expected)
-    assert (found.verified is not None, found.skipped) == (True, ())
+        valid.parent.joinpath(name).mkdir()
+    result = find_latest(job.volume, job.expected)
+    assert (result.verified is not None, result.skipped) == (True, ())
 
 
-def test_when_nothing_verifies_training_starts_anew_and_says_why(job: CheckpointDir) -> None:
+def test_training_starts_fresh_if_all_are_damaged(job: CheckpointDir) -> None:
     flip(job.save(10) / "model.safetensors")
-    found = search(job.volume, job.expected)
-    assert found.verified is None
-    assert found.skipped == ("step 10: model.safetensors does not match its digest",)
+    result = search(job.volume, job.expected)
+    assert result.verified is None
+    assert result.skipped == ("step 10: model.safetensors does not match its digest",)
 
 
-def test_an_intact_checkpoint_of_another_task_is_never_buried(job: CheckpointDir) -> None:
-    """The user changed the model under the same job name: starting from step 0 would in time delete the old work."""
+def test_checkpoint_of_another_task_prevents_fresh_start(job: CheckpointDir) -> None:
+    """The model changed under the same job name. A run from step 0 would eventually delete the old work."""
     job.save(10)
     changed = replace(job.expected, fingerprint=Fingerprint(parameters=(), optimizer="torch.optim.adamw.AdamW"))
     with pytest.raises(
@@ -255,10 +253,10 @@ def test_an_intact_checkpoint_of_another_task_is_never_buried(job: CheckpointDir
     assert job.volume.steps() == (10,)
 
 
-def test_an_older_one_that_fits_serves_although_a_newer_is_foreign(job: CheckpointDir) -> None:
+def test_older_matching_checkpoint_wins_over_foreign_one(job: CheckpointDir) -> None:
     job.save(10)
     job.save(20, sampling=replace(SAMPLING, batch_size=7))
-    found = search(job.volume, job.expected)
-    assert found.verified is not None
-    assert found.verified.manifest.step == 10
-    assert "batch_size was 7 and is 10" in found.skipped[0]
+    result = search(job.volume, job.expected)
+    assert result.verified is not None
+    assert result.verified.manifest.step == 10
+    assert "batch_size was 7 and is 10" in result.skipped[0]

@@ -1,4 +1,4 @@
-"""Saving beside training."""
+"""Asynchronous saving with a real writer process."""
 
 from __future__ import annotations
 
@@ -52,23 +52,22 @@ def weights(job: CheckpointDir, step: int) -> list[float]:
     return values
 
 
-def test_training_goes_on_while_the_disk_is_busy(job: CheckpointDir, saver: Saver) -> None:
-    """The save hangs in the disk; the state changes meanwhile; what arrives is the state of the save."""
-    live = state_of(1.0)
+def test_save_does_not_block_training(job: CheckpointDir, saver: Saver) -> None:
+    """The state changes while the save is blocked, and the checkpoint still has the original values."""
+    state = state_of(1.0)
     with block_commits(job):
-        assert saver.save(live, job.metadata(1)) == []
+        assert saver.save(state, job.metadata(1)) == []
         assert saver.is_busy
         assert saver.poll() == []
-        live["model"]["w"].fill_(99.0)
+        state["model"]["w"].fill_(99.0)
     (event,) = saver.finish()
     assert isinstance(event, Checkpoint)
     assert saver.committed_step == 1
     assert weights(job, 1) == [1.0] * 64
 
 
-def test_a_volume_that_hangs_is_told_of_once(job: CheckpointDir, saver: Saver, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gives no error, and nobody waits for it."""
-    monkeypatch.setattr(saver_module, "PARTITION_SECONDS", 0.0)
+def test_hung_volume_is_reported_once(job: CheckpointDir, saver: Saver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saver_module, "SLOW_SAVE_SECONDS", 0.0)
     with block_commits(job):
         saver.save(state_of(1.0), job.metadata(1))
         (problem,) = saver.poll()
@@ -78,7 +77,7 @@ def test_a_volume_that_hangs_is_told_of_once(job: CheckpointDir, saver: Saver, m
     assert isinstance(event, Checkpoint)
 
 
-def test_a_save_says_what_status_needs(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_event_describes_checkpoint(job: CheckpointDir, saver_of: MakeSaver) -> None:
     (event,) = saver_of(job, asynchronous=False).save(state_of(1.0), job.metadata(3))
     assert isinstance(event, Checkpoint)
     assert (event.step, event.incarnation, event.path) == (3, 1, str(job.volume.path(3)))
@@ -88,13 +87,13 @@ def test_a_save_says_what_status_needs(job: CheckpointDir, saver_of: MakeSaver) 
     assert event.seconds > 0
 
 
-def test_each_outcome_is_told_once(job: CheckpointDir, saver: Saver) -> None:
+def test_each_result_is_reported_once(job: CheckpointDir, saver: Saver) -> None:
     saver.save(state_of(1.0), job.metadata(1))
     assert len(saver.finish()) == 1
     assert saver.finish() == saver.poll() == []
 
 
-def test_state_that_grows_is_saved_whole(job: CheckpointDir, saver: Saver) -> None:
+def test_growing_state_is_saved_completely(job: CheckpointDir, saver: Saver) -> None:
     saver.save(state_of(1.0), job.metadata(1))
     saver.save({"model": {"w": torch.full((64,), 2.0)}, "optimizer": {"m": torch.ones(100_000)}}, job.metadata(2))
     saver.save({"model": {"w": torch.full((64,), 3.0)}, "optimizer": {"m": torch.ones(300_000)}}, job.metadata(3))
@@ -103,7 +102,7 @@ def test_state_that_grows_is_saved_whole(job: CheckpointDir, saver: Saver) -> No
     assert assemble(verified.files.items())["optimizer"]["m"].tolist() == [1.0] * 300_000
 
 
-def test_the_disk_is_full_then_there_is_room_again(
+def test_save_succeeds_after_disk_full(
     job: CheckpointDir, saver_of: MakeSaver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saver = saver_of(job, asynchronous=False)
@@ -127,7 +126,7 @@ def test_retention_follows_each_commit(job: CheckpointDir, saver_of: MakeSaver) 
     assert job.volume.steps() == (5, 4)
 
 
-def test_an_overtaken_saver_stops_the_run(job: CheckpointDir, saver: Saver) -> None:
+def test_fenced_saver_raises(job: CheckpointDir, saver: Saver) -> None:
     Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
     saver.save(state_of(1.0), job.metadata(1))
     with pytest.raises(FencedError, match="incarnation 1 of job uid uid was overtaken"):
@@ -135,7 +134,7 @@ def test_an_overtaken_saver_stops_the_run(job: CheckpointDir, saver: Saver) -> N
     assert job.volume.steps() == ()
 
 
-def test_the_first_save_finds_memory_and_process_ready(job: CheckpointDir, saver: Saver) -> None:
+def test_prepare_starts_writer(job: CheckpointDir, saver: Saver) -> None:
     saver.prepare(state_of(0.0))
     pid = saver.writer_pid
     assert pid is not None
@@ -145,7 +144,7 @@ def test_the_first_save_finds_memory_and_process_ready(job: CheckpointDir, saver
     assert saver.stalled_seconds > 0
 
 
-def test_each_commit_says_what_training_has_waited_so_far(job: CheckpointDir, saver: Saver) -> None:
+def test_events_report_cumulative_stall(job: CheckpointDir, saver: Saver) -> None:
     waited = []
     for step in (1, 2, 3):
         saver.save(state_of(1.0), job.metadata(step))
@@ -155,8 +154,8 @@ def test_each_commit_says_what_training_has_waited_so_far(job: CheckpointDir, sa
     assert 0 < waited[0] < waited[1] < waited[2] == round(saver.stalled_seconds, 3)
 
 
-def test_a_writer_that_is_killed_in_mid_save_costs_that_save_and_nothing_else(job: CheckpointDir, saver: Saver) -> None:
-    """As the kernel does it when memory runs out. The next save is made by another process, which cleans up, too."""
+def test_killed_writer_loses_only_current_save(job: CheckpointDir, saver: Saver) -> None:
+    """Simulates the OOM killer. The replacement writer also removes the draft."""
     saver.save(state_of(1.0), job.metadata(1))
     saver.finish()
     with block_commits(job):
@@ -169,7 +168,7 @@ def test_a_writer_that_is_killed_in_mid_save_costs_that_save_and_nothing_else(jo
     assert isinstance(problem, CheckpointProblem)
     assert (problem.step, problem.reason) == (2, "WriterDied")
     assert "raise its memory limit" in problem.message
-    assert saver.writer_pid not in (None, first), "another is started at once"
+    assert saver.writer_pid not in (None, first), "a replacement starts immediately"
     saver.save(state_of(3.0), job.metadata(3))
     (event,) = saver.finish()
     assert isinstance(event, Checkpoint)
@@ -177,7 +176,7 @@ def test_a_writer_that_is_killed_in_mid_save_costs_that_save_and_nothing_else(jo
     assert sorted(p.name for p in job.volume.checkpoints.iterdir()) == ["step-00000001", "step-00000003"]
 
 
-def test_a_writer_that_dies_between_two_saves_is_replaced(job: CheckpointDir, saver: Saver) -> None:
+def test_writer_killed_between_saves_is_replaced(job: CheckpointDir, saver: Saver) -> None:
     saver.prepare(state_of(0.0))
     assert saver.writer_pid is not None
     os.kill(saver.writer_pid, signal.SIGKILL)
@@ -189,7 +188,7 @@ def test_a_writer_that_dies_between_two_saves_is_replaced(job: CheckpointDir, sa
     assert isinstance(events[-1], Checkpoint)
 
 
-def test_a_machine_without_room_for_a_process_is_a_problem_and_no_failure(
+def test_process_limit_is_reported_as_problem(
     job: CheckpointDir, saver: Saver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(*_: Any, **__: Any) -> None:
@@ -205,8 +204,7 @@ def test_a_machine_without_room_for_a_process_is_a_problem_and_no_failure(
     assert isinstance(saver.finish()[0], Checkpoint)
 
 
-def test_a_rank_that_is_prepared_saves_without_a_descriptor_left(job: CheckpointDir, saver: Saver) -> None:
-    """The limit is the kernel's. Writer and memory are there since the start."""
+def test_prepared_saver_needs_no_new_descriptors(job: CheckpointDir, saver: Saver) -> None:
     saver.prepare(state_of(0.0))
     with limit_file_descriptors():
         saver.save(state_of(1.0), job.metadata(1))
@@ -214,8 +212,8 @@ def test_a_rank_that_is_prepared_saves_without_a_descriptor_left(job: Checkpoint
     assert isinstance(event, Checkpoint) and weights(job, 1) == [1.0] * 64
 
 
-def test_sigterm_to_the_writer_is_not_for_it(job: CheckpointDir, saver: Saver) -> None:
-    """The rank is told to stop, or a whole process group is: that is when a checkpoint matters most."""
+def test_writer_ignores_termination_signals(job: CheckpointDir, saver: Saver) -> None:
+    """These signals may reach the whole process group just when the last checkpoint is being written."""
     saver.save(state_of(1.0), job.metadata(1))
     saver.finish()
     with block_commits(job):
@@ -227,14 +225,13 @@ def test_sigterm_to_the_writer_is_not_for_it(job: CheckpointDir, saver: Saver) -
     assert isinstance(saver.finish()[0], Checkpoint)
 
 
-def test_a_writer_dies_with_its_rank_and_gives_the_lock_back(job: CheckpointDir) -> None:
-    """The rank is killed in the middle of a save: the next one must find neither a process nor a held lock."""
+def test_writer_dies_with_rank_and_releases_lock(job: CheckpointDir) -> None:
     kill_rank_zero_during_save(job)
     Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
     assert job.volume.steps() == (1,)
 
 
-def test_the_writer_knows_no_torch(job: CheckpointDir, saver: Saver) -> None:
+def test_writer_does_not_import_torch(job: CheckpointDir, saver: Saver) -> None:
     saver.save(state_of(1.0), job.metadata(1))
     saver.finish()
     maps = Path(f"/proc/{saver.writer_pid}/maps").read_text()
@@ -242,7 +239,7 @@ def test_the_writer_knows_no_torch(job: CheckpointDir, saver: Saver) -> None:
     assert "numpy" not in maps
 
 
-def test_nothing_is_left_of_a_closed_saver(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_close_leaks_nothing(job: CheckpointDir, saver_of: MakeSaver) -> None:
     before = len(list(Path("/proc/self/fd").iterdir()))
     for number in range(1, 4):
         saver = saver_of(job)
@@ -254,7 +251,7 @@ def test_nothing_is_left_of_a_closed_saver(job: CheckpointDir, saver_of: MakeSav
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-QUIET = frozenset({"optimizer"})
+DEFERRED = frozenset({"optimizer"})
 
 
 def training_state() -> dict[str, Any]:
@@ -266,52 +263,50 @@ def saved(job: CheckpointDir, step: int) -> tuple[float, float]:
     return float(state["model"]["w"].min()), float(state["optimizer"]["m"].min())
 
 
-def test_what_only_an_update_changes_is_copied_beside_the_next_step(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """The weights may change at once, the optimizer's state when the copy is settled; what arrives is of one moment."""
-    saver, live = saver_of(job), training_state()
-    assert saver.save(live, job.metadata(1), QUIET) == []
+def test_deferred_state_is_copied_in_background(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """Weights may change immediately, and the optimizer's state after `wait_for_copy`."""
+    saver, state = saver_of(job), training_state()
+    assert saver.save(state, job.metadata(1), DEFERRED) == []
     assert saver.is_busy, "no other save begins meanwhile"
-    live["model"]["w"].fill_(9.0)
+    state["model"]["w"].fill_(9.0)
     assert saver.wait_for_copy() == []
-    live["optimizer"]["m"].fill_(9.0)
+    state["optimizer"]["m"].fill_(9.0)
     (event,) = saver.finish()
     assert (event.step, saved(job, 1)) == (1, (1.0, 1.0))
 
 
-def test_weights_among_what_is_quiet_are_copied_at_once(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """The part of a model that is cut is one file."""
-    saver, live = saver_of(job), {"part_0": training_state()}
-    saver.save(live, job.metadata(1), deferred_keys={"part_0"}, eager_tensors=[live["part_0"]["model"]["w"]])
-    live["part_0"]["model"]["w"].fill_(9.0)
+def test_eager_tensors_are_copied_immediately(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """A shard keeps its weights and its optimizer state under the same top-level key."""
+    saver, state = saver_of(job), {"part_0": training_state()}
+    saver.save(state, job.metadata(1), deferred_keys={"part_0"}, eager_tensors=[state["part_0"]["model"]["w"]])
+    state["part_0"]["model"]["w"].fill_(9.0)
     (event,) = saver.finish()
     assert (event.step, saved(job, 1)) == (1, (1.0, 1.0))
 
 
-def test_a_save_is_finished_without_a_next_step(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_finish_completes_deferred_copy(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
-    saver.save(training_state(), job.metadata(1), QUIET)
+    saver.save(training_state(), job.metadata(1), DEFERRED)
     (event,) = saver.finish()
     assert (event.step, saved(job, 1)) == (1, (1.0, 1.0))
 
 
-def test_a_task_that_changes_the_optimizer_too_early_is_told_and_its_torn_copy_is_not_saved(
-    job: CheckpointDir, saver_of: MakeSaver
-) -> None:
-    saver, live = saver_of(job), training_state()
-    saver.save(live, job.metadata(1), QUIET)
-    live["optimizer"]["m"].fill_(9.0)
+def test_early_optimizer_change_discards_save(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    saver, state = saver_of(job), training_state()
+    saver.save(state, job.metadata(1), DEFERRED)
+    state["optimizer"]["m"].fill_(9.0)
     (problem,) = saver.wait_for_copy()
     assert (problem.step, problem.reason) == (1, "StateChanged")
     assert job.volume.steps() == ()
-    saver.save(live, job.metadata(2), QUIET)
-    live["optimizer"]["m"].fill_(5.0)
+    saver.save(state, job.metadata(2), DEFERRED)
+    state["optimizer"]["m"].fill_(5.0)
     (event,) = saver.finish()
-    assert (event.step, saved(job, 2)) == (2, (1.0, 9.0)), "from now on everything is copied at once"
+    assert (event.step, saved(job, 2)) == (2, (1.0, 9.0)), "later saves defer nothing"
 
 
-def test_a_rank_that_leads_no_more_lets_go_in_the_middle_of_a_copy(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_close_during_deferred_copy(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
-    saver.save(training_state(), job.metadata(1), QUIET)
+    saver.save(training_state(), job.metadata(1), DEFERRED)
     saver.close()
     assert saver.finish() == []
     assert job.volume.steps() == ()

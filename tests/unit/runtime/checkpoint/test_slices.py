@@ -1,4 +1,4 @@
-"""Parts of tensors, and the whole that they make."""
+"""Splitting tensors into slices and merging them again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytest.importorskip("torch")
 
 import torch
 from hypothesis import given
-from hypothesis import strategies as some
+from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds, merge_shards
 from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
@@ -22,47 +22,53 @@ from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_stat
 pytestmark = pytest.mark.torch
 
 
-def cut(whole: torch.Tensor, cuts: tuple[DimSplit, ...]) -> TensorSlice:
-    offsets, sizes = compute_slice_bounds(whole.shape, cuts)
-    place = tuple(slice(o, o + n) for o, n in zip(offsets, sizes, strict=True))
-    return TensorSlice(whole[place], offsets, tuple(whole.shape))
+def take_slice(full: torch.Tensor, splits: tuple[DimSplit, ...]) -> TensorSlice:
+    offsets, sizes = compute_slice_bounds(full.shape, splits)
+    bounds = tuple(slice(o, o + n) for o, n in zip(offsets, sizes, strict=True))
+    return TensorSlice(full[bounds], offsets, tuple(full.shape))
 
 
 @given(
-    shape=some.lists(some.integers(0, 7), min_size=1, max_size=3),
-    ways=some.lists(some.tuples(some.integers(0, 2), some.integers(1, 4)), max_size=3),
+    shape=st.lists(st.integers(0, 7), min_size=1, max_size=3),
+    splits=st.lists(st.tuples(st.integers(0, 2), st.integers(1, 4)), max_size=3),
 )
-def test_parts_make_the_whole_however_it_was_cut(shape: list[int], ways: list[tuple[int, int]]) -> None:
-    """Also where ranks get nothing, and where a dimension is cut twice."""
-    whole = torch.arange(math.prod(shape)).reshape(shape)
-    ways = [(dimension % len(shape), ranks) for dimension, ranks in ways]
-    ranks = itertools.product(*(range(ranks) for _, ranks in ways))
-    parts = [
-        {"model": {"w": cut(whole, tuple(DimSplit(d, n, place) for (d, n), place in zip(ways, places, strict=True)))}}
-        for places in ranks
+def test_merge_restores_any_split(shape: list[int], splits: list[tuple[int, int]]) -> None:
+    """This includes empty slices and dimensions that are split twice."""
+    full = torch.arange(math.prod(shape)).reshape(shape)
+    splits = [(dimension % len(shape), ranks) for dimension, ranks in splits]
+    ranks = itertools.product(*(range(ranks) for _, ranks in splits))
+    shards = [
+        {
+            "model": {
+                "w": take_slice(
+                    full, tuple(DimSplit(d, n, bounds) for (d, n), bounds in zip(splits, indices, strict=True))
+                )
+            }
+        }
+        for indices in ranks
     ]
-    assert torch.equal(merge_shards(parts)["model"]["w"], whole)
+    assert torch.equal(merge_shards(shards)["model"]["w"], full)
 
 
-def test_a_second_cut_is_made_in_what_the_first_has_left() -> None:
-    """Tensor parallel first, FSDP inside of it: 3 rows are cut into 2 and 1."""
+def test_nested_split() -> None:
+    """Tensor parallelism leaves 3 rows, which FSDP splits into 2 and 1."""
     assert compute_slice_bounds([6, 4], [DimSplit(0, 2, 1), DimSplit(0, 2, 1)]) == ((5, 0), (1, 4))
 
 
-def test_layers_of_several_stages_are_merged_and_what_is_alike_is_taken_once() -> None:
-    parts: list[Mapping[str, Any]] = [
+def test_pipeline_stages_are_merged() -> None:
+    shards: list[Mapping[str, Any]] = [
         {"model": {"a": torch.ones(1)}, "optimizer": {"state": {0: {"step": 3}}, "param_groups": [{"lr": 0.1}]}},
         {"model": {"b": torch.zeros(1)}, "optimizer": {"state": {1: {"step": 3}}, "param_groups": [{"lr": 0.1}]}},
     ]
-    whole = merge_shards(parts)
-    assert list(whole["model"]) == ["a", "b"]
-    assert whole["optimizer"] == {"state": {0: {"step": 3}, 1: {"step": 3}}, "param_groups": [{"lr": 0.1}]}
+    full = merge_shards(shards)
+    assert list(full["model"]) == ["a", "b"]
+    assert full["optimizer"] == {"state": {0: {"step": 3}, 1: {"step": 3}}, "param_groups": [{"lr": 0.1}]}
 
 
-def test_what_is_on_two_ranks_alike_counts_once() -> None:
-    whole = torch.arange(4)
-    first, last = cut(whole, (DimSplit(0, 2, 0),)), cut(whole, (DimSplit(0, 2, 1),))
-    assert torch.equal(merge_shards([{"w": first}, {"w": last}, {"w": last}])["w"], whole)
+def test_replicated_slice_counts_once() -> None:
+    full = torch.arange(4)
+    first, last = take_slice(full, (DimSplit(0, 2, 0),)), take_slice(full, (DimSplit(0, 2, 1),))
+    assert torch.equal(merge_shards([{"w": first}, {"w": last}, {"w": last}])["w"], full)
 
 
 @pytest.mark.parametrize(
@@ -84,19 +90,19 @@ def test_what_is_on_two_ranks_alike_counts_once() -> None:
         "two cross each other",
     ],
 )
-def test_what_makes_no_whole_is_refused_before_memory_is_taken(slices: list[TensorSlice]) -> None:
-    with pytest.raises(ValueError, match="do not make a whole"):
-        merge_shards([{"w": part} for part in slices])
+def test_invalid_tiling_is_refused_before_allocation(slices: list[TensorSlice]) -> None:
+    with pytest.raises(ValueError, match="do not tile it"):
+        merge_shards([{"w": shard} for shard in slices])
 
 
-def test_a_slice_keeps_its_place_in_a_file() -> None:
+def test_slice_bounds_survive_serialization() -> None:
     structure, tensors = flatten_state({"part_1": {"w": TensorSlice(torch.ones(2), (2,), (4,))}})
     read = unflatten_state(structure, tensors)["part_1"]["w"]
     assert (read.offsets, read.shape, read.values.tolist()) == ((2,), (4,), [1.0, 1.0])
 
 
-@pytest.mark.parametrize("place", [[-1], [0.5], ["a"], 3, None, [math.inf]])
-def test_a_file_with_a_place_that_is_none_is_a_value_error(place: Any) -> None:
-    structure = json.dumps({"part_1": {"dict": [["w", {"slice": [{"tensor": "w"}, place, [4]]}]]}}).encode()
-    with pytest.raises(ValueError, match="place"):
+@pytest.mark.parametrize("bounds", [[-1], [0.5], ["a"], 3, None, [math.inf]])
+def test_malformed_bounds_raise_value_error(bounds: Any) -> None:
+    structure = json.dumps({"part_1": {"dict": [["w", {"slice": [{"tensor": "w"}, bounds, [4]]}]]}}).encode()
+    with pytest.raises(ValueError, match="bounds of a slice"):
         unflatten_state(structure, {"part_1": {"w": torch.ones(2)}})

@@ -1,4 +1,4 @@
-"""Memory for two processes."""
+"""Shared memory between a rank and its writer process."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import pytest
 from disttrain_runtime.checkpoint.snapshot import SharedMemory
 
 
-def test_who_is_given_the_descriptor_sees_the_same_bytes() -> None:
-    mine = SharedMemory.create(100)
-    theirs = SharedMemory.attach(os.dup(mine.fd), 100)
-    mine.map[:5] = b"hello"
-    assert theirs.map[:5] == b"hello"
+def test_attached_memory_is_shared_and_read_only() -> None:
+    original = SharedMemory.create(100)
+    attached = SharedMemory.attach(os.dup(original.fd), 100)
+    original.map[:5] = b"hello"
+    assert attached.map[:5] == b"hello"
     with pytest.raises(TypeError):
-        theirs.map[:5] = b"other"
+        attached.map[:5] = b"other"
 
 
-def test_a_block_that_is_closed_or_forgotten_gives_its_descriptor_back() -> None:
-    closed, forgotten = SharedMemory.create(10), SharedMemory.make(10)
+def test_close_and_garbage_collection_release_descriptor() -> None:
+    closed, forgotten = SharedMemory.create(10), SharedMemory.create(10)
     numbers = (closed.fd, forgotten.fd)
     closed.close()
     del forgotten
@@ -30,9 +30,9 @@ def test_a_block_that_is_closed_or_forgotten_gives_its_descriptor_back() -> None
             os.fstat(number)
 
 
-def test_a_view_outlives_the_block() -> None:
-    block = SharedMemory.create(10)
-    view = memoryview(block.map)
-    block.close()
+def test_view_outlives_close() -> None:
+    memory = SharedMemory.create(10)
+    view = memoryview(memory.map)
+    memory.close()
     view[0] = 7
     assert view[0] == 7

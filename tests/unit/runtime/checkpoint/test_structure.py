@@ -1,4 +1,4 @@
-"""Nested state as JSON and tensors."""
+"""Flattening nested state into JSON and tensors."""
 
 from __future__ import annotations
 
@@ -28,29 +28,29 @@ trees = st.recursive(
 )  # fmt: skip
 
 
-def there_and_back(state: dict[str, Any]) -> dict[str, Any]:
+def round_trip(state: dict[str, Any]) -> dict[str, Any]:
     structure, tensors = flatten_state(state)
     return unflatten_state(structure, tensors)
 
 
 @given(trees)
-def test_whatever_json_can_say_survives_with_its_type(tree: Any) -> None:
+def test_values_keep_their_types(tree: Any) -> None:
     state = {"top": {"it": tree}}
-    back = there_and_back(state)
+    back = round_trip(state)
     assert back == state
     assert repr(back) == repr(state), "1, 1.0 and True are equal, but not the same"
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_numbers_that_json_lacks_survive(value: float) -> None:
-    back = there_and_back({"schedule": {"best": value}})["schedule"]["best"]
+def test_non_finite_floats_round_trip(value: float) -> None:
+    back = round_trip({"schedule": {"best": value}})["schedule"]["best"]
     assert str(back) == str(value)
 
 
 @pytest.mark.parametrize(
     "optimizer", [torch.optim.AdamW, torch.optim.SGD, torch.optim.Adagrad, torch.optim.LBFGS, torch.optim.RMSprop]
 )
-def test_real_optimizers_survive(optimizer: Any) -> None:
+def test_optimizer_state_round_trips(optimizer: Any) -> None:
     model = torch.nn.Linear(3, 2)
     opt = optimizer(model.parameters(), lr=0.1)
 
@@ -63,24 +63,24 @@ def test_real_optimizers_survive(optimizer: Any) -> None:
     opt.step(closure)
     state = opt.state_dict()
     fresh = optimizer(model.parameters(), lr=0.5)
-    fresh.load_state_dict(there_and_back({"optimizer": state})["optimizer"])
+    fresh.load_state_dict(round_trip({"optimizer": state})["optimizer"])
     assert str(fresh.state_dict()) == str(state)
 
 
-def test_tensors_whose_paths_read_alike_are_kept_apart() -> None:
+def test_colliding_paths_get_distinct_names() -> None:
     state = {"model": {"a.b": torch.ones(1), "a": {"b": torch.zeros(1)}}}
-    back = there_and_back(state)
+    back = round_trip(state)
     assert (back["model"]["a.b"].item(), back["model"]["a"]["b"].item()) == (1.0, 0.0)
 
 
-def test_the_models_tensors_keep_their_names() -> None:
-    """So that `model.safetensors` is of use to others."""
+def test_model_tensors_keep_their_names() -> None:
+    """Other tools can then load `model.safetensors` directly."""
     _, tensors = flatten_state({"model": dict(torch.nn.Sequential(torch.nn.Linear(1, 1)).state_dict())})
     assert set(tensors["model"]) == {"0.weight", "0.bias"}
 
 
 @pytest.mark.parametrize(
-    ("state", "complaint"),
+    ("state", "message"),
     [
         ({"optimizer": {"f": print}}, "optimizer.f cannot be saved: it is a builtins.builtin_function_or_method"),
         ({"optimizer": {"s": {1, 2}}}, "optimizer.s cannot be saved: it is a builtins.set"),
@@ -88,26 +88,37 @@ def test_the_models_tensors_keep_their_names() -> None:
         ({"optimizer": [b"x"]}, "optimizer.0 cannot be saved: it is a builtins.bytes"),
     ],
 )
-def test_what_only_pickle_could_keep_is_refused_by_name(state: dict[str, Any], complaint: str) -> None:
-    with pytest.raises(TaskError, match=complaint):
+def test_unsupported_value_is_refused(state: dict[str, Any], message: str) -> None:
+    with pytest.raises(TaskError, match=message):
         flatten_state(state)
 
 
 @pytest.mark.parametrize(
     "structure",
     [
-        b"", b"[]", b"nonsense", b'{"a": {"tensor": "missing"}}', b'{"a": {"exec": "rm"}}', b'{"a": {}}', b'{"a": {"list": 5}}',
-        b'{"a": {"dict": [[1]]}}', b'{"a": {"dict": [[{}, 1]]}}', b'{"a": {"float": "x"}}', b'{"a": [1]}', b'{"a": {"tensor": [1]}}',
-        b'{"a": ' + b'{"list": [' * 5000 + b"]}" * 5000 + b"}", b'{"a": ' + b'{"list": [' * 200 + b"]}" * 200 + b"}",
+        b"",
+        b"[]",
+        b"nonsense",
+        b'{"a": {"tensor": "missing"}}',
+        b'{"a": {"exec": "rm"}}',
+        b'{"a": {}}',
+        b'{"a": {"list": 5}}',
+        b'{"a": {"dict": [[1]]}}',
+        b'{"a": {"dict": [[{}, 1]]}}',
+        b'{"a": {"float": "x"}}',
+        b'{"a": [1]}',
+        b'{"a": {"tensor": [1]}}',
+        b'{"a": ' + b'{"list": [' * 5000 + b"]}" * 5000 + b"}",
+        b'{"a": ' + b'{"list": [' * 200 + b"]}" * 200 + b"}",
     ],
-)  # fmt: skip
-def test_a_malicious_structure_is_a_value_error(structure: bytes) -> None:
+)
+def test_malicious_structure_raises_value_error(structure: bytes) -> None:
     with pytest.raises(ValueError):
         unflatten_state(structure, {})
 
 
-def test_a_schedule_with_milestones_goes_on_behind_them() -> None:
-    """It keeps them in a Counter, and asks it for more than a dict knows."""
+def test_multi_step_scheduler_round_trips() -> None:
+    """MultiStepLR stores its milestones in a Counter and calls methods that a dict lacks."""
 
     def schedule() -> SequentialLR:
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
@@ -115,7 +126,7 @@ def test_a_schedule_with_milestones_goes_on_behind_them() -> None:
 
     first, second = schedule(), schedule()
     first.step()
-    second.load_state_dict(there_and_back({"schedule": first.state_dict()})["schedule"])
+    second.load_state_dict(round_trip({"schedule": first.state_dict()})["schedule"])
     for _ in range(6):
         first.step()
         second.step()

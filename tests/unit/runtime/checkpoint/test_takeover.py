@@ -1,4 +1,4 @@
-"""A group is formed anew: the rank that leads goes on saving, or another takes over."""
+"""Saving across a reconfiguration, in which rank 0 either survives or is replaced."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def incarnation_of(job: CheckpointDir, step: int) -> int:
     return verify(job.volume.path(step), step, job.expected).manifest.incarnation
 
 
-def test_a_leader_that_survives_saves_on_under_the_next_incarnation(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_surviving_rank_zero_saves_under_new_incarnation(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
     saver.save(state_of(1), job.metadata(1))
     saver.finish()
@@ -42,30 +42,30 @@ def test_a_leader_that_survives_saves_on_under_the_next_incarnation(job: Checkpo
     assert isinstance(event, Checkpoint)
     assert (event.incarnation, incarnation_of(job, 2), incarnation_of(job, 1)) == (2, 2, 1)
     assert json.loads((job.volume.job_dir / FENCE).read_text())["incarnation"] == 2
-    assert saver.writer_pid == pid, "the process and the memory serve on"
+    assert saver.writer_pid == pid, "the writer process is reused"
 
 
-def test_a_save_that_was_under_way_is_neither_lost_nor_fenced(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """The peer died in the middle of a save: the claim does not wait for the save, and the save survives the claim."""
+def test_save_in_progress_survives_new_claim(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """The claim does not wait for the save, and the save still commits."""
     saver = saver_of(job)
     saver.save(state_of(1), job.metadata(1))
     saver.finish()
     writer = saver.writer_pid
     assert writer is not None
-    os.kill(writer, signal.SIGSTOP)  # it takes its time
+    os.kill(writer, signal.SIGSTOP)  # Simulate a slow save.
     saver.save(state_of(5), job.metadata(5))
     saver.claim(FenceHolder("uid", 2))
     os.kill(writer, signal.SIGCONT)
     (event,) = saver.finish()
     assert isinstance(event, Checkpoint)
-    assert (event.step, event.incarnation) == (5, 1), "it says who made it"
+    assert (event.step, event.incarnation) == (5, 1), "it keeps the incarnation that started it"
     found = find_latest(job.volume, job.expected)
     assert found.verified is not None
     assert found.verified.manifest.step == 5
 
 
-def test_nobody_else_of_the_old_incarnation_can_commit_after_the_claim(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """Another process under the very number that the claimant had: a zombie, however it came to be."""
+def test_zombie_of_old_incarnation_cannot_commit(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """The zombie has the claimant's old incarnation number but not its token."""
     saver, zombie = saver_of(job), saver_of(CheckpointDir(job.volume, Fence(job.volume.job_dir, FenceHolder("uid", 1))))
     saver.claim(FenceHolder("uid", 2))
     zombie.save(state_of(3), job.metadata(3))
@@ -76,15 +76,15 @@ def test_nobody_else_of_the_old_incarnation_can_commit_after_the_claim(job: Chec
     assert job.volume.steps() == ()
 
 
-def test_a_leader_that_was_overtaken_cannot_claim(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_fenced_saver_cannot_claim(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
     open_volume(job.volume.job_dir, FenceHolder("uid", 3))
     with pytest.raises(FencedError, match="incarnation 2 .* was overtaken.*incarnation 3"):
         saver.claim(FenceHolder("uid", 2))
 
 
-def test_a_disk_that_is_sick_at_the_claim_does_not_stop_training(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """Survivors hold the state, so they can go on. When the disk is well again, saving goes on, too."""
+def test_volume_error_during_claim_does_not_stop_training(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """The survivors have the state in memory. Saving resumes when the volume recovers."""
     saver, lock = saver_of(job), job.volume.job_dir / LOCK
     lock.unlink()
     lock.mkdir()
@@ -99,7 +99,7 @@ def test_a_disk_that_is_sick_at_the_claim_does_not_stop_training(job: Checkpoint
     assert event.incarnation == 2
 
 
-def test_the_stall_is_counted_for_each_incarnation(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_stall_time_resets_for_each_incarnation(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
     saver.save(state_of(1), job.metadata(1))
     saver.finish()
@@ -108,8 +108,8 @@ def test_the_stall_is_counted_for_each_incarnation(job: CheckpointDir, saver_of:
     assert saver.stalled_seconds == 0
 
 
-def test_another_rank_takes_over_from_a_leader_that_died_in_mid_save(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """It was rank 1, has the state of step 2 in memory, and needs nothing of the dead one's half-made files."""
+def test_takeover_after_rank_zero_dies_during_save(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """The new rank 0 has step 2 in memory and does not need the draft."""
     kill_rank_zero_during_save(job)
     assert drafts(job)
     volume, fence = open_volume(job.volume.job_dir, FenceHolder("uid", 2))
@@ -121,8 +121,8 @@ def test_another_rank_takes_over_from_a_leader_that_died_in_mid_save(job: Checkp
     assert (volume.steps(), incarnation_of(job, 2)) == ((2, 1), 2)
 
 
-def test_a_leader_that_leads_no_more_goes_quietly(job: CheckpointDir, saver_of: MakeSaver) -> None:
-    """The group was formed anew with another rank 0; what the old one had under way is dropped, and that is no failure."""
+def test_closing_former_rank_zero_reports_no_problem(job: CheckpointDir, saver_of: MakeSaver) -> None:
+    """Another process has become rank 0, so the save in progress is dropped."""
     old = saver_of(job)
     old.save(state_of(1), job.metadata(1))
     old.finish()
@@ -138,7 +138,7 @@ def test_a_leader_that_leads_no_more_goes_quietly(job: CheckpointDir, saver_of: 
     assert not drafts(job)
 
 
-def test_a_leader_that_leads_again_starts_afresh(job: CheckpointDir, saver_of: MakeSaver) -> None:
+def test_closed_saver_can_be_reused(job: CheckpointDir, saver_of: MakeSaver) -> None:
     saver = saver_of(job)
     saver.save(state_of(1), job.metadata(1))
     saver.close()
@@ -152,10 +152,8 @@ def drafts(job: CheckpointDir) -> list[Path]:
     return list(job.volume.checkpoints.glob(".writing-*"))
 
 
-def test_where_folders_cannot_be_renamed_training_does_not_begin(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As in a bucket that is mounted: its result would be lost at the end."""
+def test_volume_without_rename_prevents_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a mounted bucket, the final checkpoint could never be committed."""
     rename = Path.rename
 
     def bucket(path: Path, target: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Commits: whole or not at all, whatever happens in between."""
+"""Commits are atomic under crashes, I/O errors and fencing."""
 
 from __future__ import annotations
 
@@ -23,39 +23,44 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error, apply_retention, write_checkpoint
+from disttrain_runtime.checkpoint.writer import apply_retention, classify_os_error, describe_os_error, write_checkpoint
 from disttrain_runtime.errors import FencedError
 
-CHANGES = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")
-"""The calls by which a commit changes the disk."""
+DISK_CALLS = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")
+"""The `os` functions through which a commit changes the disk."""
 
 
 class Crash(BaseException):
-    """The power is gone: no handler runs that expects an Exception."""
+    """Simulates a power failure. No `except Exception` handler catches it."""
 
 
 def metadata(step: int) -> CheckpointMetadata:
     return CheckpointMetadata(
-        job="mnist", step=step, world_size=1, epoch=0, position=0, sampling=Sampling(seed=0, randomness="r", samples=9, batch_size=1),
+        job="mnist",
+        step=step,
+        world_size=1,
+        epoch=0,
+        position=0,
+        sampling=Sampling(seed=0, randomness="r", samples=9, batch_size=1),
         fingerprint=Fingerprint(parameters=(ParameterShape("w", "float32", (1,)),), optimizer="o"),
-    )  # fmt: skip
+    )
 
 
 def snapshot(step: int) -> Snapshot:
-    block = SharedMemory.create(100)
-    block.map[:] = bytes([step]) * 100
-    return Snapshot({"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", block)})
+    memory = SharedMemory.create(100)
+    memory.map[:] = bytes([step]) * 100
+    return Snapshot({"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", memory)})
 
 
-def opened(job_dir: Path, incarnation: int = 1) -> tuple[Volume, Fence]:
+def open_job(job_dir: Path, incarnation: int = 1) -> tuple[Volume, Fence]:
     volume, fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", incarnation))
     volume.create()
     fence.claim()
     return volume, fence
 
 
-def newest_good(volume: Volume) -> int:
-    """The newest step whose manifest and files are whole, by reading them."""
+def find_newest_intact(volume: Volume) -> int:
+    """Return the newest step with intact files, or 0."""
     for step in volume.steps():
         try:
             with CheckpointReader(volume.path(step)) as folder:
@@ -68,24 +73,24 @@ def newest_good(volume: Volume) -> int:
     return 0
 
 
-def test_a_commit_can_be_read_back(tmp_path: Path) -> None:
-    volume, fence = opened(tmp_path / "mnist")
+def test_commit_can_be_read_back(tmp_path: Path) -> None:
+    volume, fence = open_job(tmp_path / "mnist")
     committed = write_checkpoint(volume, fence, snapshot(10), metadata(10))
     assert committed.path == tmp_path / "mnist" / "checkpoints" / "step-00000010"
     assert committed.bytes == sum(f.stat().st_size for f in committed.path.iterdir())
-    assert newest_good(volume) == 10
+    assert find_newest_intact(volume) == 10
     assert sorted(p.name for p in volume.checkpoints.iterdir()) == ["step-00000010"], "no draft is left"
 
 
-class Failing:
-    """Makes the n-th change to the disk go wrong, and counts them."""
+class FaultInjector:
+    """Counts the changes to the disk and makes the n-th one fail."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, at: int, error: Callable[[], BaseException]) -> None:
         self.count, self.at, self.error = 0, at, error
-        for name in CHANGES:
-            monkeypatch.setattr(os, name, self._watched(getattr(os, name)))
+        for name in DISK_CALLS:
+            monkeypatch.setattr(os, name, self._wrap(getattr(os, name)))
 
-    def _watched(self, real: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(self, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
             self.count += 1
             if self.count == self.at:
@@ -95,97 +100,91 @@ class Failing:
         return call
 
 
-def commits_of(
+def commit_with_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int, error: Callable[[], BaseException]
-) -> tuple[Volume, Failing, bool]:
-    """Commit step 1 in peace, then step 2 with a fault at the given change. True: the second write came to its end."""
-    volume, fence = opened(tmp_path / f"job-{at}")
+) -> tuple[Volume, FaultInjector, bool]:
+    """Commit step 1, then step 2 with a fault at change `at`. The flag tells whether step 2 ran to its end."""
+    volume, fence = open_job(tmp_path / f"job-{at}")
     write_checkpoint(volume, fence, snapshot(1), metadata(1))
     with monkeypatch.context() as patch:
-        failing = Failing(patch, at, error)
+        injector = FaultInjector(patch, at, error)
         try:
             write_checkpoint(volume, fence, snapshot(2), metadata(2))
             apply_retention(volume, fence, 2, (), keep=1)
         except (Crash, OSError):
-            return volume, failing, False
-        return volume, failing, True
+            return volume, injector, False
+        return volume, injector, True
 
 
-def test_a_crash_at_any_change_to_the_disk_leaves_the_old_or_the_new_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_crash_leaves_old_or_new_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes = []
     for at in range(1, 200):
-        volume, failing, through = commits_of(tmp_path, monkeypatch, at, Crash)
-        outcomes.append(newest_good(volume))
-        successor, fence = opened(volume.job_dir, incarnation=2)
+        volume, injector, completed = commit_with_fault(tmp_path, monkeypatch, at, Crash)
+        outcomes.append(find_newest_intact(volume))
+        successor, fence = open_job(volume.job_dir, incarnation=2)
         successor.sweep()
         write_checkpoint(successor, fence, snapshot(3), metadata(3))
-        assert newest_good(successor) == 3, f"after a crash at change {at} the next incarnation can commit"
+        assert find_newest_intact(successor) == 3, f"after a crash at change {at} the next incarnation can commit"
         assert all(p.name.startswith("step-") for p in successor.checkpoints.iterdir())
-        if failing.count < at:
+        if injector.count < at:
             break
-    assert through
-    assert outcomes == sorted(outcomes), "first the old one, from some change on the new one"
+    assert completed
+    assert outcomes == sorted(outcomes), "once the new checkpoint appears, it stays"
     assert set(outcomes) == {1, 2}
-    assert len(outcomes) > 12, "there are that many places to crash at"
+    assert len(outcomes) > 12, "the test must reach every crash point"
 
 
-def test_an_error_at_any_change_to_the_disk_is_reported_or_harmless(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_io_error_is_reported_or_harmless(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for at in range(1, 200):
-        volume, failing, through = commits_of(
+        volume, injector, completed = commit_with_fault(
             tmp_path, monkeypatch, at, lambda: OSError(errno.EIO, "Input/output error")
         )
-        assert newest_good(volume) == (2 if through else 1), (
-            f"change {at}: what was reported as lost is gone, and nothing else"
+        assert find_newest_intact(volume) == (2 if completed else 1), (
+            f"change {at}: the checkpoint exists exactly if the save succeeded"
         )
         assert not list(volume.checkpoints.glob(".writing-*")), "no draft is left"
-        if failing.count < at:
+        if injector.count < at:
             return
-    raise AssertionError("a commit has fewer changes than that")
+    raise AssertionError("the loop never got past the last change")
 
 
-def test_fsync_is_never_tried_a_second_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failed fsync the kernel may call the next one a success although the data is gone."""
-    volume, fence = opened(tmp_path / "mnist")
+def test_fsync_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failed fsync, the kernel may report success for the next one although the data is lost."""
+    volume, fence = open_job(tmp_path / "mnist")
     synced: list[int] = []
 
-    def failing(fd: int) -> None:
+    def injector(fd: int) -> None:
         synced.append(os.fstat(fd).st_ino)
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(os, "fsync", failing)
+    monkeypatch.setattr(os, "fsync", injector)
     with pytest.raises(OSError, match="Input/output"):
         write_checkpoint(volume, fence, snapshot(2), metadata(2))
     assert len(synced) == 1
     assert volume.steps() == ()
 
 
-def test_a_fenced_incarnation_cannot_commit_and_cleans_up(tmp_path: Path) -> None:
-    volume, old = opened(tmp_path / "mnist")
-    opened(tmp_path / "mnist", incarnation=2)
+def test_fenced_commit_fails_and_removes_draft(tmp_path: Path) -> None:
+    volume, old = open_job(tmp_path / "mnist")
+    open_job(tmp_path / "mnist", incarnation=2)
     with pytest.raises(FencedError):
         write_checkpoint(volume, old, snapshot(5), metadata(5))
     assert list(volume.checkpoints.iterdir()) == []
 
 
-def test_what_stands_in_the_way_is_replaced(tmp_path: Path) -> None:
-    volume, fence = opened(tmp_path / "mnist")
+def test_commit_replaces_existing_entry(tmp_path: Path) -> None:
+    volume, fence = open_job(tmp_path / "mnist")
     volume.path(5).mkdir()
     (volume.path(5) / "half").write_bytes(b"x")
     write_checkpoint(volume, fence, snapshot(5), metadata(5))
     volume.path(6).symlink_to("/etc")
     write_checkpoint(volume, fence, snapshot(6), metadata(6))
-    assert newest_good(volume) == 6
+    assert find_newest_intact(volume) == 6
     assert Path("/etc/passwd").exists()
 
 
-def test_retention_runs_after_the_commit_and_forgives_what_cannot_be_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    volume, fence = opened(tmp_path / "mnist")
+def test_retention_ignores_io_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    volume, fence = open_job(tmp_path / "mnist")
     for step in (1, 2, 3, 4):
         write_checkpoint(volume, fence, snapshot(step), metadata(step))
     monkeypatch.setattr(os, "rename", lambda *_a, **_k: (_ for _ in ()).throw(OSError(errno.EIO, "Input/output error")))
@@ -196,37 +195,33 @@ def test_retention_runs_after_the_commit_and_forgives_what_cannot_be_deleted(
     assert volume.steps() == (4, 3)
 
 
-def test_an_overtaken_writer_cleans_nothing_up(tmp_path: Path) -> None:
-    """It was stopped between its commit and its clean-up. What it committed turned out to be damaged, so the next incarnation
-    went on from an older one: the only ones that are good now are those that the old writer thinks it may delete."""
-    volume, old = opened(tmp_path / "mnist")
+def test_fenced_writer_deletes_nothing(tmp_path: Path) -> None:
+    """The old writer stalled before retention, and its step 30 is damaged. It would delete the only valid steps."""
+    volume, old = open_job(tmp_path / "mnist")
     for step in (10, 30):
         write_checkpoint(volume, old, snapshot(step), metadata(step))
-    successor, new = opened(tmp_path / "mnist", incarnation=2)
+    successor, new = open_job(tmp_path / "mnist", incarnation=2)
     write_checkpoint(successor, new, snapshot(20), metadata(20))
     apply_retention(volume, old, 30, (), keep=1)
     assert volume.steps() == (30, 20, 10)
     apply_retention(successor, new, 20, {30}, keep=1)
-    assert volume.steps() == (30, 20), "the owner's clean-up is its own business"
+    assert volume.steps() == (30, 20), "the current holder can still apply retention"
 
 
-def test_a_clean_up_that_has_begun_is_over_for_whoever_reads_next(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A claim waits for the names to go, and no longer: who reads never finds a folder that is half deleted, and need not wait
-    for gigabytes to be deleted either."""
-    volume, fence = opened(tmp_path / "mnist")
+def test_retention_renames_all_before_deleting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A claim waits only for the renames, so it sees no half-deleted checkpoint and never waits for deletion."""
+    volume, fence = open_job(tmp_path / "mnist")
     for step in (10, 20, 30):
         write_checkpoint(volume, fence, snapshot(step), metadata(step))
     seen: list[tuple[int, ...]] = []
     real = shutil.rmtree
 
-    def slowly(path: Path) -> None:
-        opened(tmp_path / "mnist", incarnation=2)
+    def claim_then_delete(path: Path) -> None:
+        open_job(tmp_path / "mnist", incarnation=2)
         seen.append(volume.steps())
         real(path)
 
-    monkeypatch.setattr(shutil, "rmtree", slowly)
+    monkeypatch.setattr(shutil, "rmtree", claim_then_delete)
     apply_retention(volume, fence, 30, (), keep=1)
     assert seen == [(30,), (30,)]
     assert [path.name for path in volume.checkpoints.iterdir()] == ["step-00000030"]
@@ -244,7 +239,7 @@ def test_a_clean_up_that_has_begun_is_over_for_whoever_reads_next(
         (errno.ENOLCK, "IOError", "checkpoint.remote"),
     ],
 )
-def test_each_error_has_a_reason_and_a_remedy(tmp_path: Path, number: int, name: str, advice: str) -> None:
+def test_os_errors_have_reason_and_advice(tmp_path: Path, number: int, name: str, advice: str) -> None:
     error = OSError(number, os.strerror(number))
     assert classify_os_error(error) == name
     assert advice in describe_os_error(error, Volume(tmp_path))

@@ -35,7 +35,13 @@ from disttrain_runtime.checkpoint.manifest import (
     decode,
 )
 from disttrain_runtime.checkpoint.remote.claim import (
-    MAX_CLAIM_BYTES, Claim, decode_claim, encode_claim, select_trusted, make_directory_name, parse_step
+    MAX_CLAIM_BYTES,
+    Claim,
+    decode_claim,
+    encode_claim,
+    make_directory_name,
+    parse_step,
+    select_trusted,
 )
 from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.retention import select_expired
@@ -99,7 +105,9 @@ class RemoteCheckpoints:
             manifest, digest = decode(manifest_bytes)
             if manifest.step != step:
                 raise RejectedError(f"its manifest is for step {manifest.step}")
-            if not any(self._is_uploaded(name, manifest_bytes) for name in select_trusted(self._list_complete(), claim)):
+            if not any(
+                self._is_uploaded(name, manifest_bytes) for name in select_trusted(self._list_complete(), claim)
+            ):
                 self._upload(reader, manifest.files, manifest_bytes, make_directory_name(step, claim.claimant))
         self._apply_retention(claim, step, keep)
         return digest

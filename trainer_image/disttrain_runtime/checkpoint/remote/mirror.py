@@ -113,7 +113,9 @@ class Mirror:
                 f"the upload had not finished {timeout:.0f} s after the end of training; "
                 "the checkpoint is on the volume"
             )
-            events.append(self._make_event(MirrorResponse(step=self._uploading_step, reason="RemoteSlow", message=message)))
+            events.append(
+                self._make_event(MirrorResponse(step=self._uploading_step, reason="RemoteSlow", message=message))
+            )
         return events
 
     def close(self) -> None:

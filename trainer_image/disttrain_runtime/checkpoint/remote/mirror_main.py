@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
-from disttrain_runtime.checkpoint.remote.store import StoreError, connect, clear_client_cache
+from disttrain_runtime.checkpoint.remote.store import StoreError, clear_client_cache, connect
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error
 from disttrain_runtime.errors import FencedError, RunChangedError
@@ -51,7 +51,13 @@ def attempt(request: MirrorRequest) -> MirrorResponse:
         if request.expected is None:
             return MirrorResponse(step=step, digest=remote.copy(volume, step, request.keep))
         fetched = remote.fetch(volume, request.expected, request.avoid)
-        return MirrorResponse(name=fetched.name, step=fetched.step, digest=fetched.digest, skipped=fetched.skipped, foreign=fetched.foreign)
+        return MirrorResponse(
+            name=fetched.name,
+            step=fetched.step,
+            digest=fetched.digest,
+            skipped=fetched.skipped,
+            foreign=fetched.foreign,
+        )
     except StoreError as error:
         with suppress(Exception):  # The storage library may not be installed.
             clear_client_cache(request.url)

@@ -178,5 +178,7 @@ def to_store_error(error: Exception, url: str) -> StoreError:
     if number in (errno.ENOSPC, errno.EDQUOT):
         return StoreError("RemoteFull", f"{url} is full ({detail}): free up space or lower checkpoint.keep")
     if isinstance(error, ConnectionError | TimeoutError) or kind in _UNREACHABLE_ERRORS:
-        return StoreError("RemoteUnreachable", f"{url} cannot be reached ({detail}): check the endpoint and the network")
+        return StoreError(
+            "RemoteUnreachable", f"{url} cannot be reached ({detail}): check the endpoint and the network"
+        )
     return StoreError("RemoteFailed", f"{url} failed ({detail}): check the storage service")
