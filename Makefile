@@ -45,7 +45,7 @@ endef
 
 .venv/.ready: pyproject.toml uv.lock | .venv/bin/uv
 	$(STEP) "virtual environment (.venv) with torch and the test tools (6 GB)"
-	@test -e $@ || $(PY) -m dev.room
+	@test -e $@ || $(PY) -m dev.disk_check
 	$(call install_locked,--all-extras,--compile-bytecode)
 	@touch .venv/.demo-ready
 

@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from disttrain_contract.env import REPORT_FD
-from disttrain_runtime.agent.forkserver.client import Warm
+from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import PRELOAD, RankSpec
-from disttrain_runtime.agent.rank_process import Listener, RankProcess
+from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 
 ME = "benchmarks.warm_start"
@@ -94,7 +94,7 @@ class Arm:
         return found
 
 
-def arm(environment: Mapping[str, str], warm: Warm | None) -> Arm:
+def arm(environment: Mapping[str, str], warm: ForkServerClient | None) -> Arm:
     """A supervisor of its own for each."""
 
     def lines(spec: RankSpec, found: list[bytes]) -> None:
@@ -105,7 +105,7 @@ def arm(environment: Mapping[str, str], warm: Warm | None) -> Arm:
     def ended(rank: RankProcess, status: int) -> None:
         made.gone.add(rank.spec.rank)
 
-    made = Arm(Supervisor(Listener(lines, lambda *_: None), ended, init=True, warm=warm), environment)
+    made = Arm(Supervisor(RankListener(lines, lambda *_: None), ended, init=True, fork_server=warm), environment)
     return made
 
 
@@ -117,11 +117,11 @@ async def measure(rounds: int) -> dict[str, object]:
     }
     said: list[str] = []
     begin = time.monotonic()
-    warm = Warm([ME, *PRELOAD], environment, said.append, lambda: None)
+    warm = ForkServerClient([ME, *PRELOAD], environment, lambda: None)
     executed = arm(environment, None)
     executed.supervisor.close()
     forked = arm(environment, warm)
-    await warm.decided
+    await warm.startup
     assert warm.pid, said
     result: dict[str, object] = {"parent_ready_s": time.monotonic() - begin, "parent": memory(warm.pid)}
     samples: dict[str, list[dict[str, float]]] = {"executed": [], "forked": []}

@@ -1,1 +1,1 @@
-"""Tools for people who work on disttrain; nothing here is shipped."""
+"""Development tools: the local cluster, the demo, lock files and network fault injection. None of it is shipped."""

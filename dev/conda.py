@@ -32,8 +32,13 @@ def resolve_packages(specs: list[str]) -> list[dict[str, Any]]:
         for name, version in SYSTEM.items()
     ]
     records = asyncio.run(
-        rattler.solve([_make_channel()], specs, platforms=[rattler.Subdir(PLATFORM), rattler.Subdir("noarch")], virtual_packages=system)
-    )  # fmt: skip
+        rattler.solve(
+            [_make_channel()],
+            specs,
+            platforms=[rattler.Subdir(PLATFORM), rattler.Subdir("noarch")],
+            virtual_packages=system,
+        )
+    )
     return [_to_entry(record) for record in sorted(records, key=lambda record: record.file_name)]
 
 

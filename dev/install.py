@@ -1,4 +1,4 @@
-"""`python -m dev.install`: the operator into the chosen cluster, by the chart that users get."""
+"""Installs the operator into the selected cluster with the same Helm chart that users get (`make install`)."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ from dev.cluster.progress import step
 NAMESPACE = "disttrain-system"
 RELEASE = "disttrain"
 ANNOTATION = "disttrain.dev/image"
-"""On the pods of an operator that was installed here."""
+"""A pod annotation with the image's digest. It also marks a release as installed by this module."""
 
 
 def install() -> None:
-    """`helm upgrade --install`, waiting for the operator. A changed image changes an annotation, so its pods are replaced."""
+    """Install or upgrade the release and wait for it. A changed image changes the annotation and so the pods."""
     digest = inputs.digest(REPOSITORY, "operator", build.arguments(os.environ))
     env = environment()
-    require_ours(_values(env))
-    _end_half_done(env)
+    check_release_is_managed(_read_values(env))
+    _remove_pending_release(env)
     name = ANNOTATION.replace(".", "\\.")
     repository, _, tag = image("operator", env).rpartition(":")
     with step("operator: helm upgrade --install"):
         run(
             [
-                "helm", "upgrade", "--install", RELEASE, "helm/disttrain", "--namespace", NAMESPACE, "--create-namespace",
+                "helm", "upgrade", "--install", RELEASE, "helm/disttrain",
+                "--namespace", NAMESPACE, "--create-namespace",
                 "--set", f"image.repository={repository},image.tag={tag}",
-                "--set", "allowDrills=true",  # a test cluster
+                "--set", "allowDrills=true",  # This is a test cluster.
                 "--set-string", f"podAnnotations.{name}={digest[:16]}",
                 "--wait", "--timeout", "120s",
             ],
@@ -39,28 +40,34 @@ def install() -> None:
         )  # fmt: skip
 
 
-def require_ours(values: Any) -> None:
-    """Raises SystemExit for the values of a release that somebody else has made: an upgrade would drop them, and tests kill its pods. None: there
-    is none."""
+def check_release_is_managed(values: Any) -> None:
+    """Raise SystemExit if the existing release was installed by someone else.
+
+    An upgrade would drop its values, and the tests would kill its pods.
+
+    Args:
+        values: The release's Helm values, or None if there is no release.
+    """
     if values is not None and ANNOTATION not in (values.get("podAnnotations") or {}):
         raise SystemExit(
-            f"this cluster has a release {RELEASE!r} in namespace {NAMESPACE!r} that was not made by `make demo` or `make test`, and may serve "
-            f"somebody: name a test cluster in KUBECONFIG, or remove it (helm uninstall {RELEASE} -n {NAMESPACE})"
+            f"this cluster has a release {RELEASE!r} in namespace {NAMESPACE!r} that was not installed by "
+            "`make demo` or `make test` and may be in use: point KUBECONFIG at a test cluster, or remove the release "
+            f"(helm uninstall {RELEASE} -n {NAMESPACE})"
         )
 
 
-def _end_half_done(env: dict[str, str]) -> None:
-    """Of a helm that was killed: it leaves a lock, and each later one would refuse. Jobs and CRD stay."""
+def _remove_pending_release(env: dict[str, str]) -> None:
+    """Uninstall a release that a killed helm left pending, which blocks upgrades. Jobs and the CRD remain."""
     command = ["helm", "status", RELEASE, "--namespace", NAMESPACE, "--output", "json"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    if done.returncode == 0 and json.loads(done.stdout)["info"]["status"].startswith("pending-"):
+    process = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    if process.returncode == 0 and json.loads(process.stdout)["info"]["status"].startswith("pending-"):
         run(["helm", "uninstall", RELEASE, "--namespace", NAMESPACE, "--wait"], env, quiet=True)
 
 
-def _values(env: dict[str, str]) -> Any:
+def _read_values(env: dict[str, str]) -> Any:
     command = ["helm", "get", "values", RELEASE, "--namespace", NAMESPACE, "--output", "json"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    return json.loads(done.stdout) or {} if done.returncode == 0 else None
+    process = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    return json.loads(process.stdout) or {} if process.returncode == 0 else None
 
 
 if __name__ == "__main__":

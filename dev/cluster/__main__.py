@@ -1,4 +1,4 @@
-"""`python -m dev.cluster`."""
+"""The entry point of `python -m dev.cluster`."""
 
 from dev.cluster.cli import main
 

@@ -1,15 +1,15 @@
-"""Which address everything has. Pure: a function of the node's number.
+"""The IP addresses of the local cluster, computed from the node number.
 
-All of it lies in 198.18.0.0/15, the range set aside for benchmarks: it collides with no real network, and a packet
-that should ever leave the machine finds a black hole. The control plane is the hub, every node hangs on a cable of
-its own, so that cutting one cable is a partition of exactly that node.
+All addresses are in 198.18.0.0/15, which is reserved for benchmarks, so they conflict with no real network and cannot
+be routed off the machine. The control plane's namespace is the hub. Each node has its own veth link to it, so taking
+one link down partitions exactly that node.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-WHOLE = "198.18.0.0/15"
+CLUSTER_CIDR = "198.18.0.0/15"
 SERVICES = "198.18.64.0/18"
 API_SERVICE = "198.18.64.1"
 DNS_SERVICE = "198.18.64.10"
@@ -21,21 +21,21 @@ API_PORT = 6443
 API = f"https://{CONTROL_PLANE}:{API_PORT}"
 
 CONTROL_PLANE_NAMESPACE = "disttrain"
-HOST_CABLE = "disttrain-host"
+HOST_LINK = "disttrain-host"
 
-# 198.18.1.0/30 … 198.18.63.0/30 are the nodes' cables; 198.18.64.0 is where the Services begin.
-MOST_NODES = 63
+# The node links use 198.18.1.0/30 to 198.18.63.0/30. Service addresses start at 198.18.64.0.
+MAX_NODES = 63
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNet:
-    """The network of node `number`, counted from 1."""
+    """The network of one node. Nodes are numbered from 1."""
 
     number: int
 
     def __post_init__(self) -> None:
-        if not 1 <= self.number <= MOST_NODES:
-            raise ValueError(f"nodes are numbered 1 to {MOST_NODES}, not {self.number}")
+        if not 1 <= self.number <= MAX_NODES:
+            raise ValueError(f"nodes are numbered 1 to {MAX_NODES}, not {self.number}")
 
     @property
     def name(self) -> str:
@@ -48,28 +48,28 @@ class NodeNet:
         return f"{CONTROL_PLANE_NAMESPACE}-{self.name}"
 
     @property
-    def cable(self) -> str:
-        """The hub's end of the cable (the other end is called eth0)."""
+    def link(self) -> str:
+        """The name of the veth interface in the hub. The node's end is eth0."""
         return self.name
 
     @property
     def hub_address(self) -> str:
-        """The hub's end."""
+        """The address of the hub's end of the link."""
         return f"198.18.{self.number}.1"
 
     @property
     def address(self) -> str:
-        """The node's own address."""
+        """The node's address."""
         return f"198.18.{self.number}.2"
 
     @property
     def pods(self) -> str:
-        """The pods of this node."""
+        """The node's pod CIDR."""
         return f"198.19.{self.number}.0/24"
 
 
 def node_number(name: str) -> int:
-    """`node-2` → 2."""
+    """Return the number in a node name such as `node-2`. Raises ValueError for other names."""
     prefix, _, number = name.rpartition("-")
     if prefix != "node" or not number.isdigit():
         raise ValueError(f"no such node: {name} (nodes are called node-1, node-2, …)")

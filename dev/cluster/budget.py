@@ -13,7 +13,7 @@ BUILD_PEAK_MEGABYTES = {"cpu": 2_000, "cuda": 6_000}
 TOOLS_MEGABYTES = 1_100  # Go modules and the build cache are removed after the last tool is compiled
 VENV_MEGABYTES = 6_500  # with PyTorch and its CUDA libraries; uv's cache hard-links the same files
 STATE_MEGABYTES = 1_000  # etcd, logs, small volumes
-KEPT_FREE_MEGABYTES = 1_000
+RESERVE_MEGABYTES = 1_000
 
 
 def needed_megabytes(missing_tools: Iterable[Tool | Bundle], *, images_built: bool, variant: str = "cpu") -> int:
@@ -23,13 +23,16 @@ def needed_megabytes(missing_tools: Iterable[Tool | Bundle], *, images_built: bo
     return max(compiling, min(compiling, TOOLS_MEGABYTES) + images) + STATE_MEGABYTES
 
 
-def shortage(
-    free_megabytes: int, needed: int, where: str, remedy: str = "set DISTTRAIN_CACHE to a folder on a larger disk"
+def describe_shortage(
+    free_megabytes: int,
+    needed: int,
+    where: str,
+    remedy: str = "set DISTTRAIN_CACHE to a directory on a larger disk",
 ) -> str | None:
-    """What to tell the person, if it is too little."""
-    if free_megabytes >= needed + KEPT_FREE_MEGABYTES:
+    """Return an error message if there is too little free space, otherwise None."""
+    if free_megabytes >= needed + RESERVE_MEGABYTES:
         return None
     return (
-        f"not enough disk: {needed / 1000:.1f} GB are still to be written below {where}, and only "
-        f"{free_megabytes / 1000:.1f} GB are free. Free some, or {remedy}."
+        f"not enough disk space: {needed / 1000:.1f} GB are needed in {where}, but only "
+        f"{free_megabytes / 1000:.1f} GB are free. Free up space, or {remedy}."
     )

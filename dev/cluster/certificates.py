@@ -1,4 +1,4 @@
-"""The cluster's certificates and kubeconfigs, made anew with every fresh cluster."""
+"""Generates the certificates and kubeconfigs of the local cluster. Each new cluster gets its own authority."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from dev.cluster import addresses
 from dev.cluster.addresses import NodeNet
 from dev.cluster.render import kubeconfig
 
-# A cluster lives from `up` to `down`; nobody keeps one for a year. Yesterday: clocks differ.
+# No development cluster runs for a year. Certificates are backdated by a day to allow for clock skew.
 LIFETIME = timedelta(days=365)
 CLOCK_SKEW = timedelta(days=1)
 MASTERS = "system:masters"
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
-    """Whom a certificate names, and under which addresses it may serve."""
+class CertificateIdentity:
+    """The subject of a certificate, and the host names and addresses that it may serve."""
 
     file: str
     user: str
@@ -33,43 +33,48 @@ class Identity:
     ips: tuple[str, ...] = field(default=())
 
 
-API_SERVER = Identity(
+API_SERVER = CertificateIdentity(
     "apiserver",
     "kube-apiserver",
     names=("localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc",
            "kubernetes.default.svc.cluster.local"),
     ips=("127.0.0.1", addresses.CONTROL_PLANE, addresses.API_SERVICE),
 )  # fmt: skip
-ADMIN = Identity("admin", "disttrain-admin", MASTERS)
+ADMIN = CertificateIdentity("admin", "disttrain-admin", MASTERS)
 CONTROL_PLANE = (
     API_SERVER,
     ADMIN,
-    Identity("apiserver-kubelet", "kube-apiserver-kubelet", MASTERS),
-    Identity("controller-manager", "system:kube-controller-manager"),
-    Identity("scheduler", "system:kube-scheduler"),
-    Identity("proxy", "system:kube-proxy"),
+    CertificateIdentity("apiserver-kubelet", "kube-apiserver-kubelet", MASTERS),
+    CertificateIdentity("controller-manager", "system:kube-controller-manager"),
+    CertificateIdentity("scheduler", "system:kube-scheduler"),
+    CertificateIdentity("proxy", "system:kube-proxy"),
 )
 
 
-def node_identity(net: NodeNet) -> Identity:
-    """The kubelet: a client of the API server, and a server for logs and exec."""
-    return Identity(net.name, f"system:node:{net.name}", "system:nodes", names=(net.name,), ips=(net.address,))
+def node_identity(net: NodeNet) -> CertificateIdentity:
+    """Return a kubelet's identity, which is both an API client and the server for logs and exec."""
+    return CertificateIdentity(
+        net.name, f"system:node:{net.name}", "system:nodes", names=(net.name,), ips=(net.address,)
+    )
 
 
 class Authority:
-    """A certificate authority in a folder; makes what is missing, keeps what is there."""
+    """A certificate authority in a directory. It creates only the files that are missing."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not (folder / "ca.crt").exists():
             key = _new_key(folder / "ca.key")
-            _write(folder / "ca.crt", _certificate(Identity("ca", "disttrain-ca"), key, key, None).public_bytes(_PEM))
+            _write(
+                folder / "ca.crt",
+                _certificate(CertificateIdentity("ca", "disttrain-ca"), key, key, None).public_bytes(_PEM),
+            )
         self._key = _read_key(folder / "ca.key")
         self._certificate = x509.load_pem_x509_certificate((folder / "ca.crt").read_bytes())
 
-    def ensure(self, identity: Identity) -> None:
-        """Key, certificate and kubeconfig of one identity."""
+    def ensure(self, identity: CertificateIdentity) -> None:
+        """Create the key, certificate and kubeconfig of an identity."""
         target = self.folder / f"{identity.file}.crt"
         if target.exists():
             return
@@ -84,7 +89,7 @@ class Authority:
         _write(target, _certificate(identity, key, self._key, self._certificate).public_bytes(_PEM))
 
     def ensure_service_account_key(self) -> None:
-        """The pair that signs and verifies the tokens of pods."""
+        """Create the key pair that signs and verifies service account tokens."""
         if not (self.folder / "service-accounts.pub").exists():
             key = _new_key(self.folder / "service-accounts.key")
             public = key.public_key().public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
@@ -96,7 +101,7 @@ _PEM = serialization.Encoding.PEM
 
 def _new_key(path: Path) -> ec.EllipticCurvePrivateKey:
     key = ec.generate_private_key(ec.SECP256R1())
-    # Kubernetes reads service account keys only in the traditional form.
+    # Kubernetes reads service account keys only in the traditional OpenSSL format.
     _write(path, key.private_bytes(_PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()))
     return key
 
@@ -108,14 +113,14 @@ def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def _write(path: Path, content: bytes) -> None:
-    fresh = path.with_name(path.name + ".new")
-    fresh.touch(mode=0o600)
-    fresh.write_bytes(content)
-    fresh.replace(path)
+    temporary = path.with_name(path.name + ".new")
+    temporary.touch(mode=0o600)
+    temporary.write_bytes(content)
+    temporary.replace(path)
 
 
 def _certificate(
-    identity: Identity,
+    identity: CertificateIdentity,
     key: ec.EllipticCurvePrivateKey,
     signer: ec.EllipticCurvePrivateKey,
     issuer: x509.Certificate | None,

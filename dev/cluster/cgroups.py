@@ -1,6 +1,6 @@
-"""Our corner of the control groups: `/disttrain/system` for the daemons, `/disttrain/<node>` for each node's pods.
+"""Manages the cluster's control groups: `/disttrain/system` for daemons and `/disttrain/<node>` for pods.
 
-Everything we start lives below `/disttrain`, so `down` can find and end all of it, and nothing else.
+Every process of the cluster is below `/disttrain`, so `down` can kill all of them and nothing else.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ SYSTEM = f"{CGROUP_ROOT}/system"
 
 
 def is_v2(mount: Path = MOUNT) -> bool:
-    """Whether this machine has the unified hierarchy only."""
+    """Return whether the machine has only the unified (v2) hierarchy."""
     return (mount / "cgroup.controllers").exists()
 
 
 def hierarchies(mount: Path = MOUNT) -> tuple[Path, ...]:
-    """The roots of all hierarchies: one with v2; one per controller with v1 or hybrid."""
+    """Return the root of each hierarchy: one for v2, and one per controller for v1 or hybrid mode."""
     if is_v2(mount):
         return (mount,)
-    # Links such as cpu → cpu,cpuacct lead to a hierarchy that is in the list already.
+    # Symbolic links such as cpu -> cpu,cpuacct would be duplicates.
     return tuple(sorted(path for path in mount.iterdir() if not path.is_symlink() and (path / "cgroup.procs").exists()))
 
 
@@ -39,18 +39,18 @@ def make(name: str) -> None:
             group = group / part
             if not group.exists():
                 group.mkdir()
-                _usable(group)
+                _initialize(group)
 
 
-def _usable(group: Path) -> None:
-    """cpuset (v1) starts empty, and then holds no process; v2 hands controllers down only when told."""
+def _initialize(group: Path) -> None:
+    """Prepare a new group. A v1 cpuset starts empty and accepts no process, and v2 controllers must be enabled."""
     for name in ("cpuset.cpus", "cpuset.mems"):
         if (group / name).exists() and not is_v2():
             (group / name).write_text((group.parent / name).read_text())
     control = group.parent / "cgroup.subtree_control"
     if control.exists():
         for controller in (group.parent / "cgroup.controllers").read_text().split():
-            with contextlib.suppress(OSError):  # not every controller can be handed on
+            with contextlib.suppress(OSError):  # Not every controller can be delegated.
                 control.write_text(f"+{controller}")
 
 
@@ -60,39 +60,39 @@ def enter(name: str, pid: int) -> None:
         (root / name / "cgroup.procs").write_text(str(pid))
 
 
-def members(name: str) -> set[int]:
-    """The processes in the group and below it."""
-    found: set[int] = set()
+def list_pids(name: str) -> set[int]:
+    """Return the PIDs in the group and its descendants."""
+    pids: set[int] = set()
     for root in hierarchies():
-        for group in _below(root / name):
-            with contextlib.suppress(OSError):  # it may vanish while we look
-                found.update(int(pid) for pid in (group / "cgroup.procs").read_text().split())
-    return found
+        for group in _walk(root / name):
+            with contextlib.suppress(OSError):  # The group may be removed concurrently.
+                pids.update(int(pid) for pid in (group / "cgroup.procs").read_text().split())
+    return pids
 
 
-def _below(group: Path) -> Iterator[Path]:
-    """The group and everything below it, children first."""
+def _walk(group: Path) -> Iterator[Path]:
+    """Yield the group and its descendants, children first."""
     if not group.is_dir():
         return
     for folder, _, _ in os.walk(group, topdown=False):
         yield Path(folder)
 
 
-def kill(name: str, *, patience: float = 5.0) -> None:
-    """End every process in the group for good, also those that are being born meanwhile."""
-    deadline = time.monotonic() + patience
-    while pids := members(name) - {os.getpid()}:
+def kill(name: str, *, timeout: float = 5.0) -> None:
+    """Kill every process in the group, including those forked meanwhile. Raises TimeoutError if some remain."""
+    deadline = time.monotonic() + timeout
+    while pids := list_pids(name) - {os.getpid()}:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         if time.monotonic() > deadline:
-            raise TimeoutError(f"processes {sorted(pids)} in the control group {name} do not die")
+            raise TimeoutError(f"processes {sorted(pids)} in control group {name} did not exit after SIGKILL")
         time.sleep(0.02)
 
 
 def remove(name: str) -> None:
     """Delete the group and everything below it."""
     for root in hierarchies():
-        for group in _below(root / name):
-            with contextlib.suppress(OSError):  # the kernel may still be letting go of its last process
+        for group in _walk(root / name):
+            with contextlib.suppress(OSError):  # Its last process may still be exiting.
                 group.rmdir()

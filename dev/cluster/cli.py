@@ -1,4 +1,4 @@
-"""The commands: `python -m dev.cluster up`, and what goes with it."""
+"""Start, inspect and stop the development cluster, and build and load its images."""
 
 from __future__ import annotations
 
@@ -10,48 +10,48 @@ from typing import Annotated, assert_never
 
 import typer
 
-from dev.cluster import given, kind, kwok, local, mounts, network, prebuilt, prerequisites, toolchain
+from dev.cluster import external, kind, kwok, local, mounts, network, prebuilt, prerequisites, toolchain
 from dev.cluster.addresses import NodeNet, node_number
-from dev.cluster.choice import Choice, Facts, Provider, choose
-from dev.cluster.command import Trouble, succeeds
+from dev.cluster.command import ClusterError, succeeds
 from dev.cluster.images import build
 from dev.cluster.images.load import load_built
 from dev.cluster.paths import Paths, current_paths
 from dev.cluster.progress import print_line, step
+from dev.cluster.provider import HostState, Provider, ProviderChoice, choose_provider
 from dev.cluster.versions import USER_TOOLS, VERSION_VARIABLE, choose_version
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help=__doc__)
 
 
-def _chosen(paths: Paths) -> Choice:
-    facts = Facts(
+def _select_provider(paths: Paths) -> ProviderChoice:
+    host = HostState(
         kubeconfig=os.environ.get("KUBECONFIG", ""),
-        own_kubeconfigs=(paths.kubeconfig, kind.kubeconfig(paths)),
+        managed_kubeconfigs=(paths.kubeconfig, kind.kubeconfig(paths)),
         docker_engine=succeeds(["docker", "info"]),
         kind=shutil.which("kind") is not None,
         local_started=local.was_started(paths),
         override=os.environ.get("DISTTRAIN_CLUSTER", ""),
     )
-    return choose(facts)
+    return choose_provider(host)
 
 
-def _announced(paths: Paths) -> Provider:
-    choice = _chosen(paths)
+def _announce_provider(paths: Paths) -> Provider:
+    choice = _select_provider(paths)
     print_line(f"cluster: {choice.provider} ({choice.reason})")
     return choice.provider
 
 
 @app.command()
 def up(
-    nodes: Annotated[int, typer.Option(min=1, max=9, help="real nodes")] = 1,
-    control_plane_only: Annotated[bool, typer.Option("--control-plane-only", help="API server, no node")] = False,
+    nodes: Annotated[int, typer.Option(min=1, max=9, help="The number of nodes.")] = 1,
+    control_plane_only: Annotated[bool, typer.Option("--control-plane-only", help="Start no nodes.")] = False,
 ) -> None:
-    """Start (or repair) the cluster; what is missing is built or installed first."""
+    """Start or repair the cluster, installing missing tools first."""
     paths = current_paths()
-    match _announced(paths):
-        case Provider.GIVEN:
+    match _announce_provider(paths):
+        case Provider.EXTERNAL:
             toolchain.find_or_ensure(paths, USER_TOOLS)
-            print_line("\n".join(given.describe(paths)))
+            print_line("\n".join(external.describe(paths)))
         case Provider.KIND:
             toolchain.find_or_ensure(paths, USER_TOOLS)
             kind.up(paths, nodes)
@@ -73,7 +73,7 @@ def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
         if not control_plane_only:
             with local.locked(paths, "images"):
                 load_built(paths, local.node_names(paths), must_exist=False)
-    print_line(f"use it:  eval $({sys.executable} -m dev.cluster env)")
+    print_line(f"To use it: eval $({sys.executable} -m dev.cluster env)")
 
 
 def _choose_version(paths: Paths) -> str:
@@ -81,7 +81,7 @@ def _choose_version(paths: Paths) -> str:
     return choose_version(requested, local.read_version(paths), prebuilt_supported=prebuilt.is_supported())
 
 
-def _install_packages(paths: Paths, *needed: prerequisites.Needed) -> None:
+def _install_packages(paths: Paths, *needed: prerequisites.Prerequisite) -> None:
     # `up` and `image-build` run at the same time in the demo, and apt-get update does not wait for its own lock.
     with local.locked(paths, "packages"):
         prerequisites.ensure_packages(needed, os.environ)
@@ -89,11 +89,11 @@ def _install_packages(paths: Paths, *needed: prerequisites.Needed) -> None:
 
 @app.command()
 def down() -> None:
-    """End what `up` started; tools and images stay."""
+    """Stop the cluster and delete its state. Tools and images are kept."""
     paths = current_paths()
-    match _announced(paths):
-        case Provider.GIVEN:
-            print_line("this cluster is not ours: nothing is taken down")
+    match _announce_provider(paths):
+        case Provider.EXTERNAL:
+            print_line("this is an external cluster, so nothing is stopped")
         case Provider.KIND:
             kind.down(paths)
         case Provider.LOCAL:
@@ -104,8 +104,8 @@ def down() -> None:
 
 def _local_down(paths: Paths) -> None:
     owner = network.owner()
-    if not paths.cluster.exists() and (owner not in (None, str(paths.root)) or not network.present()):
-        print_line(f"no cluster is running{f' that was made from here: there is one of {owner}' if owner else ''}")
+    if not paths.cluster.exists() and (owner not in (None, str(paths.root)) or not network.list_namespaces()):
+        print_line("no cluster is running" + (f" from this cache, but one from {owner} exists" if owner else ""))
         return
     prerequisites.check_machine(paths)
     with local.locked(paths):
@@ -114,11 +114,11 @@ def _local_down(paths: Paths) -> None:
 
 @app.command()
 def status() -> None:
-    """What runs."""
+    """Show the cluster's processes and nodes."""
     paths = current_paths()
-    match _announced(paths):
-        case Provider.GIVEN:
-            print_line("\n".join(given.describe(paths)))
+    match _announce_provider(paths):
+        case Provider.EXTERNAL:
+            print_line("\n".join(external.describe(paths)))
         case Provider.KIND:
             print_line("\n".join(kind.status(paths)))
         case Provider.LOCAL:
@@ -129,9 +129,9 @@ def status() -> None:
 
 @app.command("image-build")
 def image_build() -> None:
-    """Build the images operator and trainer, if anything they are made from has changed."""
+    """Build the operator and trainer images if their inputs have changed."""
     paths = current_paths()
-    if succeeds(["docker", "info"]) and _chosen(paths).provider is not Provider.LOCAL:
+    if succeeds(["docker", "info"]) and _select_provider(paths).provider is not Provider.LOCAL:
         build.build(paths, os.environ, docker=True)
         return
     prerequisites.check_machine(paths)
@@ -143,21 +143,21 @@ def image_build() -> None:
 
 @app.command("image-load")
 def image_load() -> None:
-    """Bring the built images to every node."""
+    """Load the built images into every node."""
     paths = current_paths()
-    match _announced(paths):
-        case Provider.GIVEN:
+    match _announce_provider(paths):
+        case Provider.EXTERNAL:
             builder = ["docker"] if succeeds(["docker", "info"]) else build.Buildah(paths).argv
-            registry = os.environ.get(given.REGISTRY, "")
+            registry = os.environ.get(external.REGISTRY, "")
             if not registry:
-                raise Trouble(given.push_instructions(builder))
-            print_line(given.push_instructions(builder, registry))
+                raise ClusterError(external.push_instructions(builder))
+            print_line(external.push_instructions(builder, registry))
         case Provider.KIND:
             kind.load()
         case Provider.LOCAL:
             nodes = local.node_names(paths)
             if not nodes:
-                raise Trouble("no node is running: start the cluster with `python -m dev.cluster up`")
+                raise ClusterError("no node is running: start the cluster with `python -m dev.cluster up`")
             with local.locked(paths), local.locked(paths, "images"):
                 load_built(paths, nodes, must_exist=True)
         case _ as never:
@@ -166,10 +166,10 @@ def image_load() -> None:
 
 @app.command()
 def env() -> None:
-    """Print the lines that make kubectl and helm use this cluster: `eval $(python -m dev.cluster env)`."""
+    """Print the shell variables that select this cluster: `eval $(python -m dev.cluster env)`."""
     paths = current_paths()
-    match provider := _chosen(paths).provider:
-        case Provider.GIVEN:
+    match provider := _select_provider(paths).provider:
+        case Provider.EXTERNAL:
             kubeconfig = os.environ["KUBECONFIG"]
         case Provider.KIND:
             kubeconfig = str(kind.kubeconfig(paths))
@@ -179,16 +179,16 @@ def env() -> None:
             assert_never(never)
     print_line(f"export KUBECONFIG={shlex.quote(kubeconfig)}")
     for target in build.TARGETS:
-        print_line(f"export {build.variable(target)}={shlex.quote(_image(provider, target))}")
+        print_line(f"export {build.variable(target)}={shlex.quote(_resolve_image(provider, target))}")
     print_line(f"export PATH={shlex.quote(str(paths.bin))}:$PATH")
 
 
-def _image(provider: Provider, target: str) -> str:
-    """Empty: nobody knows where that cluster would find it."""
-    if provider is not Provider.GIVEN:
+def _resolve_image(provider: Provider, target: str) -> str:
+    """Return the image's name in the cluster, or an empty string for an external cluster without a registry."""
+    if provider is not Provider.EXTERNAL:
         return build.image_name(target)
-    registry = os.environ.get(given.REGISTRY, "")
-    return build.pulled_name(registry, target) if registry else ""
+    registry = os.environ.get(external.REGISTRY, "")
+    return build.get_registry_name(registry, target) if registry else ""
 
 
 @app.command()
@@ -196,7 +196,7 @@ def tools() -> None:
     """Install or find kubectl and helm, and for the local cluster also its servers."""
     paths = current_paths()
     with local.locked(paths):
-        if _announced(paths) is Provider.LOCAL:
+        if _announce_provider(paths) is Provider.LOCAL:
             toolchain.ensure_cluster_tools(paths, _choose_version(paths))
         else:
             toolchain.find_or_ensure(paths, USER_TOOLS)
@@ -205,8 +205,8 @@ def tools() -> None:
 
 
 @app.command("kwok-up")
-def kwok_up(nodes: Annotated[int, typer.Option(min=1, max=200, help="fake nodes of 500 pods each")] = 10) -> None:
-    """Add fake nodes for tests of scale."""
+def kwok_up(nodes: Annotated[int, typer.Option(min=1, max=200, help="Fake nodes, for 500 pods each.")] = 10) -> None:
+    """Add fake nodes for scale tests."""
     with local.locked(paths := current_paths()):
         kwok.up(paths, nodes)
 
@@ -220,37 +220,37 @@ def kwok_down() -> None:
 
 @app.command()
 def partition(node: str) -> None:
-    """Cut a node off: its cable to everything else is pulled."""
-    network.partition(_existing(node))
-    print_line(f"{node} is cut off; `python -m dev.cluster heal {node}` connects it again")
+    """Disconnect a node from the rest of the cluster."""
+    network.partition(_get_node(node))
+    print_line(f"{node} is disconnected; `python -m dev.cluster heal {node}` reconnects it")
 
 
 @app.command()
 def heal(node: str) -> None:
-    """Connect a node again."""
-    network.heal(_existing(node))
+    """Reconnect a partitioned node."""
+    network.heal(_get_node(node))
     print_line(f"{node} is connected")
 
 
 @app.command("remove-node")
 def remove_node(node: str) -> None:
-    """Take one node away for good (`up --nodes N` adds it again)."""
+    """Remove one node. `up --nodes N` adds it again."""
     with local.locked(paths := current_paths()):
-        local.remove_node(paths, _existing(node))
+        local.remove_node(paths, _get_node(node))
 
 
-def _existing(node: str) -> NodeNet:
+def _get_node(node: str) -> NodeNet:
     names = local.node_names(current_paths())
     if node not in names:
-        raise Trouble(f"there is no node {node}: {', '.join(names) or 'no cluster is running'}")
+        raise ClusterError(f"there is no node {node}: {', '.join(names) or 'no cluster is running'}")
     return NodeNet(node_number(node))
 
 
 @app.command()
 def clean(
-    tools: Annotated[bool, typer.Option("--tools", help="also remove the downloaded and compiled tools")] = False,
+    tools: Annotated[bool, typer.Option("--tools", help="Also remove the downloaded and compiled tools.")] = False,
 ) -> None:
-    """Take the cluster down and remove its images; a given cluster is left alone."""
+    """Stop the local cluster and remove its images. An external cluster is not affected."""
     paths = current_paths()
     _local_down(paths)
     with local.locked(paths), local.locked(paths, "images"), step("removing images") as current:
@@ -259,13 +259,13 @@ def clean(
             if folder.exists():
                 mounts.unmount_all(folder)
                 shutil.rmtree(folder)
-        current.note = "" if tools else f"the built tools stay in {paths.root} (`clean --tools` removes them too)"
+        current.note = "" if tools else f"tools are kept in {paths.root} (`clean --tools` removes them)"
 
 
 def main() -> None:
-    """Run a command; what a person must act on is printed without a traceback."""
+    """Run a command, and print expected errors without a traceback."""
     try:
         app()
-    except (Trouble, ValueError, ConnectionError) as error:
+    except (ClusterError, ValueError, ConnectionError) as error:
         sys.stderr.write(f"error: {error}\n")
         raise SystemExit(2) from None

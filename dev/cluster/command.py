@@ -1,4 +1,4 @@
-"""Run a program; when it fails, say which one, how, and what it printed last."""
+"""Runs external programs, and reports a failure with the command, its exit code and the end of its output."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-# Enough of a failing program's output to see the cause, not so much that it hides it.
+# The number of output lines in an error message.
 LAST_LINES = 15
 
 
-class Trouble(Exception):
-    """Something a person must act on; its text says what and how. Shown without a traceback."""
+class ClusterError(Exception):
+    """An error that the user can fix. The CLI prints its message without a traceback."""
 
 
 def run(
@@ -25,11 +25,11 @@ def run(
     stdin: str | None = None,
     check: bool = True,
 ) -> str:
-    """Run to the end and return stdout; a failure raises with the last lines of both streams."""
-    done = subprocess.run(argv, env=_merged(env), cwd=cwd, input=stdin, capture_output=True, text=True)
-    if check and done.returncode != 0:
-        raise _failed(argv, done.returncode, (done.stderr + done.stdout).splitlines())
-    return done.stdout
+    """Run a program and return its stdout. Raises ClusterError if it fails and `check` is true."""
+    process = subprocess.run(argv, env=_merge_env(env), cwd=cwd, input=stdin, capture_output=True, text=True)
+    if check and process.returncode != 0:
+        raise _make_error(argv, process.returncode, (process.stderr + process.stdout).splitlines())
+    return process.stdout
 
 
 def stream(
@@ -40,40 +40,40 @@ def stream(
     cwd: Path | None = None,
     log: Path | None = None,
 ) -> None:
-    """Run to the end, handing over every output line as it comes (and keeping it in `log`)."""
+    """Run a program, passing each output line to `on_line` and appending it to `log`. Raises ClusterError."""
     last: deque[str] = deque(maxlen=LAST_LINES)
     with (
         subprocess.Popen(
-            argv, env=_merged(env), cwd=cwd, text=True, errors="replace",
+            argv, env=_merge_env(env), cwd=cwd, text=True, errors="replace",
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         ) as process,
-        (log or Path(os.devnull)).open("a") as kept,
+        (log or Path(os.devnull)).open("a") as log_file,
     ):  # fmt: skip
         assert process.stdout is not None
         try:
             for raw in process.stdout:
-                kept.write(raw)
+                log_file.write(raw)
                 last.append(raw.rstrip())
                 on_line(raw.rstrip())
         except BaseException:
             process.terminate()
             raise
     if process.returncode != 0:
-        raise _failed(argv, process.returncode, list(last))
+        raise _make_error(argv, process.returncode, list(last))
 
 
 def succeeds(argv: Sequence[str]) -> bool:
-    """Whether the program exists and exits 0."""
+    """Return whether the program exists and exits with code 0."""
     try:
         return subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True).returncode == 0
     except OSError:
         return False
 
 
-def _merged(env: Mapping[str, str] | None) -> dict[str, str] | None:
+def _merge_env(env: Mapping[str, str] | None) -> dict[str, str] | None:
     return None if env is None else {**os.environ, **env}
 
 
-def _failed(argv: Sequence[str], code: int, lines: list[str]) -> Trouble:
-    shown = "\n".join(f"    {text[:300]}" for text in lines[-LAST_LINES:])
-    return Trouble(f"{shlex.join(argv)[:300]}\n  exited with {code}:\n{shown}")
+def _make_error(argv: Sequence[str], code: int, lines: list[str]) -> ClusterError:
+    output = "\n".join(f"    {text[:300]}" for text in lines[-LAST_LINES:])
+    return ClusterError(f"{shlex.join(argv)[:300]}\n  exited with {code}:\n{output}")

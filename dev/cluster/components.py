@@ -1,4 +1,4 @@
-"""The command line of every process. Pure."""
+"""The command line of each process in the local cluster. `processes` starts them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KUBELET_PORT = 10250
 
 @dataclass(frozen=True, slots=True)
 class Component:
-    """A process: its name (also that of its log), what to run, and in which network and mount namespace."""
+    """A process to run, with its log file and the network and mount namespaces that it enters."""
 
     name: str
     argv: tuple[str, ...]
@@ -29,7 +29,7 @@ class Component:
 
 
 def etcd(paths: Paths) -> Component:
-    """One member, without fsync: this state is thrown away with the cluster, and a slow disk must not stall it."""
+    """Return a single etcd member without fsync. Its state is disposable, and a slow disk must not stall it."""
     argv = (
         str(paths.bin / "etcd"),
         f"--data-dir={paths.cluster / 'etcd'}",
@@ -50,7 +50,7 @@ def make_storage_flags(version: str) -> tuple[str, ...]:
 
 
 def apiserver(paths: Paths, version: str) -> Component:
-    """The API server, reachable from the host and from every node."""
+    """Return the API server, which is reachable from the host and from every node."""
     pki = paths.pki
     argv = (
         str(paths.bin / "kube-apiserver"),
@@ -67,15 +67,15 @@ def apiserver(paths: Paths, version: str) -> Component:
         f"--kubelet-certificate-authority={pki / 'ca.crt'}",
         f"--kubelet-client-certificate={pki / 'apiserver-kubelet.crt'}",
         f"--kubelet-client-key={pki / 'apiserver-kubelet.key'}",
-        # Node names are in no DNS: logs and exec go to the address.
+        # Node names are not in DNS, so logs and exec must use the address.
         "--kubelet-preferred-address-types=InternalIP",
         f"--service-cluster-ip-range={addresses.SERVICES}",
         "--authorization-mode=Node,RBAC",
         "--allow-privileged=true",
         "--enable-admission-plugins=NodeRestriction",
-        # No kube-proxy runs in the hub: webhooks are called by pod address.
+        # The hub has no kube-proxy, so webhooks are called by pod address.
         "--enable-aggregator-routing=true",
-        # One worker would delete a namespace of a thousand pods for a minute.
+        # With one worker, deleting a namespace of 1,000 pods takes a minute.
         "--delete-collection-workers=8",
         "--profiling=false",
         *make_storage_flags(version),
@@ -84,7 +84,7 @@ def apiserver(paths: Paths, version: str) -> Component:
 
 
 def controller_manager(paths: Paths) -> Component:
-    """The controllers. Pod addresses are given by node number, so it allocates none."""
+    """Return the controller manager. It allocates no pod CIDRs, because they follow from the node number."""
     config = paths.pki / "controller-manager.kubeconfig"
     argv = (
         str(paths.bin / "kube-controller-manager"),
@@ -101,7 +101,7 @@ def controller_manager(paths: Paths) -> Component:
 
 
 def scheduler(paths: Paths) -> Component:
-    """The scheduler, fast enough for a thousand pods at once."""
+    """Return the scheduler, with rate limits high enough for 1,000 pods at once."""
     config = paths.pki / "scheduler.kubeconfig"
     argv = (
         str(paths.bin / "kube-scheduler"),
@@ -114,20 +114,20 @@ def scheduler(paths: Paths) -> Component:
 
 
 def coredns(paths: Paths) -> Component:
-    """The cluster's names."""
+    """Return the cluster's DNS server."""
     argv = (str(paths.bin / "coredns"), "-conf", str(paths.cluster / "Corefile"))
     return Component("coredns", argv, paths.logs / "coredns.log")
 
 
 def provisioner(paths: Paths) -> Component:
-    """Our own volume provisioner; it runs from the checkout, with the Python that called us."""
+    """Return the volume provisioner, which runs from the checkout with the current interpreter."""
     argv = (sys.executable, "-m", "dev.cluster.provisioner")
     env = (("DISTTRAIN_CACHE", str(paths.root)), ("PYTHONDONTWRITEBYTECODE", "1"))
     return Component("provisioner", argv, paths.logs / "provisioner.log", env=env, cwd=REPOSITORY)
 
 
 def kwok(paths: Paths, stages: Path) -> Component:
-    """Plays kubelet for nodes that carry the annotation, without a single container."""
+    """Return KWOK, which simulates the kubelets of annotated nodes without running containers."""
     argv = (
         str(paths.bin / "kwok"),
         f"--kubeconfig={paths.pki / 'admin.kubeconfig'}",
@@ -142,14 +142,14 @@ def kwok(paths: Paths, stages: Path) -> Component:
 
 
 def containerd(paths: Paths, net: NodeNet) -> Component:
-    """The container runtime of one node."""
+    """Return the container runtime of a node."""
     folder = paths.node(net.name)
     argv = ("containerd", "--config", str(folder / "containerd" / "config.toml"))
     return Component(f"{net.name}-containerd", argv, folder / "containerd.log", net.namespace, folder / "mounts")
 
 
 def kubelet(paths: Paths, net: NodeNet) -> Component:
-    """The node agent."""
+    """Return the kubelet of a node."""
     folder = paths.node(net.name)
     argv = (
         str(paths.bin / "kubelet"),
@@ -164,7 +164,7 @@ def kubelet(paths: Paths, net: NodeNet) -> Component:
 
 
 def proxy(paths: Paths, net: NodeNet) -> Component:
-    """Services. The conntrack limits belong to the host and are left alone."""
+    """Return the kube-proxy of a node. It leaves the conntrack limits alone, because they belong to the host."""
     argv = (
         str(paths.bin / "kube-proxy"),
         f"--kubeconfig={paths.pki / 'proxy.kubeconfig'}",

@@ -1,4 +1,4 @@
-"""Write the go.mod of a tool. Pure."""
+"""Renders the go.mod file for a tool that `toolchain` compiles from one of the main packages in `go/`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from collections.abc import Iterable
 from dev.cluster import versions
 from dev.cluster.versions import Tool
 
-# A requirement on a staging module, which lives inside the Kubernetes repository and is published under its own name.
+# Matches a requirement on a staging module, which is developed inside Kubernetes and published separately.
 _STAGING = re.compile(r"^\s*(?:require\s+)?(\S+) v0\.0\.0(?:\s+//.*)?$")
 
 
 def staging_modules(kubernetes_go_mod: str) -> tuple[str, ...]:
-    """The modules that k8s.io/kubernetes requires at exactly v0.0.0 (pseudo-versions are ordinary modules)."""
-    found = {match[1] for text in kubernetes_go_mod.splitlines() if (match := _STAGING.match(text))}
-    return tuple(sorted(found))
+    """Return the modules that k8s.io/kubernetes requires at exactly v0.0.0, which excludes pseudo-versions."""
+    modules = {match[1] for text in kubernetes_go_mod.splitlines() if (match := _STAGING.match(text))}
+    return tuple(sorted(modules))
 
 
 def go_mod(tool: Tool, staging: Iterable[str] = ()) -> str:
-    """The go.mod of one of our own mains."""
+    """Return a go.mod that requires the tool's module and replaces the staging modules with their releases."""
     lines = [
         f"module disttrain.dev/{tool.name}",
         "",

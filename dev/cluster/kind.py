@@ -1,4 +1,4 @@
-"""A cluster in Docker, by kind: for machines that have both."""
+"""Manages a kind cluster, which is used on machines that have both Docker and kind."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ NAME = "disttrain"
 
 
 def kubeconfig(paths: Paths) -> Path:
-    """Beside ours, so that the user's own kubeconfig is not touched."""
+    """Return the path of the cluster's kubeconfig. It is in the cache, so the user's own is not modified."""
     return paths.root / "kind.kubeconfig"
 
 
 def config(nodes: int) -> str:
-    """One node does everything; further ones are workers."""
+    """Return the kind configuration: one control plane node, and workers for the rest."""
     roles = [{"role": "control-plane"}, *({"role": "worker"} for _ in range(nodes - 1))]
     return yaml.safe_dump({"kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": roles})
 
 
 def exists() -> bool:
-    """Whether our kind cluster is there."""
+    """Return whether the kind cluster exists."""
     return NAME in run(["kind", "get", "clusters"], check=False).split()
 
 
 def up(paths: Paths, nodes: int) -> None:
-    """Create it unless it is there."""
+    """Create the cluster unless it exists."""
     with step(f"kind cluster {NAME}") as current:
         if exists():
             kubeconfig(paths).write_text(run(["kind", "get", "kubeconfig", "--name", NAME]))
@@ -46,7 +46,7 @@ def up(paths: Paths, nodes: int) -> None:
 
 
 def down(paths: Paths) -> None:
-    """Delete it, and only it."""
+    """Delete the cluster and its kubeconfig."""
     with step(f"deleting the kind cluster {NAME}"):
         if exists():
             run(["kind", "delete", "cluster", "--name", NAME, "--kubeconfig", str(kubeconfig(paths))])
@@ -54,14 +54,14 @@ def down(paths: Paths) -> None:
 
 
 def load() -> None:
-    """Bring both images from Docker to every node; kind skips what is there."""
+    """Load both images from Docker into every node. kind skips images that are already there."""
     for target in TARGETS:
         with step(f"image-load: {target}"):
             run(["kind", "load", "docker-image", image_name(target), "--name", NAME])
 
 
 def status(paths: Paths) -> list[str]:
-    """For a person."""
+    """Return status lines about the cluster."""
     if not exists():
         return [f"no kind cluster called {NAME}"]
     nodes = run(["kind", "get", "nodes", "--name", NAME]).split()

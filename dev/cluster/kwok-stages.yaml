@@ -1,4 +1,4 @@
-# What KWOK does to fake nodes and to the pods on them. A pod with the label bench/complete=true succeeds.
+# The lifecycle that KWOK simulates for fake nodes and their pods. A pod labeled bench/complete=true succeeds.
 apiVersion: kwok.x-k8s.io/v1alpha1
 kind: Stage
 metadata: {name: node-initialize}

@@ -1,4 +1,4 @@
-"""Fake nodes for tests of scale: thousands of pods on the real API server, without a container."""
+"""Manages KWOK's fake nodes, on which scale tests run thousands of pods without containers."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from dev.cluster import components
-from dev.cluster.api import Api, ApiError, connect, path_of
-from dev.cluster.command import Trouble
+from dev.cluster.api import Api, ApiError, connect, get_url_path
+from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths
 from dev.cluster.processes import Processes
 from dev.cluster.progress import step
@@ -16,12 +16,12 @@ from dev.cluster.versions import KWOK
 
 STAGES = Path(__file__).resolve().parent / "kwok-stages.yaml"
 LABEL = {"type": "kwok"}
-# Without the taint the scheduler would put real pods there.
+# The taint keeps real pods off the fake nodes.
 TAINT = {"key": "kwok.x-k8s.io/node", "value": "fake", "effect": "NoSchedule"}
 
 
 def fake_node(number: int) -> dict[str, Any]:
-    """A node that only KWOK looks after; pods get there by nodeSelector `type: kwok` and a toleration. Pure."""
+    """Return a Node managed by KWOK. Pods need the nodeSelector `type: kwok` and a toleration to run on it."""
     name = f"kwok-{number}"
     return {
         "apiVersion": "v1",
@@ -36,7 +36,7 @@ def fake_node(number: int) -> dict[str, Any]:
 
 
 def up(paths: Paths, nodes: int) -> None:
-    """Start KWOK and make the nodes."""
+    """Start KWOK and create the nodes."""
     api = connect(paths.pki)
     ensure(paths, (KWOK,))
     with step(f"{nodes} fake nodes") as current:
@@ -46,19 +46,21 @@ def up(paths: Paths, nodes: int) -> None:
             api.apply(fake_node(number))
         current.note = "nodeSelector: {type: kwok}, toleration: {key: kwok.x-k8s.io/node, operator: Exists}"
         if not processes.is_alive("kwok"):
-            raise Trouble(f"kwok ended at once: see {paths.logs / 'kwok.log'}")
+            raise ClusterError(f"kwok exited immediately: see {paths.logs / 'kwok.log'}")
 
 
 def down(paths: Paths) -> None:
     """Remove the fake nodes with their pods, and stop KWOK."""
     api = connect(paths.pki)
     with step("removing the fake nodes"):
-        fake = [item["metadata"]["name"] for item in api.get(f"{path_of('Node')}?labelSelector=type=kwok")["items"]]
+        fake = [
+            item["metadata"]["name"] for item in api.get(f"{get_url_path('Node')}?labelSelector=type=kwok")["items"]
+        ]
         for name in fake:
-            _delete(api, path_of("Node", name))
+            _delete(api, get_url_path("Node", name))
         pods = api.get("/api/v1/pods")["items"]
-        places = {(item["metadata"]["namespace"], item["spec"].get("nodeName")) for item in pods}
-        for namespace, name in places:
+        placements = {(item["metadata"]["namespace"], item["spec"].get("nodeName")) for item in pods}
+        for namespace, name in placements:
             if name in fake:
                 selector = f"fieldSelector=spec.nodeName={name}&gracePeriodSeconds=0"
                 _delete(api, f"/api/v1/namespaces/{namespace}/pods?{selector}")

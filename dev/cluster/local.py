@@ -1,6 +1,6 @@
-"""Our own cluster: bring it up, take it down, look at it.
+"""Starts, stops and inspects the local cluster, whose components run as processes on this machine.
 
-`up` is level-based: it makes what is missing and leaves what is there, so it is also the repair after a crash.
+`up` is idempotent: it creates only what is missing, so it also repairs the cluster after a crash.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from dev.cluster import api as api_module
-from dev.cluster import cgroups, components, mounts, network, node, render, tiny
+from dev.cluster import busybox, cgroups, components, mounts, network, node, render
 from dev.cluster.addresses import NodeNet, node_number
-from dev.cluster.api import Api, ApiError, path_of
+from dev.cluster.api import Api, ApiError, Object, get_url_path
 from dev.cluster.certificates import CONTROL_PLANE, Authority
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths
 from dev.cluster.processes import Processes
 from dev.cluster.progress import print_line, step
@@ -41,12 +40,12 @@ def locked(paths: Paths, resource: str = "cluster") -> Iterator[None]:
 
 
 def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = False) -> None:
-    """Start what does not run yet; returns when the nodes are Ready and pods can be created."""
-    _forget_earlier_boot(paths)
+    """Start whatever is not running, and wait until the nodes are Ready and pods can be created."""
+    _reset_after_reboot(paths)
     (paths.cluster / "version").write_text(version)
     nets = [] if control_plane_only else [NodeNet(number) for number in range(1, nodes + 1)]
-    what = "control plane" if control_plane_only else f"control plane and {nodes} node{'s' if nodes > 1 else ''}"
-    with step(what) as current:
+    title = "control plane" if control_plane_only else f"control plane and {nodes} node{'s' if nodes > 1 else ''}"
+    with step(title) as current:
         current.note = "files and networks"
         _prepare(paths, nets)
         startup = Startup(Processes(paths.processes), current)
@@ -58,19 +57,19 @@ def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = Fal
         startup.wait("the API server", api.is_ready)
         _start_controllers(paths, api, startup)
         for net in nets:
-            startup.wait(f"containerd of {net.name}", partial(node.runtime_answers, paths, net))
-            tiny.ensure(paths, net.name)
+            startup.wait(f"containerd of {net.name}", partial(node.is_runtime_ready, paths, net))
+            busybox.ensure(paths, net.name)
             startup.start(components.kubelet(paths, net))
             startup.start(components.proxy(paths, net))
         for net in nets:
-            startup.wait(f"the kubelet of {net.name}", partial(_answers, net.address, components.KUBELET_PORT))
+            startup.wait(f"the kubelet of {net.name}", partial(_is_listening, net.address, components.KUBELET_PORT))
             startup.wait(f"{net.name} to be Ready", partial(_node_is_ready, api, net.name))
         startup.wait("service accounts", partial(_has_default_account, api))
-        current.note = "Ready" if startup.fresh else "Ready (everything ran already)"
+        current.note = "Ready" if startup.num_started else "Ready (already running)"
 
 
 def down(paths: Paths) -> None:
-    """End what we started, and nothing else; the tools and the images stay."""
+    """Stop the cluster and delete its state. Tools and images are kept."""
     with step("taking the cluster down") as current:
         processes = Processes(paths.processes)
         for name in node_names(paths):
@@ -78,22 +77,22 @@ def down(paths: Paths) -> None:
             node.stop_pods(paths, name, processes)
         current.note = "processes"
         processes.stop(processes.names())
-        ours = network.owner() in (None, str(paths.root))  # else a cluster of another cache has come after ours
-        if ours:
+        owns_network = network.owner() in (None, str(paths.root))  # A cluster from another cache may have replaced it.
+        if owns_network:
             cgroups.kill(render.CGROUP_ROOT)
         current.note = "mounts, networks, control groups"
         mounts.unmount_all(paths.cluster)
-        if ours:
+        if owns_network:
             network.remove_all()
             cgroups.remove(render.CGROUP_ROOT)
-            mounts.forget_private_folders()  # with one of them the nodes of a living cluster would lose what is mounted there
+            mounts.remove_mount_points()  # Removing them would unmount them in the nodes of another running cluster.
         if paths.cluster.exists():
             shutil.rmtree(paths.cluster)
-        current.note = f"tools and images stay in {paths.root}"
+        current.note = f"tools and images are kept in {paths.root}"
 
 
 def remove_node(paths: Paths, net: NodeNet) -> None:
-    """Take one node away for good; its pods are moved or deleted by their controllers."""
+    """Remove one node. Controllers move or delete its pods."""
     with step(f"removing {net.name}"):
         processes = Processes(paths.processes)
         node.stop_pods(paths, net.name, processes)
@@ -103,17 +102,17 @@ def remove_node(paths: Paths, net: NodeNet) -> None:
         cgroups.remove(f"{render.CGROUP_ROOT}/{net.name}")
         shutil.rmtree(paths.node(net.name))
         with suppress(ApiError):
-            Api(paths.pki).request("DELETE", path_of("Node", net.name))
+            Api(paths.pki).request("DELETE", get_url_path("Node", net.name))
 
 
 def node_names(paths: Paths) -> list[str]:
-    """The nodes that were made, in order."""
+    """Return the names of the existing nodes in numerical order."""
     folder = paths.cluster / "nodes"
     return sorted((entry.name for entry in folder.iterdir()), key=node_number) if folder.is_dir() else []
 
 
 def was_started(paths: Paths) -> bool:
-    """Whether there is a cluster of ours: running, or broken and waiting for `up` or `down`."""
+    """Return whether a local cluster exists, whether it is running or broken."""
     return (paths.cluster / "boot-id").exists()
 
 
@@ -126,7 +125,7 @@ def read_version(paths: Paths) -> str | None:
 
 
 def status(paths: Paths) -> list[str]:
-    """What runs, in lines for a person."""
+    """Return status lines about the processes and nodes."""
     processes = Processes(paths.processes)
     if not processes.names():
         return ["no cluster is running"]
@@ -136,44 +135,46 @@ def status(paths: Paths) -> list[str]:
         lines.append(f"process      {name:24} {f'pid {pid}' if pid else 'DEAD: run `up` to repair'}")
     api = Api(paths.pki)
     if not api.is_ready():
-        return [*lines, "API server   does not answer"]
-    for item in api.get(path_of("Node"))["items"]:
+        return [*lines, "API server   unreachable"]
+    for item in api.get(get_url_path("Node"))["items"]:
         name = item["metadata"]["name"]
-        cut = (
+        suffix = (
             " (partitioned)" if name in node_names(paths) and network.is_partitioned(NodeNet(node_number(name))) else ""
         )
-        lines.append(f"node         {name:24} {'Ready' if _is_ready(item) else 'NotReady'}{cut}")
+        lines.append(f"node         {name:24} {'Ready' if _is_ready(item) else 'NotReady'}{suffix}")
     return lines
 
 
 def claim_machine(paths: Paths) -> None:
-    """Addresses and names of networks are the machine's, so it holds one cluster at a time.
+    """Make sure that no other cluster uses this machine's addresses and namespace names.
 
-    What a cluster of another cache left behind must go: its pods' routes would swallow what is sent to ours that are given
-    the same addresses. Raises `Trouble` while that cluster lives.
+    The network of a dead cluster is removed, because its routes would capture traffic for pods with the same addresses.
+
+    Raises:
+        ClusterError: A cluster from another cache directory is still running.
     """
     owner = network.owner()
-    if not network.present() or (owner == str(paths.root) and (paths.cluster / "etcd").exists()):
+    if not network.list_namespaces() or (owner == str(paths.root) and (paths.cluster / "etcd").exists()):
         return
-    if network.users():
-        raise Trouble(
-            f"another cluster of disttrain runs on this machine, made from {owner or 'an unknown cache'}:"
-            f" take it down first: DISTTRAIN_CACHE={owner or '…'} make cluster-down"
+    if network.list_pids():
+        raise ClusterError(
+            f"another disttrain cluster is running on this machine, from {owner or 'an unknown cache'}. "
+            f"Stop it first: DISTTRAIN_CACHE={owner or '…'} make cluster-down"
         )
-    print_line(f"  the network of an earlier cluster ({owner or 'unknown'}) is left over: removing it")
+    print_line(f"  removing the network of an earlier cluster ({owner or 'unknown'})")
     cgroups.kill(render.CGROUP_ROOT)
     network.remove_all()
 
 
-def _forget_earlier_boot(paths: Paths) -> None:
-    """Processes, mounts and namespaces of an earlier boot are gone; what they left in files is of no use."""
-    kept = paths.cluster / "boot-id"
+def _reset_after_reboot(paths: Paths) -> None:
+    """Delete state from before the last reboot, whose processes, mounts and namespaces no longer exist."""
+    boot_file = paths.cluster / "boot-id"
     boot = BOOT_ID.read_text()
-    if paths.cluster.exists() and (not kept.exists() or kept.read_text() != boot):
-        print_line("  the state of an earlier boot or of an interrupted start is left over: starting afresh")
+    if paths.cluster.exists() and (not boot_file.exists() or boot_file.read_text() != boot):
+        print_line("  removing the state of an earlier boot or an interrupted start")
         down(paths)
     paths.cluster.mkdir(parents=True, exist_ok=True)
-    kept.write_text(boot)
+    boot_file.write_text(boot)
 
 
 def _prepare(paths: Paths, nets: Sequence[NodeNet]) -> None:
@@ -193,7 +194,7 @@ def _prepare(paths: Paths, nets: Sequence[NodeNet]) -> None:
 
 
 def _start_controllers(paths: Paths, api: Api, startup: Startup) -> None:
-    """Only now: the controller-manager gives up when the API server has not yet written its own roles."""
+    """Start the remaining components. The controller manager exits if the API server is not ready yet."""
     for component in (components.controller_manager(paths), components.scheduler(paths), components.coredns(paths)):
         startup.start(component)
     for obj in (*render.storage_classes(), *render.dns_objects()):
@@ -201,8 +202,8 @@ def _start_controllers(paths: Paths, api: Api, startup: Startup) -> None:
     startup.start(components.provisioner(paths))
 
 
-def _answers(address: str, port: int) -> bool:
-    """After a crash the node still counts as Ready for a while; logs and exec need the kubelet itself."""
+def _is_listening(address: str, port: int) -> bool:
+    """Return whether the port accepts connections. A node stays Ready for a while after its kubelet crashes."""
     with suppress(OSError), socket.create_connection((address, port), timeout=1):
         return True
     return False
@@ -210,13 +211,13 @@ def _answers(address: str, port: int) -> bool:
 
 def _node_is_ready(api: Api, name: str) -> bool:
     try:
-        return _is_ready(api.get(path_of("Node", name)))
+        return _is_ready(api.get(get_url_path("Node", name)))
     except ApiError:
         return False
 
 
-def _is_ready(item: api_module.Object) -> bool:
-    """Ready, and the taint of the not-ready node is gone, so that a pod can be scheduled at once."""
+def _is_ready(item: Object) -> bool:
+    """Return whether the node is Ready and has lost its not-ready taint, so that pods can be scheduled."""
     conditions = item.get("status", {}).get("conditions", [])
     ready = any(c["type"] == "Ready" and c["status"] == "True" for c in conditions)
     return ready and not any(

@@ -1,45 +1,45 @@
-"""The mounts below our state folder, and the nodes' mount namespaces."""
+"""Manages the mounts below the cluster's state directory and the mount namespace of each node."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from dev.cluster.command import Trouble, run
+from dev.cluster.command import ClusterError, run
 
-# What a kubelet or a container runtime keeps at a fixed place: each node gets its own, the host's stay untouched.
+# The kubelet and containerd use these fixed paths. Each node gets private copies, so the host's are not modified.
 PRIVATE = ("/var/lib/kubelet", "/var/lib/cni", "/var/log/pods", "/var/log/containers", "/run/containerd", "/run/netns")
 
 
 def mount_points(mountinfo: str, below: Path) -> list[Path]:
-    """The mount points at or below a folder, deepest first. Pure: reads the text of /proc/self/mountinfo."""
-    found = []
+    """Return the mount points at or below a directory, deepest first, from the text of /proc/self/mountinfo."""
+    points = []
     for text in mountinfo.splitlines():
-        # Spaces and the like are written in octal.
+        # Spaces and other special characters are escaped in octal.
         point = Path(text.split()[4].encode().decode("unicode_escape"))
         if point == below or below in point.parents:
-            found.append(point)
-    return sorted(found, key=lambda path: len(path.parts), reverse=True)
+            points.append(point)
+    return sorted(points, key=lambda path: len(path.parts), reverse=True)
 
 
-def current(below: Path) -> list[Path]:
-    """The same for this machine, now."""
+def list_mounts(below: Path) -> list[Path]:
+    """Return the current mount points at or below a directory, deepest first."""
     return mount_points(Path("/proc/self/mountinfo").read_text(), below)
 
 
 def ensure_bind(folder: Path, propagation: str) -> None:
-    """Make the folder a mount point of its own with the given propagation."""
+    """Bind-mount the directory on itself with the given propagation, unless it is already a mount point."""
     folder.mkdir(parents=True, exist_ok=True)
-    if folder not in current(folder):
+    if folder not in list_mounts(folder):
         run(["mount", "--bind", str(folder), str(folder)])
         run(["mount", f"--make-{propagation}", str(folder)])
 
 
 def ensure_namespace(file: Path, private_root: Path) -> None:
-    """Make a mount namespace that is kept alive by `file`, with private folders at the fixed places.
+    """Create a mount namespace, kept alive by `file`, with private directories at the `PRIVATE` paths.
 
-    Mounts made later on the host appear in it (slave), its own never appear on the host.
+    Later mounts on the host propagate into it, but its mounts do not propagate to the host.
     """
-    if file in current(file.parent):
+    if file in list_mounts(file.parent):
         return
     binds = []
     for number, target in enumerate(PRIVATE):
@@ -53,22 +53,22 @@ def ensure_namespace(file: Path, private_root: Path) -> None:
 
 
 def unmount_all(below: Path) -> None:
-    """Unmount everything at or below the folder; twice, because one place may be mounted over."""
+    """Unmount everything at or below a directory. It takes two passes, because mounts can be stacked."""
     for _ in range(2):
-        for point in current(below):
+        for point in list_mounts(below):
             run(["umount", str(point)], check=False)
-    if left := current(below):
-        for point in left:
-            # Somebody still looks at it; it goes when they do.
+    if remaining := list_mounts(below):
+        for point in remaining:
+            # A busy mount is released when its last user exits.
             run(["umount", "--lazy", str(point)], check=False)
-    if left := current(below):
-        raise Trouble(
-            f"cannot unmount {', '.join(map(str, left))}: end what uses it (`fuser -vm PATH`), then try again"
+    if remaining := list_mounts(below):
+        raise ClusterError(
+            f"cannot unmount {', '.join(map(str, remaining))}: stop what is using it (`fuser -vm PATH`) and retry"
         )
 
 
-def forget_private_folders() -> None:
-    """Remove the empty folders that served as mount points, where nobody else put anything in."""
+def remove_mount_points() -> None:
+    """Remove the host directories that served as mount points, if they are empty."""
     for target in PRIVATE:
         path = Path(target)
         if path.is_dir() and target != "/run/netns" and not any(path.iterdir()):

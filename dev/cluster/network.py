@@ -1,4 +1,4 @@
-"""Network namespaces and the cables between them."""
+"""Creates the cluster's network namespaces and veth links, and partitions nodes. See `addresses` for the layout."""
 
 from __future__ import annotations
 
@@ -9,125 +9,127 @@ from dev.cluster.addresses import NodeNet
 from dev.cluster.command import run, succeeds
 
 NAMESPACES = Path("/var/run/netns")
-ALIAS = Path("/sys/class/net") / addresses.HOST_CABLE / "ifalias"
+ALIAS = Path("/sys/class/net") / addresses.HOST_LINK / "ifalias"
 
 
 def inside(namespace: str) -> list[str]:
-    """The prefix that runs a program in the namespace.
+    """Return the command prefix that runs a program in a network namespace.
 
-    `ip netns exec` would also mount a fresh /sys, which hides the cgroups from the kubelet.
+    `ip netns exec` is not used because it also mounts a fresh /sys, which hides the cgroups from the kubelet.
     """
     return ["nsenter", f"--net={NAMESPACES / namespace}"]
 
 
 def hub_commands(owner: str) -> list[list[str]]:
-    """Make the hub: namespace, cable to the host, black hole for everything unknown. The cable says whose it is."""
+    """Return the commands that create the hub. The link to the host carries `owner` as its alias."""
     hub = addresses.CONTROL_PLANE_NAMESPACE
     return [
         ["ip", "netns", "add", hub],
-        ["ip", "link", "add", addresses.HOST_CABLE, "type", "veth", "peer", "name", "host", "netns", hub],
-        ["ip", "link", "set", addresses.HOST_CABLE, "alias", owner],
-        ["ip", "address", "add", f"{addresses.HOST}/30", "dev", addresses.HOST_CABLE],
-        ["ip", "link", "set", addresses.HOST_CABLE, "up"],
-        ["ip", "route", "replace", addresses.WHOLE, "via", addresses.CONTROL_PLANE],
-        *_in(hub, ["ip", "link", "set", "lo", "up"]),
-        *_in(hub, ["ip", "address", "add", f"{addresses.CONTROL_PLANE}/30", "dev", "host"]),
-        *_in(hub, ["ip", "link", "set", "host", "up"]),
-        *_in(hub, ["ip", "route", "add", "blackhole", "default"]),
-        *_in(hub, ["sysctl", "-qw", "net.ipv4.ip_forward=1"]),
+        ["ip", "link", "add", addresses.HOST_LINK, "type", "veth", "peer", "name", "host", "netns", hub],
+        ["ip", "link", "set", addresses.HOST_LINK, "alias", owner],
+        ["ip", "address", "add", f"{addresses.HOST}/30", "dev", addresses.HOST_LINK],
+        ["ip", "link", "set", addresses.HOST_LINK, "up"],
+        ["ip", "route", "replace", addresses.CLUSTER_CIDR, "via", addresses.CONTROL_PLANE],
+        *_in_namespace(hub, ["ip", "link", "set", "lo", "up"]),
+        *_in_namespace(hub, ["ip", "address", "add", f"{addresses.CONTROL_PLANE}/30", "dev", "host"]),
+        *_in_namespace(hub, ["ip", "link", "set", "host", "up"]),
+        *_in_namespace(hub, ["ip", "route", "add", "blackhole", "default"]),
+        *_in_namespace(hub, ["sysctl", "-qw", "net.ipv4.ip_forward=1"]),
     ]
 
 
 def node_commands(net: NodeNet) -> list[list[str]]:
-    """Make a node's namespace and its cable to the hub."""
+    """Return the commands that create a node's namespace and its link to the hub."""
     hub = addresses.CONTROL_PLANE_NAMESPACE
     return [
         ["ip", "netns", "add", net.namespace],
-        *_in(hub, ["ip", "link", "add", net.cable, "type", "veth", "peer", "name", "eth0", "netns", net.namespace]),
-        *_in(hub, ["ip", "address", "add", f"{net.hub_address}/30", "dev", net.cable]),
-        *_in(net.namespace, ["ip", "link", "set", "lo", "up"]),
-        *_in(net.namespace, ["ip", "address", "add", f"{net.address}/30", "dev", "eth0"]),
-        *_in(net.namespace, ["ip", "link", "set", "eth0", "up"]),
-        *_in(net.namespace, ["ip", "route", "add", "blackhole", "default"]),
-        *_in(net.namespace, ["ip", "route", "add", addresses.WHOLE, "via", net.hub_address]),
-        *_in(net.namespace, ["sysctl", "-qw", "net.ipv4.ip_forward=1"]),
+        *_in_namespace(
+            hub, ["ip", "link", "add", net.link, "type", "veth", "peer", "name", "eth0", "netns", net.namespace]
+        ),
+        *_in_namespace(hub, ["ip", "address", "add", f"{net.hub_address}/30", "dev", net.link]),
+        *_in_namespace(net.namespace, ["ip", "link", "set", "lo", "up"]),
+        *_in_namespace(net.namespace, ["ip", "address", "add", f"{net.address}/30", "dev", "eth0"]),
+        *_in_namespace(net.namespace, ["ip", "link", "set", "eth0", "up"]),
+        *_in_namespace(net.namespace, ["ip", "route", "add", "blackhole", "default"]),
+        *_in_namespace(net.namespace, ["ip", "route", "add", addresses.CLUSTER_CIDR, "via", net.hub_address]),
+        *_in_namespace(net.namespace, ["sysctl", "-qw", "net.ipv4.ip_forward=1"]),
         *heal_commands(net),
     ]
 
 
 def partition_commands(net: NodeNet) -> list[list[str]]:
-    """Pull the node's cable: nothing reaches it, it reaches nothing, and nobody gets an answer."""
-    return _in(addresses.CONTROL_PLANE_NAMESPACE, ["ip", "link", "set", net.cable, "down"])
+    """Return the commands that take a node's link down, so that its traffic is silently dropped."""
+    return _in_namespace(addresses.CONTROL_PLANE_NAMESPACE, ["ip", "link", "set", net.link, "down"])
 
 
 def heal_commands(net: NodeNet) -> list[list[str]]:
-    """Plug the cable in again; the kernel forgot the route with the link."""
+    """Return the commands that bring a node's link up and restore the route that the kernel dropped with it."""
     hub = addresses.CONTROL_PLANE_NAMESPACE
     return [
-        *_in(hub, ["ip", "link", "set", net.cable, "up"]),
-        *_in(hub, ["ip", "route", "replace", net.pods, "via", net.address]),
+        *_in_namespace(hub, ["ip", "link", "set", net.link, "up"]),
+        *_in_namespace(hub, ["ip", "route", "replace", net.pods, "via", net.address]),
     ]
 
 
 def ensure_hub(owner: str) -> None:
-    """Make the hub unless it is there."""
+    """Create the hub unless it exists."""
     if not (NAMESPACES / addresses.CONTROL_PLANE_NAMESPACE).exists():
         _run_all(hub_commands(owner))
 
 
 def owner() -> str | None:
-    """Whose network this machine has: what was given to `ensure_hub`. None without a network."""
+    """Return the owner that was passed to `ensure_hub`, or None if there is no hub."""
     return (ALIAS.read_text().strip() or None) if ALIAS.exists() else None
 
 
-def users() -> list[int]:
-    """The processes that live in our namespaces, not in those of pods."""
-    return [int(pid) for name in present() for pid in run(["ip", "netns", "pids", name]).split()]
+def list_pids() -> list[int]:
+    """Return the PIDs in the hub's and the nodes' namespaces, not including those of pods."""
+    return [int(pid) for name in list_namespaces() for pid in run(["ip", "netns", "pids", name]).split()]
 
 
 def ensure_node(net: NodeNet) -> None:
-    """Make the node's network unless it is there; a cable that somebody has pulled is plugged in."""
+    """Create the node's network, or heal it if it exists."""
     _run_all(heal_commands(net) if (NAMESPACES / net.namespace).exists() else node_commands(net))
 
 
 def partition(net: NodeNet) -> None:
-    """Cut the node off."""
+    """Disconnect the node."""
     _run_all(partition_commands(net))
 
 
 def heal(net: NodeNet) -> None:
-    """Connect it again."""
+    """Reconnect the node."""
     _run_all(heal_commands(net))
 
 
 def is_partitioned(net: NodeNet) -> bool:
-    """Whether the node's cable is pulled."""
-    shown = run([*inside(addresses.CONTROL_PLANE_NAMESPACE), "ip", "link", "show", net.cable], check=False)
-    return "state DOWN" in shown
+    """Return whether the node's link is down."""
+    output = run([*inside(addresses.CONTROL_PLANE_NAMESPACE), "ip", "link", "show", net.link], check=False)
+    return "state DOWN" in output
 
 
-def present() -> list[str]:
-    """Our namespaces that exist now."""
+def list_namespaces() -> list[str]:
+    """Return the names of the cluster's existing namespaces."""
     hub = addresses.CONTROL_PLANE_NAMESPACE
     names = (entry.name for entry in NAMESPACES.glob(f"{hub}*")) if NAMESPACES.is_dir() else iter(())
     return sorted(name for name in names if name == hub or name.startswith(f"{hub}-node-"))
 
 
 def remove_all() -> None:
-    """Remove our namespaces and the cable to the host; what is not there is not missed."""
-    if succeeds(["ip", "link", "show", addresses.HOST_CABLE]):
-        run(["ip", "link", "delete", addresses.HOST_CABLE])
-    for name in present():
+    """Remove the cluster's namespaces and the link to the host, if they exist."""
+    if succeeds(["ip", "link", "show", addresses.HOST_LINK]):
+        run(["ip", "link", "delete", addresses.HOST_LINK])
+    for name in list_namespaces():
         run(["ip", "netns", "delete", name])
 
 
 def remove_node(net: NodeNet) -> None:
-    """Remove the node's namespace; its cable goes with it."""
+    """Remove the node's namespace, which also removes its link."""
     if (NAMESPACES / net.namespace).exists():
         run(["ip", "netns", "delete", net.namespace])
 
 
-def _in(namespace: str, argv: list[str]) -> list[list[str]]:
+def _in_namespace(namespace: str, argv: list[str]) -> list[list[str]]:
     return [[*inside(namespace), *argv]]
 
 

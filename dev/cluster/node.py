@@ -1,4 +1,4 @@
-"""One node: its network, its mounts, its control group, its container runtime, its kubelet."""
+"""Prepares and stops one node of the local cluster: its network, mounts, control group and configuration."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from pathlib import Path
 from dev.cluster import cgroups, mounts, network, render
 from dev.cluster.addresses import NodeNet
 from dev.cluster.certificates import Authority, node_identity
-from dev.cluster.command import Trouble, run, succeeds
+from dev.cluster.command import ClusterError, run, succeeds
 from dev.cluster.paths import Paths
 from dev.cluster.processes import Processes
 
-KUBERNETES_IMAGES = "k8s.io"  # containerd's namespace of everything the kubelet sees
+KUBERNETES_IMAGES = "k8s.io"  # The containerd namespace that the kubelet uses.
 
 
 def ctr(paths: Paths, node: str) -> list[str]:
-    """The prefix that talks to the node's containerd."""
+    """Return the `ctr` command prefix for the node's containerd."""
     return ["ctr", "--address", str(paths.socket(node)), "--namespace", KUBERNETES_IMAGES]
 
 
 def prepare(paths: Paths, net: NodeNet, authority: Authority) -> None:
-    """Everything that must be there before a process starts."""
+    """Create everything that the node's processes need before they start."""
     authority.ensure(node_identity(net))
     folder = paths.node(net.name)
     for name in ("containerd", "cni/conf", "kubelet"):
         (folder / name).mkdir(parents=True, exist_ok=True)
     paths.store(net.name).mkdir(parents=True, exist_ok=True)
     resolv_conf = paths.cluster / "resolv.conf"
-    resolv_conf.write_text("# pods know the cluster's names and no others\n")
+    resolv_conf.write_text("# Pods resolve only cluster names.\n")
     (folder / "containerd" / "config.toml").write_text(
         render.containerd(
             root=paths.store(net.name),
@@ -56,17 +56,17 @@ def _cni_plugins() -> Path:
     for folder in render.CNI_PLUGINS:
         if (folder / "ptp").exists() and (folder / "host-local").exists():
             return folder
-    raise Trouble("the CNI plugins are missing: apt-get install containernetworking-plugins")
+    raise ClusterError("the CNI plugins are missing: apt-get install containernetworking-plugins")
 
 
-def runtime_answers(paths: Paths, net: NodeNet) -> bool:
-    """Whether containerd takes requests."""
+def is_runtime_ready(paths: Paths, net: NodeNet) -> bool:
+    """Return whether the node's containerd accepts requests."""
     return paths.socket(net.name).exists() and succeeds([*ctr(paths, net.name), "version"])
 
 
 def stop_pods(paths: Paths, node: str, processes: Processes) -> None:
-    """End all containers of the node at once, and let its containerd forget them."""
-    processes.stop([f"{node}-kubelet"], patience=1.0)
+    """Kill all containers of the node and delete them from containerd."""
+    processes.stop([f"{node}-kubelet"], timeout=1.0)
     cgroups.kill(f"{render.CGROUP_ROOT}/{node}")
     if not processes.is_alive(f"{node}-containerd"):
         return
@@ -78,5 +78,5 @@ def stop_pods(paths: Paths, node: str, processes: Processes) -> None:
 
 
 def stop(node: str, processes: Processes) -> None:
-    """End the node's daemons."""
+    """Stop the node's daemons."""
     processes.stop([name for name in processes.names() if name.startswith(f"{node}-")])

@@ -7,7 +7,7 @@ import platform
 import shutil
 from pathlib import Path
 
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
 from dev.cluster.versions import Bundle
@@ -54,7 +54,7 @@ def _download(bundle: Bundle, prefix: Path) -> None:
         try:
             conda.install_packages(bundle.lock, prefix)
         except InstallerError as error:
-            raise Trouble(
+            raise ClusterError(
                 f"could not install {bundle.description} from conda-forge: {error}\n"
                 "Check the network connection and run the command again. To use a mirror, set CONDA_CHANNEL_ALIAS."
             ) from None

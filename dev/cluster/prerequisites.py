@@ -1,4 +1,4 @@
-"""What the machine must have before our own cluster can start; one clear message for each thing it lacks."""
+"""Checks that the machine can run the local cluster, and installs missing Debian packages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dev.cluster import budget, render
-from dev.cluster.command import Trouble, run, stream
+from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.images import build
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
@@ -20,85 +20,85 @@ NO_APT = "DISTTRAIN_NO_APT"
 
 
 @dataclass(frozen=True, slots=True)
-class Needed:
-    """A program, and the Debian package that brings it."""
+class Prerequisite:
+    """A required program and the Debian package that provides it."""
 
-    program: str  # a name on PATH, or alternatives as absolute paths separated by |
+    program: str  # A name on PATH, or alternative absolute paths separated by "|".
     package: str
 
 
 NODE = (
-    Needed("containerd", "containerd"),
-    Needed("ctr", "containerd"),
-    Needed("runc", "runc"),
-    Needed("iptables", "iptables"),
-    Needed("ip", "iproute2"),
-    Needed("sysctl", "procps"),
-    Needed("nsenter", "util-linux"),
-    Needed("mount", "mount"),
-    Needed("mkfs.ext4", "e2fsprogs"),
-    Needed("|".join(str(folder / "ptp") for folder in render.CNI_PLUGINS), "containernetworking-plugins"),
-    Needed("/usr/bin/busybox|/bin/busybox", "busybox-static"),
-    Needed("conntrack", "conntrack"),
+    Prerequisite("containerd", "containerd"),
+    Prerequisite("ctr", "containerd"),
+    Prerequisite("runc", "runc"),
+    Prerequisite("iptables", "iptables"),
+    Prerequisite("ip", "iproute2"),
+    Prerequisite("sysctl", "procps"),
+    Prerequisite("nsenter", "util-linux"),
+    Prerequisite("mount", "mount"),
+    Prerequisite("mkfs.ext4", "e2fsprogs"),
+    Prerequisite("|".join(str(folder / "ptp") for folder in render.CNI_PLUGINS), "containernetworking-plugins"),
+    Prerequisite("/usr/bin/busybox|/bin/busybox", "busybox-static"),
+    Prerequisite("conntrack", "conntrack"),
 )
 IMAGES = (
-    Needed("buildah", "buildah"),
-    Needed("mmdebstrap", "mmdebstrap"),
-    Needed("/usr/share/keyrings/debian-archive-keyring.gpg", "debian-archive-keyring"),
-    Needed("/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
+    Prerequisite("buildah", "buildah"),
+    Prerequisite("mmdebstrap", "mmdebstrap"),
+    Prerequisite("/usr/share/keyrings/debian-archive-keyring.gpg", "debian-archive-keyring"),
+    Prerequisite("/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
 )
-# Daemons in Debian's sbin folders are found also when a plain user's PATH was inherited.
+# These are searched as well, because sudo may have kept an unprivileged user's PATH.
 SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
-# overlayfs cannot lie upon these.
-UNSUITABLE = frozenset({"overlayfs", "tmpfs", "ramfs", "nfs", "fuseblk", "v9fs"})
+# overlayfs does not work on top of these file systems.
+UNSUPPORTED_FILE_SYSTEMS = frozenset({"overlayfs", "tmpfs", "ramfs", "nfs", "fuseblk", "v9fs"})
 
 
 def check_machine(paths: Paths) -> None:
-    """Linux, root, and a file system that can carry containers."""
+    """Raise ClusterError unless this is Linux, the user is root and the cache's file system supports overlayfs."""
     if platform.system() != "Linux":
-        raise Trouble("our own cluster runs on Linux only; elsewhere install Docker and kind, or set KUBECONFIG")
+        raise ClusterError("the local cluster requires Linux: install Docker and kind, or set KUBECONFIG")
     if os.geteuid() != 0:
-        raise Trouble(
-            "our own cluster needs root, because it makes network namespaces and containers. Either run it with sudo, "
-            "or install Docker and kind, or set KUBECONFIG to a cluster you have."
+        raise ClusterError(
+            "the local cluster requires root to create network namespaces and containers. Run the command with sudo, "
+            "install Docker and kind, or set KUBECONFIG to an existing cluster."
         )
     os.environ["PATH"] = f"{os.environ.get('PATH', '')}:{SBIN}"
     paths.root.mkdir(parents=True, exist_ok=True)
     kind = run(["stat", "--file-system", "--format=%T", str(paths.root)]).strip()
-    if kind in UNSUITABLE:
-        raise Trouble(
-            f"{paths.root} lies on a file system that cannot carry container images ({kind}): "
-            "set DISTTRAIN_CACHE to a folder on ext4, xfs or btrfs"
+    if kind in UNSUPPORTED_FILE_SYSTEMS:
+        raise ClusterError(
+            f"{paths.root} is on a file system that cannot store container images ({kind}): "
+            "set DISTTRAIN_CACHE to a directory on ext4, xfs or btrfs"
         )
 
 
-def ensure_packages(needed: Iterable[Needed], env: Mapping[str, str]) -> None:
-    """Install what is missing with apt, after saying so; elsewhere say what to install."""
-    packages = lacking(needed)
+def ensure_packages(needed: Iterable[Prerequisite], env: Mapping[str, str]) -> None:
+    """Install missing packages with apt. Raises ClusterError with instructions if apt is missing or disabled."""
+    packages = list_missing_packages(needed)
     if not packages:
         return
     command = f"apt-get install --no-install-recommends {' '.join(packages)}"
     if not shutil.which("apt-get"):
-        raise Trouble(f"missing: {', '.join(packages)} (Debian's names). Install them with your package manager.")
+        raise ClusterError(f"missing: {', '.join(packages)} (Debian names). Install them with your package manager.")
     if env.get(NO_APT):
-        raise Trouble(f"missing: {', '.join(packages)}. Install them with: {command} ({NO_APT} is set)")
+        raise ClusterError(f"missing: {', '.join(packages)}. Install them with: {command} ({NO_APT} is set)")
     quiet = {"DEBIAN_FRONTEND": "noninteractive"}
     with step(f"installing {' '.join(packages)} (set {NO_APT}=1 to do it yourself)") as current:
         current.note = "apt-get update"
-        apt = ["apt-get", "-o", "DPkg::Lock::Timeout=600"]  # a machine that has just started updates itself
+        apt = ["apt-get", "-o", "DPkg::Lock::Timeout=600"]  # A freshly booted machine may be updating itself.
         run([*apt, "update", "-qq"], env=quiet)
         argv = [*apt, "install", "-y", "--no-install-recommends", *packages]
         stream(argv, lambda text: setattr(current, "note", text), env=quiet)
         current.note = ""
-    if still := lacking(needed):
-        raise Trouble(
-            f"{', '.join(still)}: installed, but what they should bring is not there; see the output of apt-get above"
+    if missing := list_missing_packages(needed):
+        raise ClusterError(
+            f"programs are still missing after installing {', '.join(missing)}: see the output of apt-get above"
         )
 
 
-def lacking(needed: Iterable[Needed]) -> list[str]:
-    """The packages whose programs are not there."""
-    return sorted({item.package for item in needed if not _is_there(item.program)})
+def list_missing_packages(needed: Iterable[Prerequisite]) -> list[str]:
+    """Return the packages whose programs are missing."""
+    return sorted({item.package for item in needed if not _is_installed(item.program)})
 
 
 def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mapping[str, str]) -> None:
@@ -107,11 +107,11 @@ def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mappin
     variant = build.arguments(env)["TORCH_VARIANT"]
     needed = budget.needed_megabytes(missing_tools, images_built=images_built, variant=variant)
     free = shutil.disk_usage(paths.root).free // 1_000_000
-    if text := budget.shortage(free, needed, str(paths.root)):
-        raise Trouble(text)
+    if text := budget.describe_shortage(free, needed, str(paths.root)):
+        raise ClusterError(text)
 
 
-def _is_there(program: str) -> bool:
+def _is_installed(program: str) -> bool:
     if "/" in program:
         return any(Path(name).exists() for name in program.split("|"))
     return shutil.which(program, path=f"{os.environ.get('PATH', '')}:{SBIN}") is not None

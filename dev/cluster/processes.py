@@ -1,4 +1,4 @@
-"""Background processes with a file each, so that a later command knows exactly which ones are ours."""
+"""Starts and stops the cluster's background processes, with a PID file each so that later commands find them."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from dev.cluster import cgroups, network
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.components import Component
 
-# A log that was never cut would grow with every `up`; what matters is at its end.
+# A larger log is deleted when its process starts, so that logs do not grow with every `up`.
 LOG_LIMIT = 20_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
-    """A process for certain: a pid alone may be somebody else's tomorrow, a pid with its start time is not."""
+class ProcessRecord:
+    """Identifies a process. A PID can be reused, but not together with the same start time."""
 
     pid: int
     ticks: int
 
 
 def start_ticks(pid: int) -> int | None:
-    """When the process started, in clock ticks since boot; None if there is none (or only its corpse)."""
+    """Return the process's start time in clock ticks since boot, or None if it does not exist or is a zombie."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    # The second field is the name in parentheses and may contain anything, also parentheses.
+    # The second field is the command name in parentheses, which may itself contain parentheses.
     fields = text.rpartition(")")[2].split()
     return None if fields[0] == "Z" else int(fields[19])
 
 
 class Processes:
-    """The processes that were started and not stopped, as files in a folder."""
+    """The started processes, recorded as files in a directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
     def ensure(self, component: Component) -> bool:
-        """Start it unless it runs; True if it was started now."""
+        """Start the component unless it is running, and return whether it was started."""
         if self.is_alive(component.name):
             return False
-        _trim(component.log)
+        _delete_large_log(component.log)
         self.folder.mkdir(parents=True, exist_ok=True)
         component.log.parent.mkdir(parents=True, exist_ok=True)
         prefix = network.inside(component.network)
@@ -64,32 +64,32 @@ class Processes:
         with contextlib.suppress(ProcessLookupError):
             cgroups.enter(cgroups.SYSTEM, process.pid)
         if ticks is None or process.poll() is not None:
-            raise Trouble(f"{component.name} ended at once: see {component.log}")
-        self._file(component.name).write_text(json.dumps(asdict(Started(process.pid, ticks))))
+            raise ClusterError(f"{component.name} exited immediately: see {component.log}")
+        self._file(component.name).write_text(json.dumps(asdict(ProcessRecord(process.pid, ticks))))
         return True
 
     def names(self) -> list[str]:
-        """Everything that was started and not stopped."""
+        """Return the names of all recorded processes, including dead ones."""
         return sorted(path.stem for path in self.folder.glob("*.json"))
 
     def pid(self, name: str) -> int | None:
-        """The pid, if it runs."""
+        """Return the PID if the process is running."""
         try:
-            started = Started(**json.loads(self._file(name).read_text()))
+            record = ProcessRecord(**json.loads(self._file(name).read_text()))
         except (OSError, ValueError, TypeError):
             return None
-        return started.pid if start_ticks(started.pid) == started.ticks else None
+        return record.pid if start_ticks(record.pid) == record.ticks else None
 
     def is_alive(self, name: str) -> bool:
-        """Whether the very process we started still runs."""
+        """Return whether the recorded process is running."""
         return self.pid(name) is not None
 
-    def stop(self, names: list[str], *, patience: float = 3.0) -> None:
-        """Ask all of them to end, insist after a while, and forget them."""
+    def stop(self, names: list[str], *, timeout: float = 3.0) -> None:
+        """Send SIGTERM, send SIGKILL after `timeout` seconds, and delete the records."""
         pids = {name: pid for name in names if (pid := self.pid(name)) is not None}
         for pid in pids.values():
             _signal(pid, signal.SIGTERM)
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while any(self.is_alive(name) for name in pids) and time.monotonic() < deadline:
             time.sleep(0.02)
         for name, pid in pids.items():
@@ -107,6 +107,6 @@ def _signal(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-def _trim(log: Path) -> None:
+def _delete_large_log(log: Path) -> None:
     if log.exists() and log.stat().st_size > LOG_LIMIT:
         log.unlink()

@@ -1,4 +1,4 @@
-"""Tell a person what is going on and for how long: a ticking line on a terminal, a line now and then in a log."""
+"""Shows the progress of long steps: a live status line on a terminal, and periodic lines in a log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
-# A terminal is redrawn often enough to look alive; a log gets a line at this distance, so that CI sees life.
+# A terminal is redrawn frequently. A log gets a line often enough that CI does not consider the job stuck.
 TICK_SECONDS = 0.5
 LOG_EVERY_SECONDS = 15.0
 WIDTH = 110
@@ -19,20 +19,20 @@ _active: list[Step] = []
 
 
 def format_elapsed(seconds: float) -> str:
-    """`8.2 s`, `3 min 07 s`."""
+    """Format a duration as `8.2 s` or `3 min 07 s`."""
     if seconds < 60:
         return f"{seconds:.1f} s"
     return f"{int(seconds // 60)} min {int(seconds % 60):02d} s"
 
 
 def line(name: str, note: str, seconds: float) -> str:
-    """One status line, cut to the width of a common terminal."""
+    """Return a status line, truncated to `WIDTH` characters."""
     text = f"  … {name}  {format_elapsed(seconds)}" + (f"  {note}" if note else "")
     return text if len(text) <= WIDTH else text[: WIDTH - 1] + "…"
 
 
 class Step:
-    """A running piece of work; `note` says where it stands."""
+    """A running step. Set `note` to show its current state."""
 
     def __init__(self, name: str, out: TextIO) -> None:
         self.name = name
@@ -45,18 +45,18 @@ class Step:
 
     @property
     def seconds(self) -> float:
-        """How long it has run."""
+        """The time since the step began."""
         return time.monotonic() - self.started
 
     def start(self) -> None:
-        """Begin to show it."""
+        """Start displaying the step."""
         _active.append(self)
         if self._terminal:
             self._draw()
         self._thread.start()
 
     def finish(self, mark: str, note: str = "") -> None:
-        """Show how it ended, on a line that stays."""
+        """Stop updating and print the step's final line."""
         self._done.set()
         self._thread.join()
         _active.remove(self)
@@ -79,7 +79,7 @@ class Step:
 
 @contextmanager
 def step(name: str, out: TextIO | None = None) -> Iterator[Step]:
-    """Show a piece of work while it runs, and its time when it ends."""
+    """Display a step while the block runs, then its result and duration."""
     current = Step(name, out or sys.stdout)
     current.start()
     try:
@@ -91,6 +91,6 @@ def step(name: str, out: TextIO | None = None) -> Iterator[Step]:
 
 
 def print_line(text: str) -> None:
-    """A line that stays."""
+    """Print a line and flush it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()

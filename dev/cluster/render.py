@@ -1,4 +1,4 @@
-"""The configuration files of the components. Pure: values in, text out."""
+"""Renders the configuration files and Kubernetes objects of the local cluster's components."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import yaml
 from dev.cluster import addresses
 from dev.cluster.addresses import NodeNet
 
-# Debian's containernetworking-plugins, then everybody else's.
+# Debian's location comes first, then those of other distributions.
 CNI_PLUGINS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"), Path("/usr/libexec/cni"))
 PAUSE_IMAGE = "docker.io/disttrain/pause:dev"
 CGROUP_ROOT = "disttrain"
 
 
 def kubeconfig(*, server: str, authority: Path, certificate: Path, key: Path) -> str:
-    """A kubeconfig that points at files."""
+    """Return a kubeconfig that refers to certificate files."""
     return yaml.safe_dump(
         {
             "apiVersion": "v1",
@@ -34,7 +34,7 @@ def kubeconfig(*, server: str, authority: Path, certificate: Path, key: Path) ->
 
 
 def embedded_kubeconfig(pki: Path) -> str:
-    """The administrator's kubeconfig with everything inside, so that it can be copied anywhere on this machine."""
+    """Return the administrator's kubeconfig with embedded certificates, so that it can be copied."""
 
     def inline(name: str) -> str:
         return base64.b64encode((pki / name).read_bytes()).decode()
@@ -49,12 +49,13 @@ def embedded_kubeconfig(pki: Path) -> str:
 
 
 def containerd(*, root: Path, state: Path, socket: Path, cni_config: Path, cni_plugins: Path) -> str:
-    """containerd's config.toml (version 2 is read by 1.6, 1.7 and 2.x)."""
+    """Return containerd's config.toml. Version 2 works with containerd 1.6, 1.7 and 2.x."""
     return f"""version = 2
 root = "{root}"
 state = "{state}"
 disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.zfs",
-  "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.aufs", "io.containerd.tracing.processor.v1.otlp"]
+  "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.aufs",
+  "io.containerd.tracing.processor.v1.otlp"]
 
 [grpc]
   address = "{socket}"
@@ -77,7 +78,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
 
 
 def cni(net: NodeNet, data: Path) -> str:
-    """Every pod on a cable of its own (ptp): all its traffic is routed, so that Services work without a bridge."""
+    """Return the CNI configuration. The ptp plugin routes all pod traffic, so Services work without a bridge."""
     plugin = {
         "type": "ptp",
         "ipMasq": False,
@@ -93,7 +94,7 @@ def cni(net: NodeNet, data: Path) -> str:
 
 
 def kubelet(net: NodeNet, *, socket: Path, pki: Path, resolv_conf: Path, cgroup_v1: bool) -> str:
-    """The kubelet's configuration."""
+    """Return the kubelet's configuration."""
     config: dict[str, Any] = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -114,7 +115,7 @@ def kubelet(net: NodeNet, *, socket: Path, pki: Path, resolv_conf: Path, cgroup_
         "clusterDomain": "cluster.local",
         "resolvConf": str(resolv_conf),
         "failSwapOn": False,
-        # Nothing here may be evicted or collected for want of disk: an image that goes cannot be pulled again.
+        # Disable eviction and image garbage collection, because a deleted image cannot be pulled again.
         "evictionHard": dict.fromkeys(
             ("memory.available", "nodefs.available", "nodefs.inodesFree", "imagefs.available"), "0%"
         ),
@@ -131,7 +132,7 @@ def kubelet(net: NodeNet, *, socket: Path, pki: Path, resolv_conf: Path, cgroup_
 
 
 def corefile(kubeconfig_path: Path) -> str:
-    """CoreDNS: the cluster's names and no others. No cache: a new pod's name works at once."""
+    """Return the CoreDNS configuration: cluster names only, and no cache, so that new pods resolve immediately."""
     return f""".:53 {{
     bind {addresses.CONTROL_PLANE}
     errors
@@ -151,11 +152,11 @@ PROVISIONER = "disttrain.dev/host-directory"
 
 
 def storage_classes() -> list[dict[str, Any]]:
-    """Where volumes come from: a directory, a file system of exactly the asked size, a read-only one."""
+    """Return the StorageClasses for shared, size-limited and read-only volumes."""
     purposes = {
-        SHARED_CLASS: "a directory of this machine, seen by every node; the size is not enforced",
-        SIZED_CLASS: "a file system of exactly the requested size: it really gets full",
-        READ_ONLY_CLASS: "a file system mounted read-only: every write fails",
+        SHARED_CLASS: "a host directory that every node can access; the size is not enforced",
+        SIZED_CLASS: "a file system of exactly the requested size, which can fill up",
+        READ_ONLY_CLASS: "a read-only file system on which every write fails",
     }
     return [
         {
@@ -177,7 +178,7 @@ def storage_classes() -> list[dict[str, Any]]:
 
 
 def dns_objects() -> list[dict[str, Any]]:
-    """The DNS Service. CoreDNS is a process beside the control plane, so its endpoint is written by hand."""
+    """Return the DNS Service and its EndpointSlice, which is static because CoreDNS does not run in a pod."""
     ports = [{"name": "dns", "port": 53, "protocol": "UDP"}, {"name": "dns-tcp", "port": 53, "protocol": "TCP"}]
     labels = {"kubernetes.io/service-name": "kube-dns"}
     return [

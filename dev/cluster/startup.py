@@ -1,4 +1,4 @@
-"""Starting processes and waiting until they answer, with an early word when one of them dies."""
+"""Starts the cluster's processes and waits for them to become ready, failing early if one exits."""
 
 from __future__ import annotations
 
@@ -6,43 +6,43 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.components import Component
 from dev.cluster.processes import Processes
 from dev.cluster.progress import Step
 
-# The slowest start seen took 20 s on two busy cores; ten times that means that something is broken.
-LIMIT_SECONDS = 200.0
-PAUSE_SECONDS = 0.1
+# Ten times the slowest start observed, which took 20 s on two busy cores.
+TIMEOUT_SECONDS = 200.0
+POLL_SECONDS = 0.1
 LAST_LINES = 8
 
 
 class Startup:
-    """One run of `up`: what it has started so far, and what a person sees of it."""
+    """Tracks the processes of one `up` command and shows its progress."""
 
-    def __init__(self, processes: Processes, shown: Step) -> None:
+    def __init__(self, processes: Processes, progress: Step) -> None:
         self._processes = processes
-        self._shown = shown
+        self._progress = progress
         self._logs: dict[str, Path] = {}
-        self.fresh = 0
+        self.num_started = 0
 
     def start(self, component: Component) -> None:
-        """Start it unless it runs."""
-        self.fresh += self._processes.ensure(component)
+        """Start the component unless it is running."""
+        self.num_started += self._processes.ensure(component)
         self._logs[component.name] = component.log
 
-    def wait(self, what: str, is_there: Callable[[], bool], *, limit: float = LIMIT_SECONDS) -> None:
-        """Return when it is there; raise when a process that was started has died, or after far too long."""
-        deadline = time.monotonic() + limit
-        self._shown.note = f"waiting for {what}"
-        while not is_there():
+    def wait(self, description: str, is_ready: Callable[[], bool], *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Wait until `is_ready()` is true. Raises ClusterError if a process exits or `timeout` seconds pass."""
+        deadline = time.monotonic() + timeout
+        self._progress.note = f"waiting for {description}"
+        while not is_ready():
             for name, log in self._logs.items():
                 if not self._processes.is_alive(name):
-                    raise Trouble(f"{name} ended while starting: see {log}\n{_tail(log)}")
+                    raise ClusterError(f"{name} exited during startup: see {log}\n{_tail(log)}")
             if time.monotonic() > deadline:
                 logs = ", ".join(str(log) for log in self._logs.values())
-                raise Trouble(f"{what} was not there after {limit:.0f} s; the logs are {logs}")
-            time.sleep(PAUSE_SECONDS)
+                raise ClusterError(f"timed out after {timeout:.0f} s waiting for {description}; see {logs}")
+            time.sleep(POLL_SECONDS)
 
 
 def _tail(log: Path) -> str:

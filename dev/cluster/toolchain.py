@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dev.cluster import golang, prebuilt
-from dev.cluster.command import Trouble, run, stream
+from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.gomod import go_mod, staging_modules
 from dev.cluster.paths import GO_SOURCES, Paths
 from dev.cluster.progress import Step, step
@@ -40,8 +40,8 @@ def ensure_cluster_tools(paths: Paths, version: str) -> None:
 
 def read_linked_version(paths: Paths) -> str:
     """Return the Kubernetes minor version that the servers in `bin` belong to."""
-    compiled = (paths.bin / "kube-apiserver").resolve() == paths.tool(KUBE.name, KUBE.version).resolve()
-    return SOURCE_VERSION if compiled else PREBUILT_VERSION
+    is_compiled = (paths.bin / "kube-apiserver").resolve() == paths.tool(KUBE.name, KUBE.version).resolve()
+    return SOURCE_VERSION if is_compiled else PREBUILT_VERSION
 
 
 def list_missing_cluster_tools(paths: Paths, version: str) -> tuple[Tool | Bundle, ...]:
@@ -52,24 +52,24 @@ def list_missing_cluster_tools(paths: Paths, version: str) -> tuple[Tool | Bundl
 
 
 def ensure(paths: Paths, tools: Sequence[Tool]) -> dict[str, Path]:
-    """Every tool's path; what is missing or damaged is built first. Also refreshes the links in `bin`."""
-    found = {}
+    """Compile the tools that are missing or damaged, update their links in `bin` and return their paths by name."""
+    binaries = {}
     for tool in tools:
         target = paths.tool(tool.name, tool.version)
         if not is_intact(target, recipe(tool)):
-            _build_visibly(paths, tool, target)
+            _build_tool(paths, tool, target)
         for name in (tool.name, *tool.links):
             _link(paths.bin / name, target)
-        found[tool.name] = target
-    # Ten gigabytes that served their purpose. An interrupted build never comes here, so the next one goes on with them.
+        binaries[tool.name] = target
+    # The Go caches take about 10 GB. An interrupted build does not get here, so the next one reuses them.
     if paths.go_work.exists():
-        with step("removing what the compiler left"):
+        with step("removing the Go build cache"):
             shutil.rmtree(paths.go_work)
-    return found
+    return binaries
 
 
 def find_or_ensure(paths: Paths, tools: Sequence[Tool]) -> None:
-    """Provide client tools for a cluster that is not ours.
+    """Provide client tools for a kind or external cluster.
 
     The order of preference is a tool that was compiled before, one on PATH, a prebuilt one, and compiling it.
     """
@@ -86,51 +86,51 @@ def find_or_ensure(paths: Paths, tools: Sequence[Tool]) -> None:
 
 
 def missing(paths: Paths, tools: Sequence[Tool]) -> tuple[Tool, ...]:
-    """The tools that still have to be built (a glance: existence only)."""
+    """Return the tools that have not been compiled. This checks only for existence, not integrity."""
     return tuple(tool for tool in tools if not checksum_file(paths.tool(tool.name, tool.version)).exists())
 
 
 def checksum_file(binary: Path) -> Path:
-    """Where the sha256 of a binary is kept."""
+    """Return the path of the file that records a binary's checksum."""
     return binary.with_name(binary.name + ".sha256")
 
 
 def recipe(tool: Tool) -> str:
-    """A digest of how the tool is built: another recipe of the same version is another program."""
+    """Return a digest of the tool's build settings and main package. A change forces a rebuild."""
     source = GO_SOURCES / f"{tool.name}.go"
     main = source.read_bytes() if source.exists() else b""
     return hashlib.sha256(f"{tool.module}\0{tool.command}\0{tool.ldflags}\0".encode() + main).hexdigest()
 
 
 def is_intact(binary: Path, wanted_recipe: str) -> bool:
-    """Whether the binary is there, was built by this recipe, and is still what was built.
+    """Return whether the binary exists, was built with this recipe and is unmodified.
 
-    Hashing 150 MB takes 0.1 s; the size and time of the verified file are remembered, so that it happens once.
+    Hashing 150 MB takes 0.1 s, so the size and timestamps of a verified file are recorded to skip it next time.
     """
     recorded = checksum_file(binary)
     if not (binary.is_file() and recorded.is_file()):
         return False
-    kept = json.loads(recorded.read_text())
+    record = json.loads(recorded.read_text())
     stamp = _stamp(binary)
-    if kept.get("recipe") != wanted_recipe:
+    if record.get("recipe") != wanted_recipe:
         return False
-    if kept.get("stamp") == stamp:
+    if record.get("stamp") == stamp:
         return True
-    if kept.get("sha256") != sha256(binary):
+    if record.get("sha256") != sha256(binary):
         return False
-    recorded.write_text(json.dumps({**kept, "stamp": stamp}))
+    recorded.write_text(json.dumps({**record, "stamp": stamp}))
     return True
 
 
 def sha256(path: Path) -> str:
-    """The digest of a file."""
-    with path.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()
+    """Return the SHA-256 hex digest of a file."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _stamp(path: Path) -> list[int]:
     stat = path.stat()
-    # ctime cannot be set back by a program that writes into the file.
+    # Unlike mtime, ctime cannot be reset by a program that modifies the file.
     return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns]
 
 
@@ -138,15 +138,15 @@ def _link(link: Path, target: Path) -> None:
     if link.is_symlink() and link.readlink() == target:
         return
     link.parent.mkdir(parents=True, exist_ok=True)
-    fresh = link.with_name(f".{link.name}.{os.getpid()}")
-    fresh.symlink_to(target)
-    fresh.replace(link)
+    temporary = link.with_name(f".{link.name}.{os.getpid()}")
+    temporary.symlink_to(target)
+    temporary.replace(link)
 
 
-def _build_visibly(paths: Paths, tool: Tool, target: Path) -> None:
+def _build_tool(paths: Paths, tool: Tool, target: Path) -> None:
     go = golang.find_or_install(paths)
     target.parent.mkdir(parents=True, exist_ok=True)
-    for leftover in target.parent.glob(".build-*"):  # of a build that was killed; the caller holds the lock
+    for leftover in target.parent.glob(".build-*"):  # Left by a killed build. The caller holds the lock.
         shutil.rmtree(leftover)
     with (
         step(f"building {tool.name} {tool.version}") as current,
@@ -154,7 +154,7 @@ def _build_visibly(paths: Paths, tool: Tool, target: Path) -> None:
     ):
         work = Path(scratch)
         built = _build(go, tool, work, paths.go_work, current)
-        # The checksum comes last: a binary without its own is never used.
+        # The checksum is written last, and a binary without one is never used.
         os.utime(built)
         digest = sha256(built)
         built.replace(target)
@@ -163,56 +163,56 @@ def _build_visibly(paths: Paths, tool: Tool, target: Path) -> None:
         current.note = f"{target.stat().st_size // 1_000_000} MB"
 
 
-def _build(go: Path, tool: Tool, work: Path, kept: Path, current: Step) -> Path:
-    """Compile into `work`. Go keeps what it compiled in `kept`, so an interrupted build goes on where it stopped."""
+def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> Path:
+    """Compile the tool in `work`. Go's caches are in `cache_dir`, so an interrupted build can continue."""
     env = {"CGO_ENABLED": "0", "GOFLAGS": "-mod=mod -buildvcs=false -modcacherw", "GOBIN": str(work),
-           "GOPATH": str(kept), "GOCACHE": str(kept / "compiled")}  # fmt: skip
+           "GOPATH": str(cache_dir), "GOCACHE": str(cache_dir / "compiled")}  # fmt: skip
     build = ["-v", "-trimpath", "-ldflags", tool.ldflags]
-    counted = Counted(current)
+    progress = BuildProgress(current)
     if tool.command:
         env["GOFLAGS"] = "-buildvcs=false -modcacherw"
         argv = [str(go), "install", *build, f"{tool.command}@v{tool.version}"]
     else:
         current.note = "resolving modules"
-        (work / "go.mod").write_text(go_mod(tool, _staging(go, tool, env)))
+        (work / "go.mod").write_text(go_mod(tool, _find_staging_modules(go, tool, env)))
         shutil.copy(GO_SOURCES / f"{tool.name}.go", work / "main.go")
-        stream([str(go), "list", "-deps", "."], counted.listed, env=env, cwd=work)
+        stream([str(go), "list", "-deps", "."], progress.on_list_line, env=env, cwd=work)
         argv = [str(go), "build", *build, "-o", tool.name, "."]
-    stream(argv, counted.compiled, env=env, cwd=work)
+    stream(argv, progress.on_build_line, env=env, cwd=work)
     built = work / tool.name
     if not built.is_file():
-        raise Trouble(f"`go install {tool.command}` made no program called {tool.name}: see versions.py")
+        raise ClusterError(f"`go install {tool.command}` produced no program named {tool.name}: see versions.py")
     return built
 
 
-class Counted:
-    """What go says line by line, as a note: how many packages it compiled, and of how many."""
+class BuildProgress:
+    """Turns Go's output into a progress note with the number of compiled packages."""
 
-    def __init__(self, shown: Step) -> None:
-        self._shown = shown
-        self._all = 0
+    def __init__(self, progress_step: Step) -> None:
+        self._step = progress_step
+        self._total = 0
         self._done = 0
 
-    def listed(self, text: str) -> None:
-        """A line of `go list -deps`: a download, or a package that the program needs."""
+    def on_list_line(self, text: str) -> None:
+        """Handle a line of `go list -deps`, which is a download or a required package."""
         if not self._is_download(text):
-            self._all += 1
+            self._total += 1
 
-    def compiled(self, text: str) -> None:
-        """A line of `go build -v`: a download, or a package that is being compiled (kept ones are not mentioned)."""
+    def on_build_line(self, text: str) -> None:
+        """Handle a line of `go build -v`, which is a download or a package that is not cached."""
         if not self._is_download(text):
             self._done += 1
-            most = f" of at most {self._all}" if self._all else ""
-            self._shown.note = f"{self._done}{most} packages compiled, now {text}"
+            total = f" of at most {self._total}" if self._total else ""
+            self._step.note = f"{self._done}{total} packages compiled, now {text}"
 
     def _is_download(self, text: str) -> bool:
         if text.startswith("go: "):
-            self._shown.note = text.removeprefix("go: ")
+            self._step.note = text.removeprefix("go: ")
         return text.startswith("go: ")
 
 
-def _staging(go: Path, tool: Tool, env: dict[str, str]) -> tuple[str, ...]:
+def _find_staging_modules(go: Path, tool: Tool, env: dict[str, str]) -> tuple[str, ...]:
     if tool is not KUBE:
         return ()
-    answer = json.loads(run([str(go), "mod", "download", "-json", f"{tool.module}@v{tool.version}"], env=env))
-    return staging_modules(Path(answer["GoMod"]).read_text())
+    module_info = json.loads(run([str(go), "mod", "download", "-json", f"{tool.module}@v{tool.version}"], env=env))
+    return staging_modules(Path(module_info["GoMod"]).read_text())

@@ -16,14 +16,14 @@ PREBUILT_VERSION = "1.34"
 SOURCE_VERSION = "1.37"
 
 KUBERNETES = "1.37.2"
-# The staging modules (k8s.io/api, k8s.io/kubectl, …) carry the same release under v0.
+# The staging modules (k8s.io/api, k8s.io/kubectl, …) publish the same release as v0.
 KUBERNETES_STAGING = "0.37.2"
-# Kubernetes 1.37 says `go 1.26.0` in its go.mod.
+# The go.mod of Kubernetes 1.37 requires Go 1.26.
 MINIMUM_GO = (1, 26)
 
 _KUBERNETES_FLAGS = (
     "-s -w"
-    # Without these the server calls itself v0.0.0-master, which kubectl cannot parse.
+    # Without these, the server reports version v0.0.0-master, which kubectl cannot parse.
     f" -X k8s.io/component-base/version.gitVersion=v{KUBERNETES}"
     f" -X k8s.io/component-base/version.gitMajor={KUBERNETES.split('.')[0]}"
     f" -X k8s.io/component-base/version.gitMinor={KUBERNETES.split('.')[1]}"
@@ -32,15 +32,15 @@ _KUBERNETES_FLAGS = (
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """A program built from a Go module: either a published command, or a small main of ours (`go/<name>.go`)."""
+    """A program compiled from a Go module, using either a published command or `go/<name>.go` as its main package."""
 
     name: str
     version: str
     module: str
-    command: str = ""  # the package to install; empty: go/<name>.go is the main package
-    links: tuple[str, ...] = ()  # further names under which the binary is called
+    command: str = ""  # The package to install. If empty, go/<name>.go is built.
+    links: tuple[str, ...] = ()  # Additional names for the binary.
     ldflags: str = "-s -w"
-    megabytes: int = 100  # of disk for the binary, its modules and its build cache, as measured
+    megabytes: int = 100  # Measured disk usage of the binary, its modules and its build cache.
 
 
 KUBE = Tool(

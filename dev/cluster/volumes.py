@@ -1,4 +1,4 @@
-"""What the provisioner should do next. Pure: claims and volumes in, actions out."""
+"""Plans the actions of the volume `provisioner` from the current claims and volumes. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from dev.cluster.render import PROVISIONER, READ_ONLY_CLASS, SHARED_CLASS, SIZED
 
 Object = dict[str, Any]
 CLASSES = frozenset({SHARED_CLASS, SIZED_CLASS, READ_ONLY_CLASS})
-# ext4 needs some room for itself.
-SMALLEST_SIZED = 1024 * 1024
+# ext4 needs space for its own metadata.
+MIN_SIZED_BYTES = 1024 * 1024
 
 _SUFFIXES = {
     "": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12,
@@ -22,8 +22,8 @@ _QUANTITY = re.compile(r"^(\d+(?:\.\d+)?)(" + "|".join(_SUFFIXES) + r")$")
 
 
 @dataclass(frozen=True, slots=True)
-class Create:
-    """Make the directory (or file system) for a claim, and the PersistentVolume bound to it."""
+class CreateVolume:
+    """Create the storage for a claim and a PersistentVolume that is bound to it."""
 
     volume: str
     folder: str
@@ -34,42 +34,44 @@ class Create:
 
 
 @dataclass(frozen=True, slots=True)
-class Remove:
-    """The claim is gone: delete the data and the PersistentVolume."""
+class RemoveVolume:
+    """Delete a released PersistentVolume and its data."""
 
     volume: str
     folder: str
 
 
-Action = Create | Remove
+VolumeAction = CreateVolume | RemoveVolume
 
 
-def bytes_of(quantity: str) -> int:
-    """`64Mi` → 67108864."""
+def parse_quantity(quantity: str) -> int:
+    """Convert a Kubernetes quantity such as `64Mi` to bytes."""
     match = _QUANTITY.match(quantity)
     if match is None:
-        raise ValueError(f"not a size: {quantity!r} (write 64Mi or 2G)")
+        raise ValueError(f"invalid size {quantity!r}: use a quantity such as 64Mi or 2G")
     return int(float(match[1]) * _SUFFIXES[match[2]])
 
 
-def plan(claims: Iterable[Object], volumes: Iterable[Object], root: str) -> list[Action]:
-    """Claims of our classes that have no volume get one; our volumes whose claim is gone go too."""
-    ours = {v["metadata"]["name"]: v for v in volumes if _is_ours(v)}
-    actions: list[Action] = [
-        Remove(name, v["spec"]["hostPath"]["path"])
-        for name, v in ours.items()
+def plan(claims: Iterable[Object], volumes: Iterable[Object], root: str) -> list[VolumeAction]:
+    """Return actions that provision pending claims of our StorageClasses and delete our released volumes."""
+    managed = {v["metadata"]["name"]: v for v in volumes if _is_managed(v)}
+    actions: list[VolumeAction] = [
+        RemoveVolume(name, v["spec"]["hostPath"]["path"])
+        for name, v in managed.items()
         if v.get("status", {}).get("phase") == "Released" and v["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
     ]
-    actions += [_create(claim, root) for claim in claims if _waits(claim) and f"pvc-{_uid(claim)}" not in ours]
+    actions += [
+        _plan_creation(claim, root) for claim in claims if _is_pending(claim) and f"pvc-{_uid(claim)}" not in managed
+    ]
     return actions
 
 
-def _is_ours(volume: Object) -> bool:
+def _is_managed(volume: Object) -> bool:
     annotations = volume["metadata"].get("annotations") or {}
     return bool(annotations.get("pv.kubernetes.io/provisioned-by") == PROVISIONER)
 
 
-def _waits(claim: Object) -> bool:
+def _is_pending(claim: Object) -> bool:
     spec = claim["spec"]
     return (
         spec.get("storageClassName") in CLASSES
@@ -83,10 +85,10 @@ def _uid(claim: Object) -> str:
     return str(claim["metadata"]["uid"])
 
 
-def _create(claim: Object, root: str) -> Create:
+def _plan_creation(claim: Object, root: str) -> CreateVolume:
     meta, spec = claim["metadata"], claim["spec"]
     name = f"pvc-{meta['uid']}"
-    # The name tells a person whose data it is; the uid keeps two lives of one claim apart.
+    # The UID distinguishes a recreated claim from an earlier one of the same name.
     folder = f"{root}/{meta['namespace']}_{meta['name']}_{meta['uid'][:8]}"
     size = spec["resources"]["requests"]["storage"]
     reference = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": meta["namespace"]}
@@ -104,4 +106,4 @@ def _create(claim: Object, root: str) -> Create:
         },
     }
     claim_name = f"{meta['namespace']}/{meta['name']}"
-    return Create(name, folder, spec["storageClassName"], bytes_of(size), claim_name, volume)
+    return CreateVolume(name, folder, spec["storageClassName"], parse_quantity(size), claim_name, volume)

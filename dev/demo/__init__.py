@@ -1,1 +1,1 @@
-"""The demo: a real job on a real cluster, the death of a worker, a report."""
+"""The demo: trains a job on a real cluster, kills one of its workers and reports the recovery."""

@@ -1,4 +1,4 @@
-"""`python -m dev.demo` (`make demo`): from nothing to a trained model, through the death of a worker."""
+"""The entry point of `make demo`: sets up the cluster, submits the example job, watches it and prints a report."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import yaml
 
 from dev.access import REPOSITORY, environment, image, run
 from dev.cluster.progress import format_elapsed, print_line, step
-from dev.demo.report import report
-from dev.demo.story import Outcome, Story
+from dev.demo.report import print_report
+from dev.demo.watcher import DemoOutcome, JobWatcher
 from dev.install import install
 
 NAMESPACE = "disttrain-demo"
@@ -22,27 +22,27 @@ MANIFEST = "examples/digits/job.yaml"
 
 
 def main() -> int:
-    """0 only if the job succeeded and its accuracy is as expected."""
+    """Return 0 only if the job recovered from the kill, succeeded and reached the expected accuracy."""
     started = time.monotonic()
     try:
-        prepare()
+        set_up_cluster()
         env = environment()
-        begin(env)
-        outcome = follow(env)
+        submit_job(env)
+        outcome = watch_job(env)
     except KeyboardInterrupt:
         print_line(
-            "\nstopped; what is running goes on. `make demo` begins again, `make cluster-down` ends the cluster."
+            "\nInterrupted. The cluster keeps running: `make demo` starts over, and `make cluster-down` stops it."
         )
         return 130
-    ready = report(outcome, NAMESPACE)
-    print_line(f"\nall in all: {format_elapsed(time.monotonic() - started)}")
-    return 0 if ready else 1
+    passed = print_report(outcome, NAMESPACE)
+    print_line(f"\nTotal time: {format_elapsed(time.monotonic() - started)}")
+    return 0 if passed else 1
 
 
-def prepare() -> None:
-    """Cluster, images, operator: each step finds out by itself what is still to do."""
+def set_up_cluster() -> None:
+    """Start the cluster, build and load the images and install the operator. Finished steps are skipped."""
     print_line(
-        "disttrain demo: 1. a real Kubernetes, 2. two images, 3. the operator, 4. a training job, 5. a worker dies\n"
+        "disttrain demo: 1. start Kubernetes, 2. build images, 3. install the operator, 4. train, 5. kill a worker\n"
     )
     command = [sys.executable, "-m", "dev.cluster"]
     # The cluster starts while the images are built. Its output is shown afterwards so that the two do not mix.
@@ -63,26 +63,26 @@ def prepare() -> None:
     install()
 
 
-def begin(env: dict[str, str]) -> None:
-    """Apply the example as a user would. What an earlier demo left is removed: a job of the same name would go on from it."""
+def submit_job(env: dict[str, str]) -> None:
+    """Apply the example job. An earlier demo's job and volume are deleted first, or it would resume from them."""
     kubectl = ["kubectl", "--namespace", NAMESPACE]
     if subprocess.run(["kubectl", "get", "namespace", NAMESPACE], env=env, capture_output=True, check=False).returncode:
         run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
     run([*kubectl, "delete", "dtj", JOB, "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     run([*kubectl, "delete", "pvc", f"{JOB}-checkpoints", "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}")
-    run([*kubectl, "apply", "-f", "-"], env, text=manifest(image("trainer", env)))
+    run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(image("trainer", env)))
 
 
-def manifest(trainer: str) -> str:
-    """The example, with the name that this cluster has for the image."""
+def render_manifest(trainer: str) -> str:
+    """Return the example's manifest with the cluster's name for the trainer image."""
     job = yaml.safe_load((REPOSITORY / MANIFEST).read_text())
     job["spec"]["image"] = trainer
     return yaml.safe_dump(job, sort_keys=False)
 
 
-def follow(env: dict[str, str]) -> Outcome:
-    """Watch the job; kill a worker in the middle."""
+def watch_job(env: dict[str, str]) -> DemoOutcome:
+    """Watch the job until it ends, and kill one worker on the way."""
     from disttrain.sdk import Client
 
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
@@ -91,7 +91,7 @@ def follow(env: dict[str, str]) -> Outcome:
     def kill(pod: str) -> None:
         run(["kubectl", "--namespace", NAMESPACE, "delete", "pod", pod, "--grace-period=0", "--force"], env, quiet=True)
 
-    return Story(client, JOB, kill).run()
+    return JobWatcher(client, JOB, kill).run()
 
 
 if __name__ == "__main__":

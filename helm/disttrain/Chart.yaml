@@ -1,10 +1,10 @@
 apiVersion: v2
 name: disttrain
-description: The disttrain operator, which keeps PyTorch training jobs (DistTrainJob) alive on Kubernetes.
+description: The disttrain operator, which runs fault-tolerant PyTorch training jobs (DistTrainJob) on Kubernetes.
 type: application
 version: 0.1.0
 appVersion: "0.1.0"
-# CEL rules with fieldPath in the CRD, and pod-bound tokens whose review names the pod.
+# Required for CEL rules with fieldPath in the CRD, and for TokenReviews that name the token's pod.
 kubeVersion: ">=1.29.0-0"
 keywords: [pytorch, distributed-training, fault-tolerance, operator]
 annotations:

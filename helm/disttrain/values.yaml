@@ -1,4 +1,4 @@
-# Values of the disttrain chart. Every value is explained in README.md and checked by values.schema.json.
+# Default values of the disttrain chart. README.md describes each one, and values.schema.json validates them.
 
 # Names
 nameOverride: ""
@@ -8,16 +8,16 @@ commonLabels: {}
 # The operator's image
 image:
   repository: docker.io/disttrain/operator
-  tag: ""          # default: the chart's appVersion
-  digest: ""       # sha256:…; wins over the tag
+  tag: ""  # Defaults to the chart's appVersion.
+  digest: ""  # sha256:…; takes precedence over the tag.
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Two replicas: one holds the Lease and works, the other takes over in seconds. Both are Ready; the one without the Lease
-# answers 503 to worker agents, which then try again and reach the other.
+# One replica holds the Lease, and the other takes over within seconds if it fails. Both are Ready. The follower answers
+# worker agents with 503, and they retry until they reach the leader.
 replicaCount: 2
 
-# Namespaces whose jobs are looked after. Empty: all of them (one ClusterRole). Else: Roles in just these.
+# Namespaces in which jobs are managed, each with its own Role. Empty means all namespaces, with one ClusterRole.
 watchNamespaces: []
 
 log:
@@ -25,50 +25,50 @@ log:
   format: json
 
 leaderElection:
-  leaseName: ""    # default: the full name of the release
+  leaseName: ""  # Defaults to the release's full name.
 
 clusterDomain: cluster.local
 
-# Nodes that jobs do not avoid, whatever has failed on them of late; ["*"]: no node is avoided. Marks fade by themselves in hours.
+# Jobs avoid nodes with recent failures for a few hours. Nodes in this list are exempt, and ["*"] exempts all.
 trustedNodes: []
 
-# Whether jobs may plan faults for themselves (spec.drill). For clusters on which recovery is tested; elsewhere such a job is refused.
+# Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false
 
 # CustomResourceDefinitions
 crds:
   enabled: true
-  keep: true       # `helm uninstall` leaves them, and with them every job
+  keep: true  # Keep the CRDs, and therefore all jobs, on `helm uninstall`.
 
-# Certificate of the stream that worker agents dial
+# TLS certificate of the endpoint that worker agents connect to
 tls:
-  existingSecret: ""   # a Secret with tls.crt, tls.key and ca.crt, such as cert-manager makes; default: the chart makes one
+  existingSecret: ""  # A Secret with tls.crt, tls.key and ca.crt. By default, the chart generates one.
   validityDays: 3650
-  annotations: {}      # of the Secret that the chart makes
+  annotations: {}  # For the generated Secret.
 
 stream:
   port: 8443
-  annotations: {}      # of the Service
+  annotations: {}  # For the Service.
 
 metrics:
-  annotations: {}      # of the Service
+  annotations: {}  # For the Service.
   podMonitor:
-    enabled: false     # needs the Prometheus operator's CRDs
+    enabled: false  # Requires the Prometheus Operator's CRDs.
     interval: 30s
     labels: {}
   serviceMonitor:
-    enabled: false     # needs the Prometheus operator's CRDs
+    enabled: false  # Requires the Prometheus Operator's CRDs.
     interval: 30s
     labels: {}
   prometheusRule:
-    enabled: false     # needs the Prometheus operator's CRDs
+    enabled: false  # Requires the Prometheus Operator's CRDs.
     labels: {}
 
 rbac:
   create: true
   personas:
-    create: true       # ClusterRoles disttrain-viewer, -editor, -debugger for people
-    aggregate: true    # add viewer and editor to Kubernetes' own view, edit and admin
+    create: true  # The ClusterRoles disttrain-viewer, -editor and -debugger for users.
+    aggregate: true  # Aggregate viewer and editor into the built-in view, edit and admin roles.
 
 serviceAccount:
   create: true
@@ -76,10 +76,10 @@ serviceAccount:
   annotations: {}
 
 networkPolicy:
-  enabled: true        # workers reach the stream, everybody the metrics, nobody anything else
+  enabled: true  # Allow ingress only from workers to the stream and from anywhere to the metrics.
 
 podDisruptionBudget:
-  enabled: true        # made only when there is more than one replica
+  enabled: true  # Created only if there is more than one replica.
   maxUnavailable: 1
 
 # The operator's pods. Their security context is fixed to the `restricted` Pod Security Standard.
@@ -89,7 +89,7 @@ resources:
     memory: 256Mi
   limits:
     memory: 512Mi
-runAsUser: 1000        # "null" on OpenShift, which picks one
+runAsUser: 1000  # Set to null on OpenShift, which assigns its own.
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}

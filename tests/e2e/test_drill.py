@@ -49,7 +49,7 @@ def test_a_rank_and_a_pod_are_hit_and_the_table_says_what_the_job_does(cluster: 
     assert train.status["recovery"]["count"] == 2 and train.uids()["drilled-1"] != before["drilled-1"]
 
     nowhere = drill(cluster, "drilled", "--fault", "kill-rank", "--rank", "9")
-    assert nowhere.returncode == 2 and "rank 9 of job drilled was found in no worker" in nowhere.stderr
+    assert nowhere.returncode == 2 and "rank 9 of job drilled was not found in any running worker" in nowhere.stderr
     cluster.kubectl("delete", "dtj", "drilled", "--wait=false")
 
 

@@ -1,4 +1,4 @@
-"""What a process was started as."""
+"""Reads the command lines of processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def command_line(pid: int) -> bytes:
-    """Empty for one that has ended, perhaps since it was found."""
+    """Return the NUL-separated command line, which is empty if the process has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:

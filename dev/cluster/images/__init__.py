@@ -1,1 +1,1 @@
-"""Build the project's images and bring them to the nodes."""
+"""Builds the project's container images and loads them into the local cluster's nodes."""

@@ -1,10 +1,10 @@
-"""Make the base image without a registry: bootstrap Debian under the name that the Dockerfile's FROM uses."""
+"""Builds the base image without a registry, by bootstrapping Debian under the name in the Dockerfile's FROM."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from dev.cluster.command import Trouble, run, stream
+from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.progress import step
 
 # The same settings as Debian's slim images: no documentation or translations, and no fsync for each unpacked file.
@@ -22,19 +22,19 @@ KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 NETWORK_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def suite_of(image: str) -> str:
-    """`docker.io/library/debian:bookworm-slim` → `bookworm`; anything else must come from a registry. Pure."""
+def parse_suite(image: str) -> str:
+    """Return the Debian suite of an image name, such as `bookworm` for `debian:bookworm-slim`."""
     repository, _, tag = image.rpartition(":")
     if repository.rpartition("/")[2] != "debian" or not tag:
-        raise Trouble(
-            f"the base image {image} cannot be made here: without Docker, BASE_IMAGE must be a debian:SUITE-slim, "
-            "which mmdebstrap can build"
+        raise ClusterError(
+            f"the base image {image} cannot be built here: without Docker, BASE_IMAGE must have the form "
+            "debian:SUITE-slim, so that mmdebstrap can build it"
         )
     return tag.removesuffix("-slim")
 
 
-def mirror_of(listing: str, suite: str) -> str | None:
-    """The machine's own Debian mirror for the suite, from `apt-get indextargets`. Pure."""
+def find_mirror(listing: str, suite: str) -> str | None:
+    """Return the machine's Debian mirror for a suite, from the output of `apt-get indextargets`."""
     for text in listing.splitlines():
         address, _, codename = text.rpartition(" ")
         if codename == suite:
@@ -44,12 +44,12 @@ def mirror_of(listing: str, suite: str) -> str | None:
 
 def make(buildah: list[str], image: str, scratch: Path) -> None:
     """Bootstrap the suite and commit it as an image."""
-    suite = suite_of(image)
+    suite = parse_suite(image)
     archive = scratch / "base-image.tar"
     listing = run(
         ["apt-get", "indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"], check=False
     )
-    mirror = mirror_of(listing, suite)
+    mirror = find_mirror(listing, suite)
     sources = [f"deb {mirror} {name} main" for name in (suite, f"{suite}-updates")] if mirror else []
     with step(f"base image: Debian {suite}") as current:
         argv = ["mmdebstrap", "--variant=minbase", f"--keyring={KEYRING}", *OPTIONS, suite, str(archive), *sources]

@@ -1,4 +1,4 @@
-"""Build the images from the project's Dockerfile: with Docker where there is one, else with buildah."""
+"""Builds the operator and trainer images from the Dockerfile, with Docker or buildah."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dev.cluster import prebuilt
-from dev.cluster.command import Trouble, run, stream
+from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.images import base, inputs, settings, storage
-from dev.cluster.images.settings import FIND_LINKS, Settings
+from dev.cluster.images.settings import FIND_LINKS, PackageSettings
 from dev.cluster.paths import REPOSITORY, Paths
 from dev.cluster.progress import print_line, step
 
@@ -26,22 +26,22 @@ ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDE
 
 
 def image_name(target: str) -> str:
-    """What the cluster calls the image."""
+    """Return the image's name in a local or kind cluster."""
     return f"docker.io/disttrain/{target}:dev"
 
 
 def variable(target: str) -> str:
-    """By it `dev.cluster env` says what the chosen cluster calls the image."""
+    """Return the environment variable in which `dev.cluster env` exports the image's name."""
     return f"DISTTRAIN_{target.upper()}_IMAGE"
 
 
-def pulled_name(registry: str, target: str) -> str:
-    """What a cluster calls the image that pulls it from there."""
+def get_registry_name(registry: str, target: str) -> str:
+    """Return the image's name in the registry of an external cluster."""
     return f"{registry.rstrip('/')}/disttrain-{target}:dev"
 
 
-def name_of(stage: str) -> str:
-    """The name of a target's image, or of an intermediate stage that is kept."""
+def get_stage_tag(stage: str) -> str:
+    """Return the tag of a target's image or of a cached intermediate stage."""
     return image_name(stage) if stage in TARGETS else f"localhost/disttrain/{stage}:dev"
 
 
@@ -54,9 +54,9 @@ def arguments(env: Mapping[str, str]) -> dict[str, str]:
     wheel_options = [name for name in ("TORCH_INDEX", "TORCH_VERSION") if env.get(name)]
     variant = env.get("TORCH_VARIANT") or ("cpu" if prebuilt.is_supported() and not wheel_options else "cuda")
     if variant not in ("cpu", "cuda"):
-        raise Trouble(f"TORCH_VARIANT is {variant!r}. Use cpu or cuda.")
+        raise ClusterError(f"TORCH_VARIANT is {variant!r}. Use cpu or cuda.")
     if variant == "cpu" and wheel_options:
-        raise Trouble(
+        raise ClusterError(
             f"{wheel_options[0]} is set, but TORCH_VARIANT=cpu installs the version in dev/locks/torch-cpu.json. "
             "Unset one of them."
         )
@@ -65,13 +65,13 @@ def arguments(env: Mapping[str, str]) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Buildah:
-    """buildah with a storage of its own below our folder, so that it meets nobody else's images."""
+    """Runs buildah with a private storage in the cache, separate from the user's other images."""
 
     paths: Paths
 
     @property
     def storage(self) -> Path:
-        """Where the images lie."""
+        """The root of the image storage."""
         return self.paths.images / "storage"
 
     @property
@@ -86,26 +86,26 @@ class Buildah:
 
 
 def build(paths: Paths, env: Mapping[str, str], *, docker: bool) -> list[str]:
-    """Build every target whose inputs changed; returns the names of those that were built."""
-    chosen = arguments(env)
+    """Build every target whose inputs have changed, and return their names."""
+    build_args = arguments(env)
     paths.images.mkdir(parents=True, exist_ok=True)
-    digests = {target: inputs.digest(REPOSITORY, target, chosen) for target in TARGETS}
+    digests = {target: inputs.digest(REPOSITORY, target, build_args) for target in TARGETS}
     stale = [target for target in TARGETS if not _is_current(paths, target, digests[target], docker)]
     for target in TARGETS:
         if target not in stale:
             print_line(f"  ✓ image {target} is up to date")
     if not stale:
         return []
-    machine = settings.of_this_machine(env, can_mount=not docker)
+    machine = settings.read_machine_settings(env, can_mount=not docker)
     if not docker:
-        _build_shared_stages(paths, chosen, machine)
+        _build_shared_stages(paths, build_args, machine)
 
     def build_target(target: str) -> None:
         if docker:
-            _with_docker(target, chosen, machine)
+            _build_with_docker(target, build_args, machine)
             _record(paths, target, digests[target])
         else:
-            _build_stages(paths, (*STAGES[target], target), chosen, machine)
+            _build_stages(paths, (*STAGES[target], target), build_args, machine)
 
     # Most build steps use one core, so the two images are built at the same time.
     with ThreadPoolExecutor() as pool:
@@ -122,9 +122,9 @@ def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
     except (OSError, ValueError, KeyError):
         return False
     if docker:
-        exists = bool(run(["docker", "images", "--quiet", name_of(stage)]).strip())
+        exists = bool(run(["docker", "images", "--quiet", get_stage_tag(stage)]).strip())
     else:
-        exists = storage.image_id(Buildah(paths).storage, name_of(stage)) is not None
+        exists = storage.image_id(Buildah(paths).storage, get_stage_tag(stage)) is not None
     return bool(recorded == wanted) and exists
 
 
@@ -132,28 +132,28 @@ def _record(paths: Paths, stage: str, digest: str) -> None:
     (paths.images / f"{stage}.json").write_text(json.dumps({"inputs": digest}))
 
 
-def _build_shared_stages(paths: Paths, chosen: Mapping[str, str], machine: Settings) -> None:
+def _build_shared_stages(paths: Paths, build_args: Mapping[str, str], machine: PackageSettings) -> None:
     buildah = Buildah(paths)
     buildah.scratch.mkdir(parents=True, exist_ok=True)
-    run([*buildah.argv, "rm", "--all"])  # containers of a build that was killed hold gigabytes that nothing else frees
-    if storage.image_id(buildah.storage, chosen["BASE_IMAGE"]) is None:
-        base.make(buildah.argv, chosen["BASE_IMAGE"], buildah.scratch)
-    _build_stages(paths, SHARED_STAGES, chosen, machine)
+    run([*buildah.argv, "rm", "--all"])  # Containers of a killed build take up gigabytes.
+    if storage.image_id(buildah.storage, build_args["BASE_IMAGE"]) is None:
+        base.make(buildah.argv, build_args["BASE_IMAGE"], buildah.scratch)
+    _build_stages(paths, SHARED_STAGES, build_args, machine)
 
 
-def _build_stages(paths: Paths, stages: Sequence[str], chosen: Mapping[str, str], machine: Settings) -> None:
+def _build_stages(paths: Paths, stages: Sequence[str], build_args: Mapping[str, str], machine: PackageSettings) -> None:
     for stage in stages:
-        wanted = inputs.digest(REPOSITORY, stage, chosen)
+        wanted = inputs.digest(REPOSITORY, stage, build_args)
         if not _is_current(paths, stage, wanted, docker=False):
-            _build_stage(paths, stage, chosen, machine)
+            _build_stage(paths, stage, build_args, machine)
             _record(paths, stage, wanted)
 
 
-def _build_stage(paths: Paths, stage: str, chosen: Mapping[str, str], machine: Settings) -> None:
+def _build_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
     scratch = Buildah(paths).scratch
     with _secrets(machine, scratch) as (secrets, mounts), step(f"image: {stage}") as current:
         argv = [*Buildah(paths).argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets, *mounts,
-                *_arguments(chosen), "--target", stage, "--tag", name_of(stage),
+                *_format_build_args(build_args), "--target", stage, "--tag", get_stage_tag(stage),
                 "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
         # buildah unpacks gigabytes into TMPDIR, and /tmp may be a small tmpfs.
         env = {"TMPDIR": str(scratch)}
@@ -161,25 +161,25 @@ def _build_stage(paths: Paths, stage: str, chosen: Mapping[str, str], machine: S
         current.note = ""
 
 
-def _with_docker(target: str, chosen: Mapping[str, str], machine: Settings) -> None:
+def _build_with_docker(target: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
     with (
         tempfile.TemporaryDirectory() as scratch,
         _secrets(machine, Path(scratch)) as (secrets, _),
         step(f"image: {target} (docker build)") as current,
     ):
-        argv = ["docker", "build", "--progress=plain", *secrets, *_arguments(chosen), "--target", target,
+        argv = ["docker", "build", "--progress=plain", *secrets, *_format_build_args(build_args), "--target", target,
                 "--tag", image_name(target), str(REPOSITORY)]  # fmt: skip
         stream(argv, lambda text: setattr(current, "note", text.strip()), env={"DOCKER_BUILDKIT": "1"})
         current.note = ""
 
 
-def _arguments(chosen: Mapping[str, str]) -> list[str]:
-    return [part for name, value in chosen.items() for part in ("--build-arg", f"{name}={value}")]
+def _format_build_args(build_args: Mapping[str, str]) -> list[str]:
+    return [part for name, value in build_args.items() for part in ("--build-arg", f"{name}={value}")]
 
 
 @contextmanager
-def _secrets(machine: Settings, scratch: Path) -> Iterator[tuple[list[str], list[str]]]:
-    """The machine's package settings as build options: secrets, and mounts that only buildah knows."""
+def _secrets(machine: PackageSettings, scratch: Path) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the build options for the machine's package settings: secrets, and mounts for buildah only."""
     with (
         tempfile.NamedTemporaryFile("w", dir=scratch) as packages,
         tempfile.NamedTemporaryFile("w", dir=scratch) as apt,
@@ -195,6 +195,6 @@ def _secrets(machine: Settings, scratch: Path) -> Iterator[tuple[list[str], list
         if configuration := settings.apt_configuration():
             apt.write(configuration)
             apt.flush()
-            Path(apt.name).chmod(0o644)  # apt drops root before it reads
+            Path(apt.name).chmod(0o644)  # apt drops its privileges before reading the file.
             mounts += ["--volume", f"{apt.name}:/etc/apt/apt.conf.d/99build:ro"]
         yield options, mounts

@@ -1,4 +1,4 @@
-"""Read the Dockerfile: which files of the checkout does a target depend on? Pure."""
+"""Parses the Dockerfile to find the files of the checkout that a build target depends on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from string import Template
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """One `FROM … AS name`, what it builds on, and what it copies from the checkout."""
+    """A build stage, the stages or images that it uses, and the paths that it copies from the checkout."""
 
     name: str
     builds_on: tuple[str, ...]
@@ -18,7 +18,7 @@ class Stage:
 
 
 def instructions(text: str) -> list[str]:
-    """The instructions, each on one line, without comments."""
+    """Return the instructions with continuation lines joined and comments removed."""
     joined: list[str] = []
     pending = ""
     for raw in text.splitlines():
@@ -32,21 +32,21 @@ def instructions(text: str) -> list[str]:
 
 
 def stages(text: str) -> dict[str, Stage]:
-    """The stages by name, in order."""
-    found: dict[str, Stage] = {}
+    """Return the stages by name, in file order."""
+    parsed: dict[str, Stage] = {}
     for instruction in instructions(text):
         word, *rest = shlex.split(instruction)
         if word == "FROM":
-            name = rest[2] if len(rest) == 3 and rest[1].upper() == "AS" else str(len(found))
-            found[name] = Stage(name, (rest[0],), ())
-        elif word in ("COPY", "ADD") and found:
-            name, stage = next(reversed(found.items()))
+            name = rest[2] if len(rest) == 3 and rest[1].upper() == "AS" else str(len(parsed))
+            parsed[name] = Stage(name, (rest[0],), ())
+        elif word in ("COPY", "ADD") and parsed:
+            name, stage = next(reversed(parsed.items()))
             origin = [option.removeprefix("--from=") for option in rest if option.startswith("--from=")]
             plain = tuple(part for part in rest if not part.startswith("--"))[:-1]
-            found[name] = Stage(
+            parsed[name] = Stage(
                 name, (*stage.builds_on, *origin), stage.sources if origin else (*stage.sources, *plain)
             )
-    return found
+    return parsed
 
 
 def inputs(text: str, target: str, arguments: Mapping[str, str]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""One digest for everything an image is made from: equal digest, nothing to build."""
+"""Computes a digest of an image's build inputs, so that an unchanged image is not built again."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ from pathlib import Path
 from dev.cluster.images.dockerfile import inputs
 
 DOCKERFILE = "Dockerfile"
-# What .dockerignore leaves out below the copied folders.
+# Names that .dockerignore excludes inside the copied directories.
 IGNORED = frozenset({"__pycache__"})
 
 
 def digest(repository: Path, target: str, arguments: Mapping[str, str]) -> str:
-    """The digest of the Dockerfile, of every file that reaches the target, and of the build arguments."""
+    """Return a digest of the Dockerfile, the build arguments and every file that the target copies."""
     dockerfile = (repository / DOCKERFILE).read_bytes()
-    whole = hashlib.sha256(dockerfile)
+    hasher = hashlib.sha256(dockerfile)
     for name, value in sorted(arguments.items()):
-        whole.update(f"{name}={value}\0".encode())
+        hasher.update(f"{name}={value}\0".encode())
     for path in files(repository, inputs(dockerfile.decode(), target, arguments)):
         executable = bool(path.stat().st_mode & stat.S_IXUSR)
-        whole.update(f"{path.relative_to(repository)}\0{executable}\0".encode())
-        whole.update(hashlib.sha256(path.read_bytes()).digest())
-    return whole.hexdigest()
+        hasher.update(f"{path.relative_to(repository)}\0{executable}\0".encode())
+        hasher.update(hashlib.sha256(path.read_bytes()).digest())
+    return hasher.hexdigest()
 
 
 def files(repository: Path, sources: Iterable[str]) -> Iterator[Path]:
-    """Every file at or below the sources, in a fixed order; a source that is missing is an error of the Dockerfile."""
+    """Yield the files at or below the sources in a stable order. Raises FileNotFoundError for a missing source."""
     for source in sources:
         start = repository / source
         if start.is_file():
             yield start
             continue
         if not start.is_dir():
-            raise FileNotFoundError(f"the Dockerfile copies {source}, which is not there")
+            raise FileNotFoundError(f"the Dockerfile copies {source}, which does not exist")
         yield from (
             path
             for path in sorted(start.rglob("*"))

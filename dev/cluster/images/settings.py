@@ -1,7 +1,7 @@
-"""The package settings of this machine (index, proxy, certificates), for a build and for nothing else.
+"""Passes the machine's package settings (index, proxy and certificates) to image builds.
 
-They reach the build as secrets and as an apt configuration mounted for its duration: nothing of them is written into
-an image, its history, or the repository.
+They reach the build as secrets and temporary mounts, so they are never stored in an image, its history or the
+repository.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dev.cluster.command import run, succeeds
 
 CERTIFICATES = "/run/secrets/certificates"
 FIND_LINKS = "/run/disttrain/find-links"
-# pip's name of a setting → uv's. Everything else of pip is passed on for pip alone.
+# Maps pip settings to uv's variables. Other pip settings are passed only to pip.
 UV_NAMES = {
     "index-url": "UV_DEFAULT_INDEX",
     "extra-index-url": "UV_INDEX",
@@ -27,39 +27,50 @@ UV_NAMES = {
     "default-timeout": "UV_HTTP_TIMEOUT",
 }
 CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
-PASSED_ON = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "CONDA_CHANNEL_ALIAS")
+FORWARDED_VARIABLES = (
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "CONDA_CHANNEL_ALIAS",
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
-    """What a build is given."""
+class PackageSettings:
+    """The package settings for a build."""
 
     variables: tuple[tuple[str, str], ...]
     certificates: Path | None
-    find_links: Path | None  # a folder of wheels on this machine
+    find_links: Path | None  # A local directory of wheels.
 
     def shell(self) -> str:
-        """The `packages` secret: a shell file that exports the variables."""
+        """Return the `packages` secret, a shell file that exports the variables."""
         return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in self.variables)
 
 
 def pip_settings(listing: str) -> dict[str, str]:
-    """Read `pip config list`: `global.index-url='…'`, `:env:.cert='…'`; the environment wins. Pure."""
-    found: dict[str, str] = {}
+    """Parse the output of `pip config list`. Environment variables override configuration files."""
+    values: dict[str, str] = {}
     lines = [text for text in listing.splitlines() if "=" in text]
     for text in sorted(lines, key=lambda text: text.startswith(":env:")):
         key, _, value = text.partition("=")
-        found[key.rpartition(".")[2]] = value.strip().strip("'\"")
-    return found
+        values[key.rpartition(".")[2]] = value.strip().strip("'\"")
+    return values
 
 
 def derive(
     pip: Mapping[str, str], env: Mapping[str, str], is_folder: Mapping[str, bool], *, can_mount: bool = True
-) -> Settings:
-    """Turn pip's settings and the environment into those of the build. Pure.
+) -> PackageSettings:
+    """Convert pip's settings and the environment to build settings.
 
-    `is_folder` tells about find-links: a folder of wheels reaches the build only if it can be mounted (buildah can,
-    `docker build` cannot).
+    Args:
+        pip: The result of `pip_settings`.
+        env: The environment variables.
+        is_folder: Whether each find-links value is a local directory.
+        can_mount: Whether the builder can mount such a directory. buildah can, and `docker build` cannot.
     """
     variables: dict[str, str] = {}
     find_links: Path | None = None
@@ -74,16 +85,16 @@ def derive(
         if name in UV_NAMES:
             variables[UV_NAMES[name]] = value
     variables |= {name: value for name, value in env.items() if name.startswith("UV_") and name in UV_NAMES.values()}
-    variables |= {name: env[name] for name in PASSED_ON if name in env}
+    variables |= {name: env[name] for name in FORWARDED_VARIABLES if name in env}
     chosen = pip.get("cert") or next((env[name] for name in CERTIFICATE_VARIABLES if env.get(name)), None)
     certificates = Path(chosen) if chosen else None
     if certificates:
         variables |= {"SSL_CERT_FILE": CERTIFICATES, "PIP_CERT": CERTIFICATES}
-    return Settings(tuple(sorted(variables.items())), certificates, find_links)
+    return PackageSettings(tuple(sorted(variables.items())), certificates, find_links)
 
 
-def of_this_machine(env: Mapping[str, str], *, can_mount: bool) -> Settings:
-    """The settings of pip and of the environment, here and now."""
+def read_machine_settings(env: Mapping[str, str], *, can_mount: bool) -> PackageSettings:
+    """Return the build settings for this machine's pip configuration and environment."""
     pip = [sys.executable, "-m", "pip"]
     if not succeeds([*pip, "--version"]):
         pip = [shutil.which("pip3") or shutil.which("pip") or "pip"]
@@ -94,7 +105,7 @@ def of_this_machine(env: Mapping[str, str], *, can_mount: bool) -> Settings:
 
 
 def apt_configuration() -> str:
-    """The machine's proxy and certificate settings of apt, as an apt.conf; empty if it has none."""
+    """Return the machine's apt proxy and certificate settings as an apt.conf, which may be empty."""
     if not shutil.which("apt-config"):
         return ""
     wanted = ("Acquire::http", "Acquire::https", "Acquire::Retries")

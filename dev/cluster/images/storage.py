@@ -1,7 +1,7 @@
-"""Read buildah's storage: an image's manifest, its configuration, and the folder of every layer.
+"""Reads an image's manifest, configuration and layer directories from buildah's storage.
 
-containers/storage keeps a layer of the overlay driver as the very folder that the kernel's overlayfs uses; containerd
-does the same for a snapshot. This module reads the first, load.py makes the second out of it.
+buildah's overlay driver stores a layer as a plain overlayfs directory, and containerd stores a snapshot the same way.
+`load` uses this to turn one into the other.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """One layer: the digest of its uncompressed tar, the name of it with all below it, and its folder."""
+    """A layer with its OCI diff ID, its chain ID, its parent's chain ID and its directory."""
 
     diff_id: str
     chain_id: str
@@ -28,7 +28,7 @@ class Layer:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image as it lies in the storage."""
+    """An image in buildah's storage."""
 
     id: str
     manifest: bytes
@@ -37,25 +37,25 @@ class Image:
 
     @property
     def digest(self) -> str:
-        """The digest of the manifest: what a node calls the image's target."""
-        return digest_of(self.manifest)
+        """The digest of the manifest, which containerd calls the image's target."""
+        return compute_digest(self.manifest)
 
 
-def digest_of(content: bytes) -> str:
-    """`sha256:…`"""
+def compute_digest(content: bytes) -> str:
+    """Return a digest in the form `sha256:<hex>`."""
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
 def chain_ids(diff_ids: list[str]) -> list[str]:
-    """The OCI names of a stack of layers, from the bottom to the top."""
+    """Return the OCI chain IDs of a stack of layers, from bottom to top."""
     chain: list[str] = []
     for diff_id in diff_ids:
-        chain.append(digest_of(f"{chain[-1]} {diff_id}".encode()) if chain else diff_id)
+        chain.append(compute_digest(f"{chain[-1]} {diff_id}".encode()) if chain else diff_id)
     return chain
 
 
 def image_id(root: Path, name: str) -> str | None:
-    """The id of a named image, if there is one."""
+    """Return the ID of a named image, or None if it does not exist."""
     for entry in _read(root / "overlay-images" / "images.json"):
         if name in (entry.get("names") or ()):
             return str(entry["id"])
@@ -63,16 +63,16 @@ def image_id(root: Path, name: str) -> str | None:
 
 
 def read(root: Path, name: str) -> Image:
-    """A named image with all its layers; damage is said, not passed on."""
+    """Return a named image with its layers. Raises ClusterError if it is missing or damaged."""
     identity = image_id(root, name)
     if identity is None:
-        raise Trouble(f"the image {name} has not been built: python -m dev.cluster image-build")
+        raise ClusterError(f"the image {name} has not been built: python -m dev.cluster image-build")
     folder = root / "overlay-images" / identity
     manifest = (folder / "manifest").read_bytes()
     wanted = json.loads(manifest)["config"]["digest"]
     config = (folder / f"={base64.b64encode(wanted.encode()).decode()}").read_bytes()
-    if digest_of(config) != wanted:
-        raise Trouble(f"the stored image {name} is damaged: `python -m dev.cluster clean`, then build again")
+    if compute_digest(config) != wanted:
+        raise ClusterError(f"the stored image {name} is damaged: `python -m dev.cluster clean`, then build again")
     diff_ids = [str(item) for item in json.loads(config)["rootfs"]["diff_ids"]]
     return Image(identity, manifest, config, _layers(root, identity, diff_ids))
 
@@ -85,9 +85,9 @@ def _layers(root: Path, identity: str, diff_ids: list[str]) -> tuple[Layer, ...]
     while current:
         stack.insert(0, known[current])
         current = known[current].get("parent")
-    found = [str(entry["diff-digest"]) for entry in stack]
-    if found != diff_ids:
-        raise Trouble(f"the layers of {identity[:12]} in {root} are not those of its configuration")
+    stored_ids = [str(entry["diff-digest"]) for entry in stack]
+    if stored_ids != diff_ids:
+        raise ClusterError(f"the layers of {identity[:12]} in {root} do not match its configuration")
     chain = chain_ids(diff_ids)
     return tuple(
         Layer(diff_id, name, parent, root / "overlay" / entry["id"] / "diff")

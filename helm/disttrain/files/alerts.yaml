@@ -1,22 +1,23 @@
-# Alerts about the operator. What to do is in docs/install.md, "Alerts". Failing jobs are their owners' business: no alert here.
+# Alerts about the operator, not about individual jobs. docs/install.md, "Alerts", explains how to respond.
 groups:
   - name: disttrain
     rules:
       - alert: DisttrainNoLeader
-        # One number, whether replicas are there or not: two alerts that take turns would never last. Another release leads elsewhere.
+        # One expression covers both absent and idle replicas, so that a crash loop does not keep resetting `for`.
+        # The namespace excludes the leaders of other releases.
         expr: (sum(disttrain_leader{namespace="RELEASE_NAMESPACE"}) or vector(0)) < 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No disttrain operator works.
-          description: Training that runs goes on, but nothing is started or recovered.
-      - alert: DisttrainWatchBlind
-        # Three looks within half an hour: the operator restarts by itself after two minutes, and the gauge begins anew.
+          summary: The disttrain operator has no leader.
+          description: Running jobs continue, but no job is started or recovered.
+      - alert: DisttrainWatchMissedEvents
+        # Counts samples over 30 minutes, because the operator restarts itself after two minutes and resets the gauge.
         expr: count_over_time((max(disttrain_watch_missed_objects) > 0)[30m:30s]) >= 3
         labels: {severity: critical}
         annotations:
           summary: The operator's watches miss changes.
-          description: Objects changed without an event. The operator should have restarted by itself.
+          description: Objects changed without a watch event. The operator should restart itself.
       - alert: DisttrainQueueStuck
         expr: max(disttrain_workqueue_oldest_seconds) > 120
         for: 2m
@@ -24,26 +25,26 @@ groups:
         annotations:
           summary: A job has waited for more than two minutes for the operator.
           description: "The slowest job has waited for {{ $value }} s."
-      - alert: DisttrainPassesFail
+      - alert: DisttrainReconcileErrors
         expr: sum(rate(disttrain_workqueue_retries_total[10m])) > 0.03
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The operator fails to look after some jobs and keeps trying.
-          description: "{{ $value }} passes a second fail; the operator's log names the jobs."
-      - alert: DisttrainApiRefuses
-        # Not what a quota or Pod Security refuses to make: that is asked for again, and the job's conditions say why.
+          summary: Reconciling some jobs fails repeatedly.
+          description: "{{ $value }} reconciliations fail per second. The operator's log names the jobs."
+      - alert: DisttrainApiErrors
+        # Excludes creates that a quota or Pod Security rejects. Those are retried and shown in the job's conditions.
         expr: >-
           sum by (verb, resource, code) (rate(disttrain_api_requests_total{code=~"0|403|5.."}[10m])
           unless rate(disttrain_api_requests_total{verb="create",code="403",resource=~"pods|services|persistentvolumeclaims"}[10m])) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The API server refuses the operator's requests.
-          description: "{{ $labels.verb }} {{ $labels.resource }} is answered {{ $labels.code }}."
+          summary: The operator's API requests are failing.
+          description: "{{ $labels.verb }} {{ $labels.resource }} returns {{ $labels.code }}."
       - alert: DisttrainManyLostPods
         expr: sum(increase(disttrain_job_recoveries_total{reason=~"Node|PodLost"}[1h])) > 10
         labels: {severity: warning}
         annotations:
           summary: Many jobs restarted in the last hour because pods or nodes were lost.
-          description: "{{ $value }} restarts. They are not charged to the jobs, but they cost steps: look at the nodes."
+          description: "{{ $value }} restarts. They do not count toward the jobs' restart limits, but they cost time. Check the nodes."

@@ -1,4 +1,4 @@
-"""What `helm test` runs inside the operator's image. Standard library only."""
+"""The checks of `helm test`. They run in the operator's image and use only the standard library."""
 
 from __future__ import annotations
 
@@ -13,57 +13,57 @@ from collections.abc import Callable
 from pathlib import Path
 
 ACCOUNT = Path(os.environ.get("SERVICE_ACCOUNT_DIR", "/var/run/secrets/kubernetes.io/serviceaccount"))
-PATIENCE_SECONDS = float(os.environ.get("PATIENCE_SECONDS", "60"))
-"""A fresh release may still be starting."""
+TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
+"""How long each check is retried, because a new release may still be starting."""
 
 
-def operator_is_ready() -> str:
-    """`/readyz` says 200."""
-    with urllib.request.urlopen(os.environ["HEALTH_URL"] + "/readyz", timeout=5) as answer:
-        return f"/readyz: {answer.status}"
+def check_operator() -> str:
+    """Check that `/readyz` succeeds."""
+    with urllib.request.urlopen(os.environ["HEALTH_URL"] + "/readyz", timeout=5) as response:
+        return f"/readyz: {response.status}"
 
 
-def stream_answers() -> str:
-    """The stream speaks TLS with a certificate of our CA and turns a caller without a token away."""
+def check_stream() -> str:
+    """Check that the stream's certificate is signed by the chart's CA and that it requires a token."""
     context = ssl.create_default_context(cafile=os.environ["STREAM_CA"])
     try:
         urllib.request.urlopen(os.environ["STREAM_URL"] + "/v1/stream", timeout=5, context=context)
-    except urllib.error.HTTPError as refusal:
-        if refusal.code in (400, 401, 403, 426, 503):  # 503: the replica without the Lease
-            return f"stream: TLS verified, caller without token answered {refusal.code}"
+    except urllib.error.HTTPError as error:
+        if error.code in (400, 401, 403, 426, 503):  # A replica that is not the leader answers 503.
+            return f"stream: TLS verified, request without a token was rejected with {error.code}"
         raise
-    raise RuntimeError("the stream let a caller without a token in")
+    raise RuntimeError("the stream accepted a request without a token")
 
 
-def api_is_served() -> str:
-    """The API server knows disttrain.dev."""
+def check_api() -> str:
+    """Check that the API server serves DistTrainJobs."""
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     host = f"[{host}]" if ":" in host else host
     scheme = os.environ.get("KUBERNETES_SCHEME", "https")
     request = urllib.request.Request(f"{scheme}://{host}:{port}/apis/disttrain.dev/v1alpha1")
     request.add_header("Authorization", f"Bearer {(ACCOUNT / 'token').read_text().strip()}")
     context = ssl.create_default_context(cafile=str(ACCOUNT / "ca.crt")) if scheme == "https" else None
-    with urllib.request.urlopen(request, timeout=5, context=context) as answer:
-        served = [resource["name"] for resource in json.load(answer)["resources"]]
+    with urllib.request.urlopen(request, timeout=5, context=context) as response:
+        served = [resource["name"] for resource in json.load(response)["resources"]]
     if "disttrainjobs" not in served:
         raise RuntimeError(f"disttrainjobs is not among {served}: install the CRD (crds.enabled=true)")
     return "API: disttrainjobs is served"
 
 
-def passes(check: Callable[[], str]) -> bool:
-    """Try until it holds or patience ends; print the outcome."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+def run_check(check: Callable[[], str]) -> bool:
+    """Retry a check until it passes or times out, print the result and return whether it passed."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         try:
             print("ok  ", check(), flush=True)
             return True
-        except (OSError, RuntimeError, KeyError, ValueError) as problem:
+        except (OSError, RuntimeError, KeyError, ValueError) as error:
             if time.monotonic() > deadline:
-                print("FAIL", check.__name__, "-", problem, flush=True)
+                print("FAIL", check.__name__, "-", error, flush=True)
                 return False
         time.sleep(1)
 
 
 if __name__ == "__main__":
-    outcomes = [passes(check) for check in (operator_is_ready, stream_answers, api_is_served)]
+    outcomes = [run_check(check) for check in (check_operator, check_stream, check_api)]
     sys.exit(0 if all(outcomes) else 1)

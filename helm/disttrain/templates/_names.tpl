@@ -4,7 +4,7 @@
 {{- default .Chart.Name .Values.nameOverride | trunc 40 | trimSuffix "-" }}
 {{- end }}
 
-{{/* At most 40 characters, so that every suffix of ours still makes a valid name. */}}
+{{/* At most 40 characters, so that the name stays valid with any of the chart's suffixes. */}}
 {{- define "disttrain.fullname" -}}
 {{- if .Values.fullnameOverride }}
 {{- .Values.fullnameOverride | trunc 40 | trimSuffix "-" }}
@@ -54,7 +54,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- end }}
 
-{{/* Without rights; where accounts are made by somebody else, the namespace's default one. */}}
+{{/* An account without permissions, or the namespace's default account if the chart creates none. */}}
 {{- define "disttrain.testAccountName" -}}
 {{- if .Values.serviceAccount.create }}
 {{- include "disttrain.fullname" . }}-test
@@ -63,7 +63,7 @@ default
 {{- end }}
 {{- end }}
 
-{{/* ClusterRoles have no namespace: two releases of one name in two namespaces must not share them. */}}
+{{/* Includes the namespace, so that releases of the same name in different namespaces do not share ClusterRoles. */}}
 {{- define "disttrain.clusterRoleName" -}}
 {{ .Release.Namespace }}-{{ include "disttrain.fullname" . }}
 {{- end }}

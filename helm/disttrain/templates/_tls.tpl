@@ -1,17 +1,17 @@
 {{/*
-The stream's certificates, base64 as in a Secret: those of the Secret that is there, else new ones. They are made once a
-rendering and remembered in .Values, because the Secret and the Deployment's checksum must speak of the same ones.
+The stream's certificates in base64, taken from the existing Secret or newly generated. They are cached in .Values,
+because the Secret and the Deployment's checksum must use the same certificates within one rendering.
 */}}
 {{- define "disttrain.tls" -}}
 {{- if not (hasKey .Values "_tls") }}
-{{- $there := (lookup "v1" "Secret" .Release.Namespace (include "disttrain.tlsSecret" .)) | default dict }}
-{{- $data := get $there "data" | default dict }}
+{{- $existing := (lookup "v1" "Secret" .Release.Namespace (include "disttrain.tlsSecret" .)) | default dict }}
+{{- $data := get $existing "data" | default dict }}
 {{- if and (hasKey $data "tls.crt") (hasKey $data "tls.key") (hasKey $data "ca.crt") }}
 {{- $_ := set .Values "_tls" (pick $data "tls.crt" "tls.key" "ca.crt") }}
 {{- else }}
 {{- $service := include "disttrain.streamService" . }}
-{{- $in := printf "%s.%s" $service .Release.Namespace }}
-{{- $names := list $service $in (printf "%s.svc" $in) (printf "%s.svc.%s" $in .Values.clusterDomain) }}
+{{- $host := printf "%s.%s" $service .Release.Namespace }}
+{{- $names := list $service $host (printf "%s.svc" $host) (printf "%s.svc.%s" $host .Values.clusterDomain) }}
 {{- $days := int .Values.tls.validityDays }}
 {{- $ca := genCA (printf "%s-ca" (include "disttrain.fullname" .)) $days }}
 {{- $pair := genSignedCert $service nil $names $days $ca }}

@@ -1,4 +1,5 @@
-{{- /* In templates, because Helm never upgrades a chart's crds/. Real files here, and the repository's crds/ links to them: Flux drops links. */}}
+{{- /* The CRD is a template because Helm never upgrades a chart's crds/ directory.
+The chart has the real files and the repository's crds/ links to them, because Flux drops symbolic links. */}}
 {{- if .Values.crds.enabled }}
 {{- range $path, $_ := .Files.Glob "files/crds/*.yaml" }}
 {{- $crd := $.Files.Get $path | fromYaml }}

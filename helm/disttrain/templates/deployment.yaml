@@ -83,7 +83,7 @@ spec:
               containerPort: 8443
             - name: http
               containerPort: 8080
-          # Generous at the start and for liveness: killing a slow operator helps nobody, training goes on without it.
+          # The startup and liveness probes are lenient. Training continues without the operator, so a slow one can wait.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
@@ -126,7 +126,7 @@ spec:
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      # The two replicas should not share a node's fate where there is a choice.
+      # Prefer different nodes, so that one node failure does not stop both replicas.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

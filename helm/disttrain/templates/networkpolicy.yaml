@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# What may come in. What goes out is left alone: the API server's address is the cluster's business.
+# Restricts ingress only. Egress is left open because the API server's address depends on the cluster.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -13,7 +13,7 @@ spec:
       {{- include "disttrain.operatorSelector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Worker agents, and this chart's test.
+    # Worker agents and the pod of `helm test`.
     - from:
         - namespaceSelector: {}
           podSelector:
@@ -25,7 +25,7 @@ spec:
               app.kubernetes.io/component: test
       ports:
         - port: stream
-        - port: 15008  # the same inside Istio's ambient mesh
+        - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
     # Probes and Prometheus.
     - ports:
         - port: http

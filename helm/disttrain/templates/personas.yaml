@@ -1,7 +1,7 @@
 {{- if and .Values.rbac.create .Values.rbac.personas.create }}
 {{- $name := include "disttrain.fullname" . }}
 {{- $aggregate := .Values.rbac.personas.aggregate }}
-# For people who look.
+# Read-only access to jobs.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -19,8 +19,8 @@ rules:
     resources: [disttrainjobs/status]
     verbs: [get]
 ---
-# For people who train. Whoever may create a job may run any image in the namespace, with the namespace's Secrets and
-# claims: it is as much as creating pods. What Pod Security allows in the namespace still bounds it.
+# For users who run jobs. This is equivalent to creating pods: a job can run any image with the namespace's Secrets and
+# claims, within the limits of the namespace's Pod Security level.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -41,12 +41,12 @@ rules:
   - apiGroups: [disttrain.dev]
     resources: [disttrainjobs/scale]
     verbs: [get, update, patch]
-  # A job's claim outlives it. Who makes jobs can empty any claim of the namespace anyway.
+  # Claims outlive their jobs. A user who can create jobs can already erase any claim in the namespace.
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, delete]
 ---
-# For people who find out why: `disttrain describe` and `disttrain logs`. Not exec. Never aggregated.
+# For `disttrain describe` and `disttrain logs`. It does not allow exec and is never aggregated.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,24 +1,24 @@
-{{- /* The least that the operator needs. No secrets, no exec, no nodes, no writing of roles or webhooks. */}}
+{{- /* The operator's minimal permissions. They exclude Secrets, exec, nodes, roles and webhooks. */}}
 {{- define "disttrain.rules" -}}
-# The jobs: read, delete after ttlSecondsAfterFinished, write the status.
+# Read jobs, delete them after ttlSecondsAfterFinished, and write their status.
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs]
   verbs: [get, list, watch, delete]
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs/status]
   verbs: [update]
-# Owner references with blockOwnerDeletion, where OwnerReferencesPermissionEnforcement is on.
+# Required to set blockOwnerDeletion if OwnerReferencesPermissionEnforcement is enabled.
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs/finalizers]
   verbs: [update]
-# The children.
+# The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
   verbs: [get, list, watch, create, delete]
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
-# What people see in `kubectl describe`.
+# Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create]
@@ -28,7 +28,7 @@
 {{- $global := include "disttrain.clusterRoleName" . }}
 {{- $account := dict "kind" "ServiceAccount" "name" (include "disttrain.serviceAccountName" .) "namespace" .Release.Namespace }}
 {{- $labels := include "disttrain.labels" . }}
-# Agents prove who they are by a token that only the API server can check.
+# Agents authenticate with a token that only the API server can verify.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -53,7 +53,7 @@ roleRef:
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---
-# Leader election, in the operator's own namespace only. `create` cannot be narrowed to a name.
+# Leader election, in the operator's own namespace only. `create` cannot be restricted to a name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -12,7 +12,7 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 ---
-# Of `helm test`: no role is bound to it.
+# For `helm test`. No role is bound to it.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

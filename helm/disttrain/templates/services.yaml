@@ -1,4 +1,4 @@
-# Worker agents dial this one.
+# The endpoint that worker agents connect to.
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,7 +7,8 @@ metadata:
   labels:
     {{- include "disttrain.labels" . | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep  # pods that train trust its CA: a later install finds it, and they find that operator
+    # Running workers trust this CA. Keeping it lets them reconnect after a reinstall.
+    helm.sh/resource-policy: keep
     {{- with .Values.tls.annotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -1,4 +1,4 @@
-"""`disttrain suspend`, `resume`, `delete`, `wait`."""
+"""The commands `suspend`, `resume`, `delete` and `wait`."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from disttrain.sdk import Job
 
 
-class For(StrEnum):
-    """What `wait` waits for."""
+class WaitTarget(StrEnum):
+    """The states that `wait` can wait for."""
 
     FINISHED = "finished"
     RUNNING = "running"
@@ -24,10 +24,12 @@ class For(StrEnum):
     DELETE = "delete"
 
 
-ForWhat = Annotated[
-    For,
+WaitFor = Annotated[
+    WaitTarget,
     typer.Option(
-        "--for", metavar="finished|running|suspended|delete", help="finished: the exit code is the job's result."
+        "--for",
+        metavar="finished|running|suspended|delete",
+        help="State to wait for. With finished, the exit code is the job's result.",
     ),
 ]
 
@@ -40,18 +42,18 @@ def suspend(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Pause a job; its workers save a checkpoint first."""
+    """Suspend a job after saving a checkpoint."""
     client = session.client(kubeconfig, context, namespace)
     job = client.suspend(name)
     if job.finished:
-        session.err().print(f"job {name} has {job.state.lower()} already: there is nothing to suspend")
+        session.err().print(f"job {name} has already {job.state.lower()}, so there is nothing to suspend")
         return CliExitCode.REFUSED
     if wait:
-        seen = client.wait(name, until=lambda j: j.suspended or j.finished, timeout=timeout)
-        if seen is None:
-            return _gone(name)
-        if seen.finished:
-            session.err().print(f"job {name} has {seen.state.lower()} meanwhile")
+        latest = client.wait(name, until=lambda j: j.suspended or j.finished, timeout=timeout)
+        if latest is None:
+            return _report_deleted(name)
+        if latest.finished:
+            session.err().print(f"job {name} {latest.state.lower()} before it was suspended")
             return CliExitCode.REFUSED
     session.out().print(f"disttrainjob {name} {'suspended' if wait else 'is being suspended'}")
     return CliExitCode.SUCCEEDED
@@ -65,20 +67,20 @@ def resume(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Let a suspended job go on from its checkpoint."""
+    """Resume a suspended job from its checkpoint."""
     client = session.client(kubeconfig, context, namespace)
     if (job := client.resume(name)).finished:
         session.err().print(
-            f"job {name} has {job.state.lower()} already: delete it and submit it again; its checkpoints are kept"
+            f"job {name} has already {job.state.lower()}; delete it and submit it again (its checkpoints are kept)"
         )
         return CliExitCode.REFUSED
     if wait:
-        seen = client.wait(name, until=_is_running, timeout=timeout)
-        if seen is None:
-            return _gone(name)
-        if seen.failed:
+        latest = client.wait(name, until=_is_running, timeout=timeout)
+        if latest is None:
+            return _report_deleted(name)
+        if latest.failed:
             session.err().print(
-                f"job {name} has failed meanwhile: {session.prog()} describe {name}{session.in_namespace(seen)}"
+                f"job {name} failed while resuming; see {session.prog()} describe {name}{session.in_namespace(latest)}"
             )
             return CliExitCode.FAILED
     session.out().print(f"disttrainjob {name} {'resumed' if wait else 'is being resumed'}")
@@ -93,7 +95,7 @@ def delete(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Delete a job and its pods; its checkpoints stay."""
+    """Delete a job and its pods, but keep its checkpoints."""
     from disttrain.cli.render.advice import describe_resume_condition
     from disttrain.sdk.client import claim_name
 
@@ -101,10 +103,15 @@ def delete(
     job = client.delete(name, wait=wait, timeout=timeout)
     session.out().print(f"disttrainjob {name} {'deleted' if wait else 'is being deleted'}")
     if claim := claim_name(job):
-        own = not job.spec["checkpoint"]["volume"].get("claimName")  # else it may hold those of others
-        remove = f"kubectl delete pvc {claim} -n {job.namespace}" if own else f"delete the folder {job.name} in it"
+        # A named claim may also hold the checkpoints of other jobs.
+        is_dedicated = not job.spec["checkpoint"]["volume"].get("claimName")
+        remove = (
+            f"kubectl delete pvc {claim} -n {job.namespace}"
+            if is_dedicated
+            else f"delete the directory {job.name} on it"
+        )
         session.err().print(
-            f"its checkpoints stay in claim {claim}, a job of the same name goes on from them"
+            f"its checkpoints remain in claim {claim}, and a job of the same name resumes from them"
             f"{describe_resume_condition(job)}; to remove them: {remove}"
         )
     return CliExitCode.SUCCEEDED
@@ -112,51 +119,51 @@ def delete(
 
 def wait(
     name: options.Name,
-    what: ForWhat = For.FINISHED,
+    target: WaitFor = WaitTarget.FINISHED,
     timeout: options.Timeout = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Wait for a job, without output."""
+    """Wait for a job without printing anything."""
     from disttrain.sdk.errors import NotFound
 
     client = session.client(kubeconfig, context, namespace)
     try:
-        job = client.wait(name, until=_HOLDS[what], timeout=timeout)
+        job = client.wait(name, until=_PREDICATES[target], timeout=timeout)
     except NotFound:
-        if what is For.DELETE:
+        if target is WaitTarget.DELETE:
             return CliExitCode.SUCCEEDED
         raise
     except KeyboardInterrupt:
-        session.err().print("the job goes on")
+        session.err().print("the job keeps running")
         return CliExitCode.INTERRUPTED
-    if what is For.DELETE:
+    if target is WaitTarget.DELETE:
         return CliExitCode.SUCCEEDED
     if job is None:
-        return _gone(name)
-    if what is For.FINISHED:
-        return exits.of(job)
-    return CliExitCode.FAILED if job.finished and not _reached(what, job) else CliExitCode.SUCCEEDED
+        return _report_deleted(name)
+    if target is WaitTarget.FINISHED:
+        return exits.for_job(job)
+    return CliExitCode.FAILED if job.finished and not _has_reached(target, job) else CliExitCode.SUCCEEDED
 
 
 def _is_running(job: Job) -> bool:
     return job.is_condition_true("Running") or job.finished
 
 
-def _reached(what: For, job: Job) -> bool:
-    """A job that succeeded must have run."""
-    return what is For.RUNNING and job.succeeded
+def _has_reached(target: WaitTarget, job: Job) -> bool:
+    """Return whether a finished job has been in the awaited state. A job that succeeded must have run."""
+    return target is WaitTarget.RUNNING and job.succeeded
 
 
-_HOLDS: dict[For, Callable[[Job], bool]] = {
-    For.FINISHED: lambda job: job.finished,
-    For.RUNNING: _is_running,
-    For.SUSPENDED: lambda job: job.suspended or job.finished,
-    For.DELETE: lambda job: False,
+_PREDICATES: dict[WaitTarget, Callable[[Job], bool]] = {
+    WaitTarget.FINISHED: lambda job: job.finished,
+    WaitTarget.RUNNING: _is_running,
+    WaitTarget.SUSPENDED: lambda job: job.suspended or job.finished,
+    WaitTarget.DELETE: lambda job: False,
 }
 
 
-def _gone(name: str) -> int:
-    session.err().print(f"job {name} was deleted meanwhile")
+def _report_deleted(name: str) -> int:
+    session.err().print(f"job {name} was deleted while waiting")
     return CliExitCode.FAILED

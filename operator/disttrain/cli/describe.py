@@ -1,9 +1,10 @@
-"""`disttrain describe`: everything about one job, and what to do next."""
+"""The `describe` command, which prints a job's details section by section and suggests next steps."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from os.path import commonprefix
 from typing import TYPE_CHECKING, Any
 
 from disttrain.cli import options, session
@@ -13,11 +14,13 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from disttrain.sdk import Client, Event, Job, Worker
+    from disttrain.sdk import Event, Job, Worker
 
 EVENTS_SHOWN = 15
 MAX_PROGRAM = 160
-"""A whole script in `python -c` is cut here."""
+"""Longer command lines, such as a script passed to `python -c`, are truncated."""
+LONG_MESSAGE = 160
+"""A message of at least this length is printed only once, even if several conditions and events contain it."""
 
 
 def describe(
@@ -26,84 +29,98 @@ def describe(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Show all about one job, and what to do next.
+    """Show the details of a job and suggest next steps.
 
-    Progress, checkpoint, the last failure with its traceback, conditions, workers, events.
+    The output includes progress, the checkpoint, the last failure with its traceback, conditions, workers and events.
     """
     client = session.client(kubeconfig, context, namespace)
     job = client.get(name)
     console, now = session.out(), session.now()
-    _heading(console, job, now)
-    _facts(console, job, now, _if_allowed(lambda: client.claim(job)))
-    _recovery(console, job, now)
-    _drills(console, job)
-    _conditions(console, job, now)
-    _workers(console, job, _if_allowed(lambda: client.workers(job)), now)
-    _events(console, _events_of(client, job), now)
-    _next(console, job)
+    _print_heading(console, job, now)
+    _print_overview(console, job, now, _if_allowed(lambda: client.claim(job)))
+    printed: list[str] = []
+    _print_last_failure(console, job, now, printed)
+    _print_drills(console, job)
+    _print_conditions(console, job, now, printed)
+    _print_workers(console, job, _if_allowed(lambda: client.workers(job)), now)
+    _print_events(console, _if_allowed(lambda: client.events(job)), now, printed)
+    _print_next_steps(console, job)
     return CliExitCode.SUCCEEDED
 
 
-def _if_allowed(look: Any) -> Any:
-    """What the caller may not see is left out; the job itself was allowed."""
+def _if_allowed(fetch: Any) -> Any:
+    """Return the result of `fetch`, or None if the caller lacks the permission, so that its section is omitted."""
     from disttrain.sdk.errors import NotAllowed
 
     try:
-        return look()
+        return fetch()
     except NotAllowed:
         return None
 
 
-def _events_of(client: Client, job: Job) -> Sequence[Event] | None:
-    found: Sequence[Event] | None = _if_allowed(lambda: client.events(job))
-    return found
+def _abbreviate_repeat(message: str, printed: list[str]) -> str:
+    """Replace the part of `message` that repeats an earlier long message, or else add it to `printed` if it is long.
+
+    A repeat is recognized by its beginning, because conditions add a prefix to a cause and events truncate it.
+    """
+    for earlier in printed:
+        if (start := message.find(earlier[:LONG_MESSAGE])) >= 0:
+            end = start + len(commonprefix([message[start:], earlier]))
+            return f"{message[:start]}(see above){message[end:]}"
+    if len(message) >= LONG_MESSAGE:
+        printed.append(message)
+    return message
 
 
-def _title(console: Console, text: str) -> None:
+def _print_title(console: Console, text: str) -> None:
     from rich.text import Text
 
     console.print()
     console.print(Text(text, style="bold"))
 
 
-def _grid(*columns: str) -> Table:
+def _make_table(*columns: str) -> Table:
     from rich.table import Table
 
-    found = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim", show_header=bool(columns))
+    table = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim", show_header=bool(columns))
     for column in columns:
-        found.add_column(column, overflow="fold")
-    return found
+        table.add_column(column, overflow="fold")
+    return table
 
 
-def _heading(console: Console, job: Job, now: datetime) -> None:
+def _print_heading(console: Console, job: Job, now: datetime) -> None:
     from rich.text import Text
 
-    from disttrain.cli.render import units as words
+    from disttrain.cli.render import formatting
     from disttrain.cli.render.palette import state_style
 
     console.print(Text.assemble((job.name, "bold"), "  ", (job.state, f"bold {state_style(job.state)}")))
-    since = f"submitted {words.age(job.created, now)} ago"
+    since = f"submitted {formatting.format_age(job.created, now)} ago"
     console.print(Text(f"namespace {job.namespace}, {since}, incarnation {job.status.incarnation or 0}", style="dim"))
 
 
-def _facts(console: Console, job: Job, now: datetime, claim: Mapping[str, Any] | None) -> None:
-    from disttrain.cli.render import units as words
-    from disttrain.sdk.visible import visible
+def _print_overview(console: Console, job: Job, now: datetime, claim: Mapping[str, Any] | None) -> None:
+    from disttrain.cli.render import formatting
+    from disttrain.sdk.escape import escape_control_chars
 
     counts = job.status.workers
     active = f" connected, {counts.active} training" if counts is not None else ""
-    standby = f"; {counts.standby or 0} of {job.standby} standbys ready" if counts is not None and job.standby else ""
+    standbys = formatting.pluralize(job.standby, "standby")
+    standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     rows = {
-        "image": visible(str(job.spec.get("image", ""))),
-        "runs": what_runs(job.spec),
-        "workers": f"{words.workers(job)}{active}; {words.plural(job.processes, 'process', 'processes')} each{standby}",
-        "progress": f"step {words.steps(job)}  {words.pace(job)}" if job.status.progress is not None else words.NONE,
-        "checkpoint": _checkpoint(job, now),
-        "volume": _volume(job, claim),
-        "recoveries": words.recoveries(job) + _budget(job),
-        "goodput": words.goodput(job, now),
+        "image": escape_control_chars(str(job.spec.get("image", ""))),
+        "runs": format_program(job.spec),
+        "workers": f"{formatting.format_workers(job)}{active}; "
+        f"{formatting.pluralize(job.processes, 'process', 'processes')} each{standby}",
+        "progress": f"step {formatting.format_steps(job)}  {formatting.format_progress(job)}"
+        if job.status.progress is not None
+        else formatting.NONE,
+        "checkpoint": _format_checkpoint(job, now),
+        "volume": _format_volume(job, claim),
+        "recoveries": formatting.format_recoveries(job) + _format_budget(job),
+        "goodput": formatting.format_goodput(job, now),
     }
-    grid = _grid()
+    grid = _make_table()
     grid.add_column(style="dim", no_wrap=True)
     grid.add_column(overflow="fold")
     for name, text in rows.items():
@@ -112,176 +129,181 @@ def _facts(console: Console, job: Job, now: datetime, claim: Mapping[str, Any] |
     console.print(grid)
 
 
-def what_runs(spec: Mapping[str, Any]) -> str:
-    """The entry point or the command with its arguments."""
+def format_program(spec: Mapping[str, Any]) -> str:
+    """Return the entry point or command with its arguments, on one line."""
     import shlex
 
-    from disttrain.sdk.visible import visible
+    from disttrain.sdk.escape import escape_control_chars
 
     program = [spec["entrypoint"]] if spec.get("entrypoint") else list(spec.get("command") or ())
     line = " ".join(shlex.join(str(word) for word in (*program, *(spec.get("args") or ()))).split())
-    line = visible(line)
+    line = escape_control_chars(line)
     return line if len(line) <= MAX_PROGRAM else line[: MAX_PROGRAM - 1] + "…"
 
 
-def _checkpoint(job: Job, now: datetime) -> str:
-    from disttrain.cli.render import units as words
+def _format_checkpoint(job: Job, now: datetime) -> str:
+    from disttrain.cli.render import formatting
     from disttrain.sdk.job import parse_time
 
-    kept = job.status.checkpoint
-    last = kept.last_committed if kept is not None else None
-    if last is None and kept is not None and kept.inherited_path:
-        return f"step {kept.inherited_step}, from an earlier job, {kept.inherited_path}"
+    status = job.status.checkpoint
+    last = status.last_committed if status is not None else None
+    if last is None and status is not None and status.inherited_path:
+        return f"step {status.inherited_step}, from an earlier job, {status.inherited_path}"
     if last is None:
-        return words.NONE if job.spec.get("checkpoint") else "none: a failure starts training again from step 0"
-    made = parse_time(last.time)
-    when = f", {words.age(made, now)} ago" if made is not None else ""
+        return formatting.NONE if job.spec.get("checkpoint") else "none, so a failure can restart training from step 0"
+    committed = parse_time(last.time)
+    when = f", {formatting.format_age(committed, now)} ago" if committed is not None else ""
     return f"step {last.step}{when}, {last.path or ''} {last.digest[:19]}"
 
 
-def _volume(job: Job, claim: Mapping[str, Any] | None) -> str:
+def _format_volume(job: Job, claim: Mapping[str, Any] | None) -> str:
     from disttrain.sdk.client import claim_name
 
     name = claim_name(job)
     if not name:
         return ""
     if claim is None:
-        return f"claim {name} (not seen)"
+        return f"claim {name} (not found or not readable)"
     status = claim.get("status") or {}
     size = (status.get("capacity") or {}).get("storage", "")
-    kept = "" if (job.spec["checkpoint"]["volume"]).get("claimName") else "; stays when the job is deleted"
-    return f"claim {name}, {size} {status.get('phase', '')}{kept}".replace("  ", " ")
+    retention = "" if (job.spec["checkpoint"]["volume"]).get("claimName") else "; kept when the job is deleted"
+    return f"claim {name}, {size} {status.get('phase', '')}{retention}".replace("  ", " ")
 
 
-def _budget(job: Job) -> str:
+def _format_budget(job: Job) -> str:
     allowed = ((job.spec.get("recovery") or {}).get("budget") or {}).get("failures", 5)
-    known = job.status.recovery
-    return f"; {len(known.charged or ()) if known is not None else 0} of {allowed} failures charged"
+    recovery = job.status.recovery
+    counted = len(recovery.charged or ()) if recovery is not None else 0
+    return f"; failure budget: {counted} of {allowed} used"
 
 
-def _recovery(console: Console, job: Job, now: datetime) -> None:
+def _print_last_failure(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
     from rich.text import Text
 
-    from disttrain.cli.render import units as words
+    from disttrain.cli.render import formatting
     from disttrain.sdk.job import parse_time
 
     last = job.status.recovery.last if job.status.recovery is not None else None
     if last is None:
         return
-    _title(console, f"Last failure: fire drill {last.drill}" if last.drill else "Last failure")
+    _print_title(console, f"Last failure: drill {last.drill}" if last.drill else "Last failure")
     rank = f"rank {last.rank} in " if last.rank is not None else ""
     node = f" on {last.node}" if last.node else ""
     ended = f", exit code {last.exit_code}" if last.exit_code is not None else ""
-    when = f", {words.age(parse_time(last.failed_at), now)} ago" if last.failed_at else ""
+    when = f", {formatting.format_age(parse_time(last.failed_at), now)} ago" if last.failed_at else ""
     console.print(
         Text(f"{last.failure_class}: {rank}{last.pod}{node}{ended}{when}, incarnation {last.incarnation}"),
         soft_wrap=True,
     )
     if last.recover_seconds is not None:
         source = f"step {last.restored_step} ({last.source})" if last.restored_step else "step 0"
-        lost = words.plural(last.lost_steps or 0, "step")
-        steps = f" from {source}, {lost} lost" if last.source else ""  # a command tells none
+        lost = formatting.pluralize(last.lost_steps or 0, "step")
+        steps = f" from {source}, {lost} lost" if last.source else ""  # A command job reports no steps.
         console.print(Text(f"recovered in {last.recover_seconds:.1f} s{steps}", style="green"))
-    if marked := _against_nodes(job):
-        console.print(Text(f"held against {marked}"), soft_wrap=True)
+    if node_failures := _format_node_failures(job):
+        console.print(Text(f"counted against {node_failures}"), soft_wrap=True)
     traceback, cause = (last.traceback or "").rstrip(), last.cause or ""
-    said = traceback.splitlines()
-    if cause not in traceback:  # that of a hang has only frames
-        said += cause.splitlines()
-    console.print(Text("\n".join(f"  │ {line}" for line in said), style="dim"), soft_wrap=True)
+    lines = traceback.splitlines()
+    if cause not in traceback:  # The traceback of a hang contains only frames.
+        lines += cause.splitlines()
+    console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
+    if len(cause) >= LONG_MESSAGE:
+        printed.append(cause)
 
 
-def _drills(console: Console, job: Job) -> None:
-    """What was broken on purpose, and what the job has planned and is still to come."""
+def _print_drills(console: Console, job: Job) -> None:
+    """Print the results of past drills and the entries of `spec.drill` that have not run."""
     from rich.text import Text
 
     from disttrain.cli.drill import show
 
-    made, planned = job.status.drills or [], job.spec.get("drill") or []
-    coming = planned[sum(result.incarnation is not None for result in made) :]
-    if made or coming:
-        _title(console, "Fire drills")
-    if made:
-        show(console, made)
-    label = "not run" if job.finished else "still to come"
-    for fault in coming:
+    results, planned = job.status.drills or [], job.spec.get("drill") or []
+    pending = planned[sum(result.incarnation is not None for result in results) :]
+    if results or pending:
+        _print_title(console, "Drills")
+    if results:
+        show(console, results)
+    label = "not run" if job.finished else "planned"
+    for fault in pending:
         line = f"{label}: {fault.get('fault')} of rank {fault.get('rank', 0)} after step {fault.get('atStep', 0)}"
         console.print(Text(line, style="dim"))
 
 
-def _against_nodes(job: Job) -> str:
-    """`node-1 (2 failures: Hang, Signal)` of this job, and where those of all jobs are, if these are among them."""
-    from disttrain.cli.nodes import failures
-    from disttrain.cli.render import units as words
+def _format_node_failures(job: Job) -> str:
+    """Describe the failures that count against nodes, such as `node-1 (2 read_node_failures: Hang, Signal)`."""
+    from disttrain.cli.nodes import read_node_failures
+    from disttrain.cli.render import formatting
     from disttrain_operator.core.node_health import SHARED_FAILURE_CLASSES
 
-    found: dict[str, list[str]] = {}
-    for failure in failures(job):
-        found.setdefault(failure.node, []).append(str(failure.failure_class))
+    by_node: dict[str, list[str]] = {}
+    for failure in read_node_failures(job):
+        by_node.setdefault(failure.node, []).append(str(failure.failure_class))
+    if not by_node:
+        return ""
     listed = ", ".join(
-        f"{node} ({words.plural(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
-        for node, kinds in found.items()
+        f"{node} ({formatting.pluralize(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
+        for node, kinds in by_node.items()
     )
-    shared = any(kind in SHARED_FAILURE_CLASSES for kinds in found.values() for kind in kinds)
-    return f"{listed}: {session.prog()} nodes" if shared else f"{listed}, for this job's pods alone" if found else ""
+    shared = any(kind in SHARED_FAILURE_CLASSES for kinds in by_node.values() for kind in kinds)
+    return f"{listed}; see {session.prog()} nodes" if shared else f"{listed}, only for this job's pods"
 
 
-def _conditions(console: Console, job: Job, now: datetime) -> None:
-    from disttrain.cli.render import units as words
+def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
+    from disttrain.cli.render import formatting
     from disttrain.sdk.job import parse_time
 
     if not job.status.conditions:
         return
-    _title(console, "Conditions")
-    grid = _grid("TYPE", "STATUS", "REASON", "SINCE", "MESSAGE")
+    _print_title(console, "Conditions")
+    grid = _make_table("TYPE", "STATUS", "REASON", "SINCE", "MESSAGE")
     for c in job.status.conditions:
-        grid.add_row(c.type, c.status, c.reason, words.age(parse_time(c.last_transition_time), now), c.message)
+        since = formatting.format_age(parse_time(c.last_transition_time), now)
+        grid.add_row(c.type, c.status, c.reason, since, _abbreviate_repeat(c.message, printed))
     console.print(grid)
 
 
-def _workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: datetime) -> None:
-    from disttrain.cli.render import units as words
+def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: datetime) -> None:
+    from disttrain.cli.render import formatting
 
     if not workers:
         return
-    _title(console, "Workers")
-    grid = _grid("INDEX", "POD", "PLACE", "STATUS", "NODE", "MADE FOR", "AGE")
+    _print_title(console, "Workers")
+    grid = _make_table("INDEX", "POD", "GROUP RANK", "STATUS", "NODE", "CREATED FOR", "AGE")
     for worker in workers:
-        made_for = f"incarnation {worker.incarnation}"
+        created_for = f"incarnation {worker.incarnation}"
         grid.add_row(
             str(worker.index),
             worker.name,
-            str(job.members.index(worker.index)) if worker.index in job.members else "stands by",
+            str(job.members.index(worker.index)) if worker.index in job.members else "standby",
             worker.summary,
-            worker.node or words.NONE,
-            made_for,
-            words.age(worker.created, now),
+            worker.node or formatting.NONE,
+            created_for,
+            formatting.format_age(worker.created, now),
         )
     console.print(grid)
 
 
-def _events(console: Console, events: Sequence[Event] | None, now: datetime) -> None:
+def _print_events(console: Console, events: Sequence[Event] | None, now: datetime, printed: list[str]) -> None:
     from rich.text import Text
 
-    from disttrain.cli.render import units as words
+    from disttrain.cli.render import formatting
 
     if not events:
         return
-    _title(console, "Events")
-    grid = _grid("AGE", "REASON", "ABOUT", "MESSAGE")
+    _print_title(console, "Events")
+    grid = _make_table("AGE", "REASON", "OBJECT", "MESSAGE")
     for event in events[-EVENTS_SHOWN:]:
         style = "yellow" if event.warning else ""
-        grid.add_row(
-            words.age(event.time, now), Text(event.reason, style=style), event.about, Text(event.message, style=style)
-        )
+        message = Text(_abbreviate_repeat(event.message, printed), style=style)
+        grid.add_row(formatting.format_age(event.time, now), Text(event.reason, style=style), event.about, message)
     console.print(grid)
 
 
-def _next(console: Console, job: Job) -> None:
+def _print_next_steps(console: Console, job: Job) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import advice
 
-    _title(console, "Next")
-    for sentence in advice.for_job(job, session.prog()):
-        console.print(Text(f"  {sentence}"), soft_wrap=True)
+    _print_title(console, "Next")
+    for suggestion in advice.for_job(job, session.prog()):
+        console.print(Text(f"  {suggestion}"), soft_wrap=True)

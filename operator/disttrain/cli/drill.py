@@ -1,4 +1,4 @@
-"""`disttrain drill`: break something on purpose, and see how the job recovers."""
+"""The `drill` command, which injects a fault and prints a table of the measured recoveries."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from disttrain.sdk.drill.state import DrillOptions
 
 MAX_CAUSE = 80
-"""A cause may be a page; the table is not the place for it."""
+"""Causes are truncated to this length in the table."""
 
-ALSO = {"stop": Fault.STOP_RANK, "disk-full": Fault.FILL_DISK}
-"""Other names, understood but never printed."""
-NAMES = ", ".join((*Fault, *ALSO))
+ALIASES = {"stop": Fault.STOP_RANK, "disk-full": Fault.FILL_DISK}
+"""Alternative fault names, which are accepted but not used in results."""
+NAMES = ", ".join((*Fault, *ALIASES))
 
 
-def named(word: str) -> Fault:
-    """Raises `ValueError` with all names."""
-    if word not in {*Fault, *ALSO}:
+def parse_fault(word: str) -> Fault:
+    """Parse a fault name or alias. Raises ValueError, listing all names, if it is unknown."""
+    if word not in {*Fault, *ALIASES}:
         raise ValueError(f"{word!r} is not one of {NAMES}")
-    return ALSO.get(word) or Fault(word)
+    return ALIASES.get(word) or Fault(word)
 
 
 FaultName = Annotated[
@@ -39,9 +39,9 @@ FaultName = Annotated[
     typer.Option(
         "--fault",
         metavar="FAULT",
-        help=f"One of {', '.join(Fault)}; also {' and '.join(f'{word} for {fault}' for word, fault in ALSO.items())}.",
+        help=f"One of {', '.join(Fault)}. Aliases: {', '.join(f'{word} for {fault}' for word, fault in ALSO.items())}.",
         show_default=False,
-        parser=named,
+        parser=parse_fault,
         autocompletion=lambda: list(Fault),
     ),
 ]
@@ -50,15 +50,23 @@ Rank = Annotated[
 ]
 Worker = Annotated[
     int | None,
-    typer.Option("--worker", min=0, metavar="W", help="The worker to hit; the last one if unset.", show_default=False),
+    typer.Option(
+        "--worker", min=0, metavar="W", help="The target worker. Defaults to the last one.", show_default=False
+    ),
 ]
-AtStep = Annotated[int, typer.Option("--at-step", min=0, metavar="N", help="Wait until this step is finished.")]
-Repeat = Annotated[int, typer.Option("--repeat", min=1, metavar="K", help="So many times, with new steps in between.")]
-Seconds = Annotated[float, typer.Option("--seconds", min=0.1, max=600, metavar="S", help="How long a disk stays full.")]
-Limit = Annotated[float, typer.Option("--timeout", min=1, metavar="S", help="Longest time to a recovery.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+AtStep = Annotated[int, typer.Option("--at-step", min=0, metavar="N", help="Inject the fault after this step.")]
+Repeat = Annotated[
+    int, typer.Option("--repeat", min=1, metavar="K", help="Number of repetitions, with new steps in between.")
+]
+Seconds = Annotated[
+    float, typer.Option("--seconds", min=0.1, max=600, metavar="S", help="For fill-disk: how long the disk stays full.")
+]
+RecoveryTimeout = Annotated[
+    float, typer.Option("--timeout", min=1, metavar="S", help="Seconds to wait for each recovery.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 OperatorNamespace = Annotated[
-    str, typer.Option("--operator-namespace", metavar="NAMESPACE", help="For kill-operator: where it lives.")
+    str, typer.Option("--operator-namespace", metavar="NAMESPACE", help="For kill-operator: the operator's namespace.")
 ]
 
 
@@ -69,7 +77,7 @@ def drill(
     worker: Worker = None,
     at_step: AtStep = 0,
     repeat: Repeat = 1,
-    timeout: Limit = 300.0,
+    timeout: RecoveryTimeout = 300.0,
     seconds: Seconds = 10.0,
     yes: Yes = False,
     operator_namespace: OperatorNamespace = "disttrain-system",
@@ -77,26 +85,28 @@ def drill(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Break something on purpose, and see how the job recovers.
+    """Inject a fault and measure how the job recovers.
 
-    A drill is a real failure: it is counted and charged like one. Exit code 0 when the job recovered, 1 when not in time.
+    A drill is a real failure, so it counts as a recovery and against the failure budget like any other. The exit code
+    is 0 if the job recovers in time, and 1 otherwise.
     """
     from disttrain.sdk.drill.state import DrillOptions
 
-    order = DrillOptions(
+    drill_options = DrillOptions(
         fault=fault, rank=rank, worker=worker, at_step=at_step, repeat=repeat, timeout=timeout, seconds=seconds,
         operator_namespace=operator_namespace,
     )  # fmt: skip
-    _check(order)
-    client, note = session.client(kubeconfig, context, namespace), session.err()
+    _validate(drill_options)
+    client, stderr = session.client(kubeconfig, context, namespace), session.err()
     results: list[DrillResult] = []
     if not yes:
-        _ask(f"{fault}, {repeat} times, to job {name} in namespace {client.namespace}: really?")
+        times = "once" if repeat == 1 else f"{repeat} times"
+        _confirm(f"Inject {fault} {times} into job {name} in namespace {client.namespace}?")
     try:
-        for result in client.drill(name, order, note.print):
+        for result in client.drill(name, drill_options, stderr.print):
             results.append(result)
     except KeyboardInterrupt:
-        note.print("the job goes on")
+        stderr.print("the job keeps running")
         return CliExitCode.INTERRUPTED
     finally:
         if results:
@@ -105,51 +115,51 @@ def drill(
 
 
 def show(console: Console, results: Sequence[DrillResult]) -> None:
-    """The table, and the middle of several."""
-    session.show(console, table(results))
-    if line := medians(results):
+    """Print the results as a table, followed by their medians if there are several."""
+    session.show(console, build_table(results))
+    if line := format_medians(results):
         console.print(line)
 
 
-def table(results: Sequence[DrillResult]) -> Table:
-    """A line for each drill."""
+def build_table(results: Sequence[DrillResult]) -> Table:
+    """Build a table with one row per drill."""
     from rich.table import Table
 
-    found = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
-    for title in ("FAULT", "WHERE", "STEP", "CLASS", "DETECTED", "RECOVERED", "STATE FROM", "LOST STEPS"):
-        found.add_column(title, no_wrap=True)
-    found.add_column("CAUSE", overflow="fold")
+    grid = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
+    for title in ("FAULT", "TARGET", "STEP", "CLASS", "DETECTED", "RECOVERED", "STATE FROM", "LOST STEPS"):
+        grid.add_column(title, no_wrap=True)
+    grid.add_column("CAUSE", overflow="fold")
     for result in results:
-        found.add_row(*_cells(result))
-    return found
+        grid.add_row(*_format_row(result))
+    return grid
 
 
-def medians(results: Sequence[DrillResult]) -> str:
-    """Of the drills that the job recovered from; empty when there is nothing to take a middle of."""
+def format_medians(results: Sequence[DrillResult]) -> str:
+    """Summarize the drills from which the job recovered. Return an empty string for fewer than two results."""
     from statistics import median
 
-    good = [r for r in results if r.recovered]
-    if len(results) < 2 or not good:
+    recovered = [r for r in results if r.recovered]
+    if len(results) < 2 or not recovered:
         return ""
     parts = []
-    for what, values in (
-        ("detected", [r.detect_seconds for r in good if r.detect_seconds is not None]),
-        ("recovered", [r.recover_seconds for r in good if r.recover_seconds is not None]),
+    for label, values in (
+        ("detected", [r.detect_seconds for r in recovered if r.detect_seconds is not None]),
+        ("recovered", [r.recover_seconds for r in recovered if r.recover_seconds is not None]),
     ):
         if values:
-            parts.append(f"{what} in {median(values):.2f} s")
-    lost = [r.lost_steps for r in good if r.lost_steps is not None]
+            parts.append(f"{label} in {median(values):.2f} s")
+    lost = [r.lost_steps for r in recovered if r.lost_steps is not None]
     parts += [f"lost steps {median(lost):g}"] if lost else []
-    return f"median of {len(good)}: {', '.join(parts)}" + (
-        f"; {len(results) - len(good)} not recovered" if len(good) < len(results) else ""
+    return f"median of {len(recovered)}: {', '.join(parts)}" + (
+        f"; {len(results) - len(recovered)} not recovered" if len(recovered) < len(results) else ""
     )
 
 
-def _cells(result: DrillResult) -> tuple[str, ...]:
-    from disttrain.cli.render.units import NONE
+def _format_row(result: DrillResult) -> tuple[str, ...]:
+    from disttrain.cli.render.formatting import NONE
 
     cause = " ".join((result.cause or "").split())
-    recovered = _seconds(result.recover_seconds) if result.recovered else "no"
+    recovered = _format_seconds(result.recover_seconds) if result.recovered else "no"
     if result.injected is False:
         recovered, cause = NONE, f"not injected: {cause}"
     elif result.incarnation is not None and not (result.injected or result.recovered or result.failure_class):
@@ -159,7 +169,7 @@ def _cells(result: DrillResult) -> tuple[str, ...]:
         result.where,
         str(result.step),
         result.failure_class or NONE,
-        _seconds(result.detect_seconds),
+        _format_seconds(result.detect_seconds),
         recovered,
         result.source or NONE,
         NONE if result.lost_steps is None else str(result.lost_steps),
@@ -167,29 +177,29 @@ def _cells(result: DrillResult) -> tuple[str, ...]:
     )
 
 
-def _seconds(value: float | None) -> str:
-    from disttrain.cli.render.units import NONE
+def _format_seconds(value: float | None) -> str:
+    from disttrain.cli.render.formatting import NONE
 
     return NONE if value is None else f"{value:.2f} s"
 
 
-def _check(order: DrillOptions) -> None:
-    """What cannot be meant, before anybody is asked."""
+def _validate(drill_options: DrillOptions) -> None:
+    """Reject contradictory options before the user is asked to confirm."""
     from disttrain.sdk.drill.state import POD_FAULTS
     from disttrain.sdk.errors import BadInput
     from disttrain_contract.drill import RANK_FAULTS
 
-    if order.rank is not None and order.fault not in RANK_FAULTS:
-        raise BadInput(f"{order.fault} hits no rank: leave --rank out")
-    if order.worker is not None and order.fault not in RANK_FAULTS | POD_FAULTS:
-        raise BadInput(f"{order.fault} hits no worker: leave --worker out")
-    if order.rank is not None and order.worker is not None:
-        raise BadInput("--rank says which worker: leave --worker out")
+    if drill_options.rank is not None and drill_options.fault not in RANK_FAULTS:
+        raise BadInput(f"{drill_options.fault} does not target a rank; remove --rank")
+    if drill_options.worker is not None and drill_options.fault not in RANK_FAULTS | POD_FAULTS:
+        raise BadInput(f"{drill_options.fault} does not target a worker; remove --worker")
+    if drill_options.rank is not None and drill_options.worker is not None:
+        raise BadInput("--rank already determines the worker; remove --worker")
 
 
-def _ask(question: str) -> None:
+def _confirm(question: str) -> None:
     from disttrain.sdk.errors import BadInput
 
     if not sys.stdin.isatty():
-        raise BadInput("a drill hurts the job, and there is nobody to ask", hint="if it is meant: --yes")
+        raise BadInput("a drill disrupts the job, and there is no terminal to confirm it", hint="pass --yes to confirm")
     typer.confirm(question, abort=True)

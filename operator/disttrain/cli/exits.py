@@ -1,4 +1,4 @@
-"""Exit codes: the job's result, for scripts and CI."""
+"""Exit codes of the CLI. They reflect the job's result, so that scripts and CI can rely on them."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ if TYPE_CHECKING:
 
 
 class CliExitCode(IntEnum):
-    """What `$?` says."""
+    """The exit codes of all commands."""
 
     SUCCEEDED = 0
     FAILED = 1
-    """The job failed, or was deleted while it was followed."""
+    """The job failed, or was deleted while it was being followed."""
     REFUSED = 2
-    """Wrong usage, a wrong file, no cluster, or the API server said no."""
+    """Invalid usage, an invalid file, no cluster, or an error from the API server."""
     DEFECT = 70
-    """A defect of disttrain (EX_SOFTWARE)."""
+    """An internal error of disttrain (EX_SOFTWARE)."""
     TIMEOUT = 124
-    """It did not happen in time, as timeout(1) says it."""
+    """The wait timed out. timeout(1) uses the same code."""
     INTERRUPTED = 130
-    """Ctrl-C. The job goes on."""
+    """The user pressed Ctrl-C. The job keeps running."""
 
 
-def of(job: Job | None) -> CliExitCode:
-    """The result of a finished job; None: it is gone."""
+def for_job(job: Job | None) -> CliExitCode:
+    """Return the exit code for a finished job. None stands for a deleted job."""
     return CliExitCode.SUCCEEDED if job is not None and job.succeeded else CliExitCode.FAILED

@@ -1,4 +1,4 @@
-"""`disttrain explain`: what would happen to a job, without a cluster."""
+"""The `explain` command, which validates a job file and describes its behavior without a cluster."""
 
 from __future__ import annotations
 
@@ -7,32 +7,33 @@ from disttrain.cli.exits import CliExitCode
 
 
 def explain(filename: options.File, namespace: options.Namespace = None) -> int:
-    """Say what a job file would do, without a cluster.
+    """Validate a job file and explain it, without a cluster.
 
-    What is made, how it trains, what it saves, what it survives and how it ends, as the operator would decide it.
+    The output describes what the job creates, how it trains, what it saves, how it recovers and how it finishes, as the
+    operator would decide.
     """
     from rich.text import Text
 
-    from disttrain.cli.describe import what_runs
-    from disttrain.cli.render import explanation as sentences
+    from disttrain.cli.describe import format_program
+    from disttrain.cli.render import explanation
     from disttrain.sdk import check, manifest
     from disttrain.sdk.errors import Invalid
     from disttrain.sdk.job import Job
     from disttrain_operator.kube import observe
 
-    raw = manifest.checked(manifest.read(filename), namespace or "default")
-    if wrong := check.check(raw):
-        raise Invalid(f"{filename} would be refused", status=422, fields=tuple(wrong))
-    full = check.completed(raw)
-    view, job = Job(full), observe.parse_job(full)
+    raw = manifest.prepare(manifest.read(filename), namespace or "default")
+    if field_errors := check.check(raw):
+        raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
+    defaulted = check.with_defaults(raw)
+    view, job = Job(defaulted), observe.parse_job(defaulted)
     console = session.out()
     console.print(Text(f"{view.name} in namespace {view.namespace}", style="bold"))
     for title, lines in (
-        ("makes", sentences.makes(job)),
-        ("runs", sentences.runs(job, what_runs(full["spec"]), view.processes)),
-        ("saves", sentences.saves(job)),
-        ("survives", sentences.survives(job, view.processes)),
-        ("ends", sentences.ends(job)),
+        ("creates", explanation.describe_objects(job)),
+        ("runs", explanation.describe_program(job, format_program(defaulted["spec"]), view.processes)),
+        ("saves", explanation.describe_checkpoints(job)),
+        ("recovers", explanation.describe_recovery(job, view.processes)),
+        ("finishes", explanation.describe_completion(job)),
     ):
         for n, line in enumerate(lines):
             console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)

@@ -1,4 +1,4 @@
-"""`disttrain list` and `disttrain get`."""
+"""The commands `list` and `get`, which print jobs in kubectl's output formats."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from disttrain.sdk import Client, Job
 
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Go on and show every change.")]
+Watch = Annotated[bool, typer.Option("--watch", "-w", help="Keep running and show every change.")]
 WIDE_ONLY = ("CHECKPOINT", "ETA", "INCARNATION", "IMAGE")
 
 
@@ -57,21 +57,27 @@ def get(
 
 
 def _watch(client: Client, output: Output, all_namespaces: bool) -> int:
-    """On a terminal a table that changes; elsewhere a line (or document) for every change."""
+    """Show a live table on a terminal, and otherwise one line or document per change."""
     from disttrain.sdk.job import Job
     from disttrain.sdk.watching import Change
 
     console, jobs = session.out(), {job.uid: job for job in client.list(all_namespaces=all_namespaces)}
-    changes = ((s.change is Change.SEEN, Job(s.raw)) for s in client.watch_all(all_namespaces=all_namespaces))
+    changes = ((s.change is Change.UPDATED, Job(s.raw)) for s in client.watch_all(all_namespaces=all_namespaces))
     try:
         if console.is_interactive and output in (Output.TABLE, Output.WIDE):
             _live(console, jobs, changes, output, all_namespaces)
-        headed = True
-        for there, job in changes:
+        show_header = True
+        for exists, job in changes:
             _print(
-                console, [job], output, all_namespaces, many=False, note="" if there else " (deleted)", headed=headed
+                console,
+                [job],
+                output,
+                all_namespaces,
+                many=False,
+                note="" if exists else " (deleted)",
+                show_header=show_header,
             )
-            headed = False
+            show_header = False
     except KeyboardInterrupt:
         return CliExitCode.INTERRUPTED
     return CliExitCode.SUCCEEDED
@@ -82,15 +88,15 @@ def _live(
 ) -> None:
     from rich.live import Live
 
-    def ordered() -> Table:
+    def build_sorted_table() -> Table:
         return table(
             sorted(jobs.values(), key=lambda j: (j.namespace, j.name)), session.now(), output is Output.WIDE, namespaces
         )
 
-    with Live(console=console, get_renderable=ordered, refresh_per_second=2):
-        for there, job in changes:
+    with Live(console=console, get_renderable=build_sorted_table, refresh_per_second=2):
+        for exists, job in changes:
             jobs[job.uid] = job
-            if not there:
+            if not exists:
                 del jobs[job.uid]
 
 
@@ -102,36 +108,36 @@ def _print(
     *,
     many: bool,
     note: str = "",
-    headed: bool = True,
+    show_header: bool = True,
 ) -> None:
     match output:
         case Output.JSON | Output.YAML:
-            console.print(document([dict(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
+            console.print(format_document([dict(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
         case Output.NAME:
             for job in jobs:
                 console.print(f"disttrainjob.disttrain.dev/{job.name}{note}")
         case Output.TABLE | Output.WIDE:
-            found = table(jobs, session.now(), output is Output.WIDE, namespaces, note)
-            found.show_header = headed
-            session.show(console, found)
+            grid = table(jobs, session.now(), output is Output.WIDE, namespaces, note)
+            grid.show_header = show_header
+            session.show(console, grid)
 
 
-def document(raws: list[dict[str, Any]], output: Output, many: bool) -> str:
-    """As kubectl prints it; managedFields are noise."""
+def format_document(raws: list[dict[str, Any]], output: Output, many: bool) -> str:
+    """Format jobs as JSON or YAML, without managedFields, as kubectl does."""
     for raw in raws:
         raw["metadata"] = {k: v for k, v in raw["metadata"].items() if k != "managedFields"}
-    whole: Any = {"apiVersion": "v1", "kind": "List", "items": raws} if many else raws[0]
+    content: Any = {"apiVersion": "v1", "kind": "List", "items": raws} if many else raws[0]
     if output is Output.JSON:
         import json
 
-        return json.dumps(whole, indent=2) + "\n"
+        return json.dumps(content, indent=2) + "\n"
     import yaml
 
-    return str(yaml.safe_dump(whole, sort_keys=False, explicit_start=not many))
+    return str(yaml.safe_dump(content, sort_keys=False, explicit_start=not many))
 
 
 def table(jobs: Iterable[Job], now: datetime, wide: bool, namespaces: bool, note: str = "") -> Table:
-    """Columns as in `kubectl get dtj`."""
+    """Build a table with the same columns as `kubectl get dtj`."""
     from rich.table import Table
 
     names = (
@@ -145,34 +151,34 @@ def table(jobs: Iterable[Job], now: datetime, wide: bool, namespaces: bool, note
         "AGE",
         *(WIDE_ONLY if wide else ()),
     )
-    found = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
+    grid = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
     for name in names:
-        found.add_column(name, no_wrap=True)
+        grid.add_column(name, no_wrap=True)
     for job in jobs:
-        found.add_row(*_cells(job, now, wide, namespaces, note))
-    return found
+        grid.add_row(*_cells(job, now, wide, namespaces, note))
+    return grid
 
 
 def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> Iterator[Any]:
     from rich.text import Text
 
-    from disttrain.cli.render import units as words
+    from disttrain.cli.render import formatting
     from disttrain.cli.render.palette import state_style
-    from disttrain.sdk.visible import visible
+    from disttrain.sdk.escape import escape_control_chars
 
-    at, recovery = job.status.progress, job.status.recovery
+    progress, recovery = job.status.progress, job.status.recovery
     if namespaces:
         yield job.namespace
     yield job.name
     yield Text(job.state + note, style=state_style(job.state))
-    yield words.workers(job)
-    yield words.steps(job)
-    yield words.number(at.loss if at is not None else None)
+    yield formatting.format_workers(job)
+    yield formatting.format_steps(job)
+    yield formatting.format_number(progress.loss if progress is not None else None)
     yield str(recovery.count if recovery is not None else 0)
-    yield words.age(job.created, now)
+    yield formatting.format_age(job.created, now)
     if wide:
-        eta = at.eta_seconds if at is not None and not job.finished else None
-        yield words.checkpoint(job)
-        yield words.length(eta) if eta is not None else words.NONE
-        yield str(job.status.incarnation or words.NONE)
-        yield visible(str(job.spec.get("image", words.NONE)))
+        eta = progress.eta_seconds if progress is not None and not job.finished else None
+        yield formatting.format_checkpoint(job)
+        yield formatting.format_duration(eta) if eta is not None else formatting.NONE
+        yield str(job.status.incarnation or formatting.NONE)
+        yield escape_control_chars(str(job.spec.get("image", formatting.NONE)))

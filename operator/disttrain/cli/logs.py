@@ -1,7 +1,7 @@
-"""`disttrain logs`: what all ranks print, each in its colour.
+"""The `logs` command, which prints the output of all ranks with a colored prefix per rank.
 
-As it was printed, like `kubectl logs`: colours and progress bars are the program's own, and who asks for its log asks for
-them. What stands in a status or an error is shown with its control characters made visible (`disttrain.sdk.visible`).
+As in `kubectl logs`, lines are passed through unchanged, so that a program's colors and progress bars work. Text from a
+status or an error, by contrast, has its control characters escaped (`disttrain.sdk.escape`).
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 
     from disttrain.sdk import Client, LogLine
 
-Ranks = Annotated[str | None, typer.Option("--rank", metavar="0,3-5", help="Only these ranks.", show_default=False)]
-FollowLog = Annotated[
-    bool, typer.Option("--follow", "-f", help="Go on until the job ends, through restarts and new pods.")
+Ranks = Annotated[
+    str | None, typer.Option("--rank", metavar="0,3-5", help="Show only these ranks.", show_default=False)
 ]
-Errors = Annotated[bool, typer.Option("--errors", help="Only tracebacks and errors, the first failing rank first.")]
-Previous = Annotated[bool, typer.Option("--previous", "-p", help="The container before the present one.")]
+FollowLog = Annotated[bool, typer.Option("--follow", "-f", help="Stream until the job finishes, across restarts.")]
+Errors = Annotated[bool, typer.Option("--errors", help="Show only errors, starting with the first failed rank.")]
+Previous = Annotated[bool, typer.Option("--previous", "-p", help="Show the logs of the previous containers.")]
 Tail = Annotated[
     int | None,
-    typer.Option("--tail", metavar="LINES", min=0, help="Only the last lines of each pod.", show_default=False),
+    typer.Option("--tail", metavar="LINES", min=0, help="Show only the last lines of each pod.", show_default=False),
 ]
 
 
@@ -42,31 +42,31 @@ def logs(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Print what the ranks of a job print."""
+    """Print the logs of a job's ranks."""
     from disttrain.sdk import log_lines
     from disttrain.sdk.errors import BadInput
 
     if follow and (errors or previous):
-        raise BadInput("--follow does not go with --errors or --previous: those look back")
+        raise BadInput("--follow cannot be combined with --errors or --previous")
     ranks = log_lines.parse_ranks(rank) if rank is not None else None
     client = session.client(kubeconfig, context, namespace)
     console = session.out()
     if errors:
-        return _errors(client, name, ranks, console)
+        return _print_errors(client, name, ranks, console)
     try:
         printed = show(client.logs(name, ranks=ranks, follow=follow, previous=previous, tail=tail), console)
     except KeyboardInterrupt:
-        session.err().print("the job goes on")
+        session.err().print("the job keeps running")
         return CliExitCode.INTERRUPTED
     if not printed:
-        session.err().print("nothing has been printed" + (" by these ranks" if ranks is not None else ""))
+        session.err().print("no log output" + (" from these ranks" if ranks is not None else ""))
     if previous or not printed:
-        _where_old_logs_are(client, name)
+        _print_log_location(client, name)
     return CliExitCode.SUCCEEDED
 
 
 def show(lines: Iterable[LogLine], console: Console) -> int:
-    """Print lines; how many of them came from ranks and agents."""
+    """Print log lines, and return how many came from ranks and agents."""
     from rich.text import Text
 
     from disttrain.cli.render.palette import rank_style
@@ -77,14 +77,14 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
             console.print(Text(f"── {line.pod}: {line.text}", style="yellow"), soft_wrap=True)
             continue
         printed += 1
-        who = f"[rank {line.rank}] " if line.rank is not None else f"[{line.pod}] "
-        console.print(Text(who, rank_style(line.rank)), end="", soft_wrap=True)
-        console.file.write(f"{line.text}\n")  # as it was printed: tabs, and bars that go back to the beginning
+        label = f"[rank {line.rank}] " if line.rank is not None else f"[{line.pod}] "
+        console.print(Text(label, rank_style(line.rank)), end="", soft_wrap=True)
+        console.file.write(f"{line.text}\n")  # Bypass rich, to preserve tabs and carriage returns.
         console.file.flush()
     return printed
 
 
-def _errors(client: Client, name: str, ranks: frozenset[int] | None, console: Console) -> int:
+def _print_errors(client: Client, name: str, ranks: frozenset[int] | None, console: Console) -> int:
     from rich.text import Text
 
     from disttrain.cli.render.palette import rank_style
@@ -92,26 +92,26 @@ def _errors(client: Client, name: str, ranks: frozenset[int] | None, console: Co
 
     job = client.get(name)
     last = job.status.recovery.last if job.status.recovery is not None else None
-    found = log_lines.troubles(client.logs(name, ranks=ranks), first=last.rank if last is not None else None)
-    told = last is not None and (ranks is None or last.rank is None or last.rank in ranks)
-    if last is not None and told:  # survives the pod that it happened in
+    blocks = log_lines.find_errors(client.logs(name, ranks=ranks), first=last.rank if last is not None else None)
+    show_last_failure = last is not None and (ranks is None or last.rank is None or last.rank in ranks)
+    if last is not None and show_last_failure:  # The status keeps the failure after its pod is gone.
         source = f"rank {last.rank} in {last.pod}" if last.rank is not None else f"pod {last.pod}"
         where = f"{source}, incarnation {last.incarnation}: {last.failure_class}"
-        console.print(Text(f"── last failure, as the operator knows it: {where}", style="bold"), soft_wrap=True)
+        console.print(Text(f"── last failure in the job's status: {where}", style="bold"), soft_wrap=True)
         console.print(Text((last.traceback or last.cause or "").rstrip()), soft_wrap=True)
-    for trouble in found:
-        who = f"rank {trouble.rank}" if trouble.rank is not None else "agent"
-        console.print(Text(f"── {who} in {trouble.pod}, {trouble.time}", style=f"bold {rank_style(trouble.rank)}"))
-        console.print(Text("\n".join(trouble.lines)), soft_wrap=True)
-    if not found and not told:
+    for block in blocks:
+        label = f"rank {block.rank}" if block.rank is not None else "agent"
+        console.print(Text(f"── {label} in {block.pod}, {block.time}", style=f"bold {rank_style(block.rank)}"))
+        console.print(Text("\n".join(block.lines)), soft_wrap=True)
+    if not blocks and not show_last_failure:
         session.err().print(f"no errors in the logs of {name}")
     return CliExitCode.SUCCEEDED
 
 
-def _where_old_logs_are(client: Client, name: str) -> None:
-    """Pods that are gone take their logs along; the volume keeps a copy."""
+def _print_log_location(client: Client, name: str) -> None:
+    """Point to the log copies on the volume, since Kubernetes deletes a pod's logs along with the pod."""
     from disttrain.sdk.client import claim_name
 
     if claim := claim_name(client.get(name)):
         path = f"{name}/logs/incarnation-NNNN/rank-N.log"
-        session.err().print(f"logs of every incarnation, also of pods that are gone, are in claim {claim}: {path}")
+        session.err().print(f"the logs of all incarnations, including deleted pods, are in claim {claim}: {path}")

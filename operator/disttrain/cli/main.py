@@ -1,4 +1,4 @@
-"""The entry point: commands, and errors as one sentence each."""
+"""The CLI's entry point. It registers the commands and turns exceptions into short messages and exit codes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from disttrain.sdk.errors import Invalid
 
 DEBUG = "DISTTRAIN_DEBUG"
-"""Set: errors are shown with their tracebacks."""
+"""If this variable is set, errors are raised with their tracebacks."""
 
 app = typer.Typer(
     name="disttrain",
-    help="Train with PyTorch on Kubernetes; keep training when workers die.",
-    epilog="Exit codes: 0 succeeded, 1 failed, 2 refused, 124 timeout, 130 interrupted (the job goes on).",
+    help="Run fault-tolerant PyTorch training on Kubernetes.",
+    epilog="Exit codes: 0 succeeded, 1 failed, 2 rejected, 124 timeout, 130 interrupted (the job keeps running).",
     pretty_exceptions_enable=False,
-    rich_markup_mode=None,  # plain help: rich's would cost more than all the rest of the start
+    rich_markup_mode=None,  # Rich help would take longer than the rest of startup.
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 app.command("submit")(submit.submit)
@@ -44,22 +44,22 @@ app.command("tune")(tune.tune)
 
 @app.callback(invoke_without_command=True)
 def root(version: bool = typer.Option(False, "--version", help="Print the version.", is_eager=True)) -> None:
-    """Train with PyTorch on Kubernetes; keep training when workers die."""
+    """Run fault-tolerant PyTorch training on Kubernetes."""
     if version:
-        from importlib.metadata import version as of
+        from importlib import metadata
 
-        print(f"disttrain {of('disttrain')}")
+        print(f"disttrain {metadata.version('disttrain')}")
         raise typer.Exit
 
 
 def main() -> None:
-    """For the console scripts `disttrain` and `kubectl-disttrain`."""
+    """Run the console scripts `disttrain` and `kubectl-disttrain`."""
     sys.exit(run(sys.argv[1:]))
 
 
 def run(args: list[str]) -> int:
-    """One command; its exit code."""
-    for stream in (sys.stdout, sys.stderr):  # an arrow that a terminal does not know is no reason to fail
+    """Run one command and return its exit code."""
+    for stream in (sys.stdout, sys.stderr):  # Do not fail on characters that the terminal's encoding lacks.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")
     try:
@@ -67,56 +67,59 @@ def run(args: list[str]) -> int:
         code = typer.main.get_command(app).main(args=args, prog_name=session.prog(), standalone_mode=False)
         sys.stdout.flush()
         return int(code or 0)
-    except BrokenPipeError:  # `disttrain logs | head`, seen at the last flush
-        return _nobody_reads()
-    except SystemExit as ended:
-        if not isinstance(ended.__context__, BrokenPipeError):
+    except BrokenPipeError:  # Raised by the final flush in `disttrain logs | head`.
+        return _handle_closed_pipe()
+    except SystemExit as system_exit:
+        if not isinstance(system_exit.__context__, BrokenPipeError):
             raise
-        return _nobody_reads()  # seen inside the command: typer makes it an exit code of 1
+        return _handle_closed_pipe()  # typer turns a broken pipe inside a command into exit code 1.
     except (KeyboardInterrupt, typer.Abort):
         return CliExitCode.INTERRUPTED
     except Exception as problem:
         if os.environ.get(DEBUG):
             raise
-        return _tell(problem)
+        return _report_error(problem)
 
 
-def _nobody_reads() -> int:
-    """Who read our output has enough: that is no error, and what is still to be flushed goes nowhere."""
+def _handle_closed_pipe() -> int:
+    """Discard the remaining output and report success, because the reader closed the pipe."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return CliExitCode.SUCCEEDED
 
 
-def _tell(problem: Exception) -> int:
+def _report_error(problem: Exception) -> int:
     from disttrain.sdk import errors
 
     if isinstance(problem, errors.DisttrainError):
-        lines = _fields(problem) if isinstance(problem, errors.Invalid) else []
-        _print(f"error: {problem}", *lines, hint=problem.hint)
+        lines = _format_field_errors(problem) if isinstance(problem, errors.Invalid) else []
+        _print_error(f"error: {problem}", *lines, hint=problem.hint)
         return CliExitCode.TIMEOUT if isinstance(problem, errors.TimedOut) else CliExitCode.REFUSED
-    if hasattr(problem, "format_message"):  # click's usage errors, which typer keeps to itself
+    if hasattr(problem, "format_message"):  # A click usage error. typer does not export its class.
         context = getattr(problem, "ctx", None)
         path = context.command_path if context is not None else session.prog()
-        _print(f"error: {problem.format_message()}", hint=f"{path} --help")
+        _print_error(f"error: {problem.format_message()}", hint=f"{path} --help")
         return CliExitCode.REFUSED
-    _print(f"error: {type(problem).__name__}: {problem}", hint=f"this is a defect of disttrain; {DEBUG}=1 shows where")
+    _print_error(
+        f"error: {type(problem).__name__}: {problem}",
+        hint=f"this is a bug in disttrain; set {DEBUG}=1 for the traceback",
+    )
     return CliExitCode.DEFECT
 
 
-def _fields(problem: Invalid) -> list[str]:
-    from disttrain.sdk.check import hinted
+def _format_field_errors(problem: Invalid) -> list[str]:
+    from disttrain.sdk.check import add_suggestion
 
-    return [f"  {error.field or 'the job'}: {error.message}" for error in map(hinted, problem.fields)]
+    return [f"  {error.field or 'the job'}: {error.message}" for error in map(add_suggestion, problem.fields)]
 
 
-def _print(*lines: str, hint: str) -> None:
-    from disttrain.sdk.visible import visible  # an answer of the API server may quote what somebody else has written
+def _print_error(*lines: str, hint: str) -> None:
+    from disttrain.sdk.escape import escape_control_chars  # An error from the API server can quote untrusted text.
 
     console = session.err()
     for line in lines:
-        console.print(visible(line), soft_wrap=True, style="red" if line is lines[0] else "")
+        console.print(escape_control_chars(line), soft_wrap=True, style="red" if line is lines[0] else "")
     if hint:
-        console.print(f"  → {visible(hint)}", soft_wrap=True, style="dim")
+        console.print(f"  → {escape_control_chars(hint)}", soft_wrap=True, style="dim")
 
 
 if __name__ == "__main__":

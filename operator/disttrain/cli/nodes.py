@@ -1,4 +1,4 @@
-"""`disttrain nodes`: what failures hold against nodes, as the operator adds it up."""
+"""The `nodes` command, which shows node failure scores, computed with the operator's own function."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from disttrain_operator.core.node_health import NodeScore
 
 MAX_JOBS = 3
-"""Named in a row."""
+"""Limit on the jobs named in one row."""
 
 
 def nodes(
@@ -27,68 +27,70 @@ def nodes(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Show the nodes on which jobs have failed, and which new pods avoid.
+    """Show nodes with recent failures, and which are avoided.
 
-    Added up from the jobs of all namespaces that you may list. What the
-    operator trusts by its own settings, it does not avoid (trustedNodes).
+    Scores are computed from the jobs in all namespaces that you can list. The operator never avoids the nodes in its
+    trustedNodes setting, which is not reflected here.
     """
-    from disttrain_operator.core import node_health as marks
+    from disttrain_operator.core import node_health
 
     client, now = session.client(kubeconfig, context, namespace), session.now()
-    jobs = _jobs(client)
-    found = marks.score_nodes((tuple(failures(job)) for job in jobs), now)
-    if not found:
-        session.err().print("nothing is held against any node")
+    jobs = _list_jobs(client)
+    scores = node_health.score_nodes((tuple(read_node_failures(job)) for job in jobs), now)
+    if not scores:
+        session.err().print("no failures are recorded for any node")
         return CliExitCode.SUCCEEDED
-    session.out().print(_table(found, jobs, now))
+    session.out().print(_build_table(scores, jobs, now))
     return CliExitCode.SUCCEEDED
 
 
-def failures(job: Job) -> Iterator[NodeFailure]:
-    """What a job has recorded; what a newer operator says in words that are not known here is left out."""
+def read_node_failures(job: Job) -> Iterator[NodeFailure]:
+    """Yield the node failures in a job's status, skipping classes that only a newer operator knows."""
     from disttrain.sdk.job import parse_time
     from disttrain_contract.failures import FailureClass
     from disttrain_operator.core.model import NodeFailure
 
     recovery = job.status.recovery
-    for found in (recovery.node_failures if recovery is not None else None) or ():
-        at = parse_time(found.at)
-        if at is not None and found.failure_class in set(FailureClass):
-            yield NodeFailure(found.node, FailureClass(found.failure_class), at)
+    for entry in (recovery.node_failures if recovery is not None else None) or ():
+        at = parse_time(entry.at)
+        if at is not None and entry.failure_class in set(FailureClass):
+            yield NodeFailure(entry.node, FailureClass(entry.failure_class), at)
 
 
-def _jobs(client: Client) -> Sequence[Job]:
+def _list_jobs(client: Client) -> Sequence[Job]:
     from disttrain.sdk.errors import NotAllowed
 
     try:
         return client.list(all_namespaces=True)
     except NotAllowed:
-        session.err().print(f"only of namespace {client.namespace}: you may not list jobs of all namespaces")
+        session.err().print(
+            f"showing only namespace {client.namespace}, because you cannot list jobs in all namespaces"
+        )
         return client.list()
 
 
-def _table(found: list[NodeScore], jobs: Sequence[Job], now: datetime) -> Table:
+def _build_table(scores: list[NodeScore], jobs: Sequence[Job], now: datetime) -> Table:
     from rich.table import Table
     from rich.text import Text
 
-    from disttrain.cli.render import units as words
+    from disttrain.cli.render import formatting
 
     table = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
-    for column in ("NODE", "MARK", "NEW PODS", "FAILURES", "LAST", "OF JOBS"):
+    for column in ("NODE", "SCORE", "AVOIDED", "FAILURES", "LAST", "JOBS"):
         table.add_column(column, overflow="fold")
-    for mark in found:
-        length = words.length(mark.avoided_for.total_seconds())
-        is_avoided = Text(f"avoid it for {length}", style="yellow") if mark.is_avoided else Text("take it")
-        row = (str(mark.failures), f"{words.age(mark.last, now)} ago", _jobs_on(mark.node, jobs))
-        table.add_row(mark.node, f"{mark.score:.2f}", is_avoided, *row)
+    for score in scores:
+        duration = formatting.format_duration(score.avoided_for.total_seconds())
+        avoided = Text(f"for {duration}", style="yellow") if score.is_avoided else Text("no")
+        row = (str(score.failures), f"{formatting.format_age(score.last, now)} ago", _format_jobs(score.node, jobs))
+        table.add_row(score.node, f"{score.score:.2f}", avoided, *row)
     return table
 
 
-def _jobs_on(node: str, jobs: Sequence[Job]) -> str:
-    """`ml/mnist (Signal), ml/cifar (Node)`"""
-    said = []
+def _format_jobs(node: str, jobs: Sequence[Job]) -> str:
+    """List the jobs that failed on a node, such as `ml/mnist (Signal), ml/cifar (Node)`."""
+    entries = []
     for job in jobs:
-        if classes := sorted({str(f.failure_class) for f in failures(job) if f.node == node}):
-            said.append(f"{job.namespace}/{job.name} ({', '.join(classes)})")
-    more = f" and {len(said) - MAX_JOBS} more" if len(said) > MAX_JOBS else ""
-    return ", ".join(said[:MAX_JOBS]) + more
+        if classes := sorted({str(f.failure_class) for f in read_node_failures(job) if f.node == node}):
+            entries.append(f"{job.namespace}/{job.name} ({', '.join(classes)})")
+    more = f" and {len(entries) - MAX_JOBS} more" if len(entries) > MAX_JOBS else ""
+    return ", ".join(entries[:MAX_JOBS]) + more

@@ -1,4 +1,4 @@
-"""Options that several commands share, spelled as kubectl spells them."""
+"""Options that several commands share. They have the same names as in kubectl."""
 
 from __future__ import annotations
 
@@ -13,41 +13,48 @@ Namespace = Annotated[
         "--namespace",
         "-n",
         metavar="NAMESPACE",
-        help="Namespace of the job; the context's if unset.",
+        help="Namespace of the job. Defaults to that of the context.",
         show_default=False,
     ),
 ]
 Context = Annotated[
-    str | None, typer.Option("--context", metavar="NAME", help="Context of the kubeconfig.", show_default=False)
+    str | None, typer.Option("--context", metavar="NAME", help="The kubeconfig context to use.", show_default=False)
 ]
 Kubeconfig = Annotated[
     str | None,
     typer.Option(
         "--kubeconfig",
         metavar="PATH",
-        help="Path of the kubeconfig; KUBECONFIG or ~/.kube/config if unset.",
+        help="Path of the kubeconfig. Defaults to KUBECONFIG or ~/.kube/config.",
         show_default=False,
     ),
 ]
-AllNamespaces = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Jobs of every namespace.")]
+AllNamespaces = Annotated[bool, typer.Option("--all-namespaces", "-A", help="List jobs in all namespaces.")]
 Name = Annotated[str, typer.Argument(metavar="JOB", help="Name of the job.", show_default=False)]
 File = Annotated[
     str,
     typer.Option(
-        "--filename", "-f", metavar="FILE", help="Job file in YAML or JSON; - is standard input.", show_default=False
+        "--filename",
+        "-f",
+        metavar="FILE",
+        help="Job file in YAML or JSON, or - for standard input.",
+        show_default=False,
     ),
 ]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Return when it has happened.")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the operation is complete.")]
 Timeout = Annotated[
     float | None,
     typer.Option(
-        "--timeout", metavar="SECONDS", help="Give up waiting (exit code 124); the job goes on.", show_default=False
+        "--timeout",
+        metavar="SECONDS",
+        help="Stop waiting after this time and exit with 124. The job keeps running.",
+        show_default=False,
     ),
 ]
 
 
 class Output(StrEnum):
-    """How objects are printed."""
+    """The output formats of `list` and `get`."""
 
     TABLE = "table"
     WIDE = "wide"
@@ -56,4 +63,4 @@ class Output(StrEnum):
     NAME = "name"
 
 
-Format = Annotated[Output, typer.Option("--output", "-o", metavar="table|wide|json|yaml|name", help="Format.")]
+Format = Annotated[Output, typer.Option("--output", "-o", metavar="table|wide|json|yaml|name", help="Output format.")]

@@ -1,4 +1,7 @@
-"""The operator's planner, asked in advance: the same function that decides on a cluster, in worlds made up here. Pure."""
+"""Predict the operator's decisions for `disttrain explain` by running its planner on synthetic snapshots.
+
+The planner is a pure function, so the predictions come from the same code that runs in the cluster.
+"""
 
 from __future__ import annotations
 
@@ -14,74 +17,76 @@ from disttrain_operator.core.model import AgentView, Claim, Job, JobSnapshot, Po
 from disttrain_operator.core.plan import plan
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
-"""Any moment will do."""
-MANY = 2000
-"""More failures than a budget can allow."""
+"""An arbitrary start time."""
+MAX_FAILURES = 2000
+"""More failures than any budget allows."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What the planner answers to one failure of a running job."""
+    """The planner's response to one failure of a running job."""
 
     reason: str
     ends: bool
     charged: bool
     promotes: bool = False
-    """A standby takes the place of the lost pod."""
+    """Whether a standby replaces the lost pod."""
     workers: int = 0
-    """In the next incarnation's group."""
+    """The size of the next incarnation's group."""
 
 
 def first_actions(job: Job) -> tuple[Action, ...]:
-    """What is made when the job is submitted."""
-    world = JobSnapshot(job=job, claim=_given_claim(job))
-    for n in range(3):  # intent first: the incarnation is written, then acted upon
-        decided = plan(world, _at(n))
-        if decided.actions:
-            return decided.actions
-        world = replace(world, job=replace(job, status=decided.status))
+    """Return the planner's first actions for a newly submitted job."""
+    snapshot = JobSnapshot(job=job, claim=_existing_claim(job))
+    for n in range(3):  # The planner records the incarnation in the status before it acts.
+        result = plan(snapshot, _at(n))
+        if result.actions:
+            return result.actions
+        snapshot = replace(snapshot, job=replace(job, status=result.status))
     return ()
 
 
 def after_failure(job: Job, kind: FailureClass, exit_code: int = 1) -> Outcome:
-    """Rank 0 of the last worker of a running job fails."""
-    running = _running(job)
-    return _outcome(running, plan(_failing(running, kind, exit_code), _at(10)))
+    """Simulate a failure of the first rank of the last worker."""
+    running = _running_snapshot(job)
+    return _outcome(running, plan(_with_failure(running, kind, exit_code), _at(10)))
 
 
 def after_pod_loss(job: Job) -> Outcome:
-    """The last worker's pod vanishes from a running job."""
-    running = _running(job)
-    left = tuple(p for p in running.pods if p.index != job.spec.workers - 1)
-    return _outcome(running, plan(replace(running, pods=left), _at(10)))
+    """Simulate the loss of the last worker's pod."""
+    running = _running_snapshot(job)
+    remaining = tuple(p for p in running.pods if p.index != job.spec.workers - 1)
+    return _outcome(running, plan(replace(running, pods=remaining), _at(10)))
 
 
-def failures_until_the_end(job: Job, kind: FailureClass = FailureClass.CODE) -> int | None:
-    """Which failure of this kind ends the job, with progress in between; None: no number of them does."""
-    world = _running(job)
-    for n in range(1, MANY):
-        decided = plan(_failing(world, kind, 1), _at(10 * n))
-        if finish.is_finished(decided.status):
+def count_failures_until_failed(job: Job, kind: FailureClass = FailureClass.CODE) -> int | None:
+    """Return the number of failures that fails the job if it makes progress in between, or None if none does."""
+    snapshot = _running_snapshot(job)
+    for n in range(1, MAX_FAILURES):
+        result = plan(_with_failure(snapshot, kind, 1), _at(10 * n))
+        if finish.is_finished(result.status):
             return n
-        if decided.status.attempts == world.job.status.attempts:
-            return None  # not charged: it can go on like this for ever
-        world = _running(replace(job, status=replace(decided.status, restart_after=None, replacing=())), _at(10 * n))
+        if result.status.attempts == snapshot.job.status.attempts:
+            return None  # The failure does not count against the budget.
+        snapshot = _running_snapshot(
+            replace(job, status=replace(result.status, restart_after=None, replacing=())), _at(10 * n)
+        )
     return None
 
 
-def _outcome(before: JobSnapshot, decided: Plan) -> Outcome:
-    charged = decided.status.attempts > before.job.status.attempts
+def _outcome(before: JobSnapshot, result: Plan) -> Outcome:
+    charged = result.status.attempts > before.job.status.attempts
     return Outcome(
-        decided.reason,
-        finish.is_finished(decided.status),
+        result.reason,
+        finish.is_finished(result.status),
         charged,
-        promotes=bool(set(decided.status.seats) - set(group.member_indices(before.job))),
-        workers=len(decided.status.seats),
+        promotes=bool(set(result.status.seats) - set(group.member_indices(before.job))),
+        workers=len(result.status.seats),
     )
 
 
-def _running(job: Job, since: datetime = START) -> JobSnapshot:
-    """Every worker of the present incarnation trains, every standby waits."""
+def _running_snapshot(job: Job, since: datetime = START) -> JobSnapshot:
+    """Build a snapshot in which all workers are training and all standbys are idle."""
     incarnation = max(1, job.status.incarnation)
     status = replace(job.status, incarnation=incarnation, start_time=START, seats=group.default_members(job))
     for kind in (ConditionType.ADMITTED, ConditionType.RUNNING):
@@ -91,35 +96,33 @@ def _running(job: Job, since: datetime = START) -> JobSnapshot:
                 status.conditions, kind, True, "Preview", "", generation=job.generation, now=since
             ),
         )
-    trains = Report(incarnation=incarnation, state=AgentState.RUNNING, progress=Progress(step=10 * incarnation))
-    waits = Report(incarnation=incarnation, state=AgentState.IDLE)
+    training = Report(incarnation=incarnation, state=AgentState.RUNNING, progress=Progress(step=10 * incarnation))
+    idle = Report(incarnation=incarnation, state=AgentState.IDLE)
     pods = tuple(
         Pod(
             name=f"{job.name}-{index}", uid=f"preview-{index}", index=index, incarnation=incarnation, ip="192.0.2.1", node="its-node",
-            agent=AgentView(report=trains if index < job.spec.workers else waits, connected=True),
+            agent=AgentView(report=training if index < job.spec.workers else idle, connected=True),
         )
         for index in group.desired_indices(JobSnapshot(job=job))
     )  # fmt: skip
-    return JobSnapshot(job=replace(job, status=status), pods=pods, claim=_given_claim(job), service_exists=True)
+    return JobSnapshot(job=replace(job, status=status), pods=pods, claim=_existing_claim(job), service_exists=True)
 
 
-def _failing(world: JobSnapshot, kind: FailureClass, exit_code: int) -> JobSnapshot:
-    at = world.job.spec.workers - 1
-    last = world.pods[at]
+def _with_failure(snapshot: JobSnapshot, kind: FailureClass, exit_code: int) -> JobSnapshot:
+    at = snapshot.job.spec.workers - 1
+    last = snapshot.pods[at]
     failure = Failure(
         rank=last.index, local_rank=0, exit_code=exit_code, failure_class=kind, message="its program failed"
     )
-    report = Report(incarnation=world.job.status.incarnation, state=AgentState.FAILED, failure=failure)
+    report = Report(incarnation=snapshot.job.status.incarnation, state=AgentState.FAILED, failure=failure)
     failed = replace(last, agent=AgentView(report=report, connected=True))
-    return replace(world, pods=(*world.pods[:at], failed, *world.pods[at + 1 :]))
+    return replace(snapshot, pods=(*snapshot.pods[:at], failed, *snapshot.pods[at + 1 :]))
 
 
-def _given_claim(job: Job) -> Claim | None:
-    """A claim that the job names is taken to be there; one that it asks for is not made yet."""
-    wanted = job.spec.claim
-    return (
-        Claim(name=wanted.name, access_modes=("ReadWriteMany",)) if wanted is not None and wanted.size is None else None
-    )
+def _existing_claim(job: Job) -> Claim | None:
+    """Assume that a claim that the job names exists, and that a claim to be created does not exist yet."""
+    claim = job.spec.claim
+    return Claim(name=claim.name, access_modes=("ReadWriteMany",)) if claim is not None and claim.size is None else None
 
 
 def _at(seconds: int) -> datetime:

@@ -1,4 +1,4 @@
-"""What a command needs: the client, the two consoles, the name it was called by. Made late, so that --help is quick."""
+"""Shared resources of the commands: the client, the two consoles, the program name and the clock."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ if TYPE_CHECKING:
     from disttrain.sdk import Client, Job
 
 PIPE_WIDTH = 1000
-"""A pipe has no width: nothing is wrapped or cut there."""
+"""The console width for a pipe, large enough that nothing is wrapped or truncated."""
 
 
 def prog() -> str:
-    """`disttrain`, or `kubectl disttrain` when kubectl called it."""
+    """Return `disttrain`, or `kubectl disttrain` when running as a kubectl plugin."""
     return "kubectl disttrain" if Path(sys.argv[0]).name.startswith("kubectl-") else "disttrain"
 
 
 def in_namespace(job: Job) -> str:
-    """Behind a command that somebody will copy: in which namespace they are then, nobody knows."""
+    """Return the `-n` option for a suggested command, so that it works in any context."""
     return f" -n {job.namespace}" if job.namespace else ""
 
 
 def client(kubeconfig: str | None, context: str | None, namespace: str | None) -> Client:
-    """Connected as kubectl would be."""
+    """Connect to the cluster as kubectl would."""
     from disttrain.sdk import Client
 
     return Client.connect(kubeconfig=kubeconfig, context=context, namespace=namespace)
 
 
 def out() -> Console:
-    """Results: what a pipe should get."""
+    """Return the console for results (standard output)."""
     from rich.console import Console
 
-    terminal = sys.stdout.isatty()  # with FORCE_COLOR a pipe gets colours, and still cannot be drawn upon
+    terminal = sys.stdout.isatty()  # With FORCE_COLOR, a pipe gets colors but is still not interactive.
     return Console(
         highlight=False, markup=False, emoji=False, width=None if terminal else PIPE_WIDTH,
         force_interactive=None if terminal else False,
@@ -46,7 +46,7 @@ def out() -> Console:
 
 
 def err() -> Console:
-    """Notes and errors."""
+    """Return the console for notes and errors (standard error)."""
     from rich.console import Console
 
     width = None if sys.stderr.isatty() else PIPE_WIDTH
@@ -54,12 +54,12 @@ def err() -> Console:
 
 
 def show(console: Console, table: Table) -> None:
-    """As wide as it is: a narrow terminal wraps lines, and words that are cut are of no use."""
+    """Print a table at its full width, letting a narrow terminal wrap lines rather than truncating cells."""
     width, console.width = console.width, PIPE_WIDTH
     console.print(table)
     console.width = width
 
 
 def now() -> datetime:
-    """The clock is read here only."""
+    """Return the current time. This is the only place where the CLI reads the wall clock."""
     return datetime.now(UTC)  # noqa: TID251

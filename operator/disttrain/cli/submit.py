@@ -1,4 +1,4 @@
-"""`disttrain submit` and `disttrain follow`."""
+"""The commands `submit` and `follow`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,17 @@ if TYPE_CHECKING:
     from disttrain.sdk import Client, Job, Submitted
 
 DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Ask the API server whether it would take the job; change nothing.")
+    bool, typer.Option("--dry-run", help="Validate the job on the API server without changing anything.")
 ]
 Follow = Annotated[
     bool | None,
-    typer.Option("--follow/--no-follow", help="Stay until the job ends. Default: on a terminal.", show_default=False),
+    typer.Option(
+        "--follow/--no-follow", help="Follow the job until it finishes. The default on a terminal.", show_default=False
+    ),
 ]
-Force = Annotated[bool, typer.Option("--force-conflicts", help="Take over fields that somebody else has set.")]
+Force = Annotated[
+    bool, typer.Option("--force-conflicts", help="Take ownership of fields that another manager has set.")
+]
 Fresh = Annotated[
     bool,
     typer.Option(
@@ -40,30 +44,34 @@ def submit(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Create a job from a file, or change the one of that name.
+    """Create a job from a file, or update an existing job.
 
-    Followed to its end, the exit code is the job's result: 0 succeeded, 1 failed, 2 refused, 130 interrupted (the job goes on).
+    When the job is followed, the exit code is its result: 0 succeeded, 1 failed, 2 rejected, 130 interrupted (the job
+    keeps running).
     """
     from disttrain.sdk import manifest
     from disttrain.sdk.errors import BadInput
 
     job = manifest.read(filename)
-    own = (job.get("metadata") or {}).get("namespace") if isinstance(job.get("metadata"), dict) else None
-    if namespace and own and own != namespace:
+    file_namespace = (job.get("metadata") or {}).get("namespace") if isinstance(job.get("metadata"), dict) else None
+    if namespace and file_namespace and file_namespace != namespace:
         raise BadInput(
-            f"{filename} says namespace {own!r}, the command line says {namespace!r}", hint="leave one of them out"
+            f"{filename} specifies namespace {file_namespace!r}, but --namespace is {namespace!r}",
+            hint="specify the namespace only once",
         )
-    client = session.client(kubeconfig, context, namespace or own)
-    done = client.submit(job, dry_run=dry_run, force_conflicts=force_conflicts, fresh=fresh)
-    _say(done, dry_run)
+    client = session.client(kubeconfig, context, namespace or file_namespace)
+    submitted = client.submit(job, dry_run=dry_run, force_conflicts=force_conflicts, fresh=fresh)
+    _print_result(submitted, dry_run)
     if dry_run:
         return CliExitCode.SUCCEEDED
     if follow is None:
         follow = session.out().is_interactive
     if follow:
-        return watch(client, done.job.name)
-    if done.created:
-        session.err().print(f"follow it: {session.prog()} follow {done.job.name}{session.in_namespace(done.job)}")
+        return watch(client, submitted.job.name)
+    if submitted.created:
+        session.err().print(
+            f"to follow it: {session.prog()} follow {submitted.job.name}{session.in_namespace(submitted.job)}"
+        )
     return CliExitCode.SUCCEEDED
 
 
@@ -73,12 +81,12 @@ def follow(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Watch a job to its end; exit with its result."""
+    """Watch a job until it finishes, and exit with its result."""
     return watch(session.client(kubeconfig, context, namespace), name)
 
 
 def watch(client: Client, name: str) -> int:
-    """Show the job until it has finished or is gone."""
+    """Display the job until it finishes or is deleted, and return the exit code."""
     from disttrain.cli.follow import FollowView, summary
     from disttrain.sdk.updates import JobDeleted
 
@@ -92,25 +100,25 @@ def watch(client: Client, name: str) -> int:
                     return CliExitCode.FAILED
                 if view.job is not None and view.job.finished:
                     break
-    except KeyboardInterrupt:  # when the view is closed: it would wipe away what is said below it
+    except KeyboardInterrupt:  # Handled after the view has closed, because closing it erases the lines below it.
         return _interrupted(view.job, name)
     summary(view.job, console, session.prog())
     return CliExitCode.SUCCEEDED if view.job is not None and view.job.succeeded else CliExitCode.FAILED
 
 
 def _interrupted(job: Job | None, name: str) -> int:
-    again = f"{session.prog()} follow {name}{session.in_namespace(job) if job is not None else ''}"
-    session.err().print(f"the job goes on; watch it again: {again}")
+    command = f"{session.prog()} follow {name}{session.in_namespace(job) if job is not None else ''}"
+    session.err().print(f"the job keeps running; to follow it again: {command}")
     return CliExitCode.INTERRUPTED
 
 
-def _say(done: Submitted, dry_run: bool) -> None:
-    what = "created" if done.created else "changed" if done.changed else "unchanged"
-    job, console = done.job, session.err()
-    console.print(f"disttrainjob {job.name} {what}" + (" (dry run)" if dry_run else ""))
-    if job.finished and not done.changed:
+def _print_result(submitted: Submitted, dry_run: bool) -> None:
+    outcome = "created" if submitted.created else "changed" if submitted.changed else "unchanged"
+    job, console = submitted.job, session.err()
+    console.print(f"disttrainjob {job.name} {outcome}" + (" (dry run)" if dry_run else ""))
+    if job.finished and not submitted.changed:
         delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} --wait"
         fresh = (
             " (with --fresh to start from step 0)" if job.spec.get("entrypoint") and job.spec.get("checkpoint") else ""
         )
-        console.print(f"it has {job.state.lower()} already; to run it again: {delete}, then submit it{fresh}")
+        console.print(f"it has already {job.state.lower()}; to run it again: {delete}, then submit it{fresh}")

@@ -1,4 +1,4 @@
-"""`disttrain tune`."""
+"""The `tune` command, which runs a hyperparameter search and prints a table of its trials."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Filename = Annotated[
 Study = Annotated[
     Path | None,
     typer.Option(
-        "--study", metavar="PATH", help="Where trials are remembered; NAME.study if unset.", show_default=False
+        "--study", metavar="PATH", help="File that stores the trials. Defaults to NAME.study.", show_default=False
     ),
 ]
 
@@ -34,9 +34,10 @@ def tune(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Look for good hyperparameters: trials are jobs. Started again, it goes on where it was.
+    """Search for hyperparameters, with one job per trial.
 
-    Exit code 0: at least one trial gave a value; 1: none did; 130: interrupted (the jobs go on).
+    Run the command again to continue an interrupted search. The exit code is 0 if at least one trial produced a value,
+    1 if none did, and 130 if interrupted (the jobs keep running).
     """
     from disttrain.sdk.errors import BadInput
 
@@ -46,38 +47,38 @@ def tune(
         raise BadInput(f"{error.name} is not installed", hint="pip install '.[tune]' in a checkout") from None
 
     search = read(filename)
-    own = (search.job.get("metadata") or {}).get("namespace")
-    client = session.client(kubeconfig, context, namespace or own)
+    job_namespace = (search.job.get("metadata") or {}).get("namespace")
+    client = session.client(kubeconfig, context, namespace or job_namespace)
     with closing(Trials(study or Path(f"{search.name}.study"), search)) as trials:
         try:
-            for sentence in Tuner(client, search, trials).run():
-                session.err().print(sentence, soft_wrap=True)
+            for message in Tuner(client, search, trials).run():
+                session.err().print(message, soft_wrap=True)
         except KeyboardInterrupt:
-            told = {"--study": study, "-n": namespace, "--context": context, "--kubeconfig": kubeconfig}
-            again = " ".join(
-                [session.prog(), "tune -f", filename, *(f"{name} {value}" for name, value in told.items() if value)]
+            flags = {"--study": study, "-n": namespace, "--context": context, "--kubeconfig": kubeconfig}
+            command = " ".join(
+                [session.prog(), "tune -f", filename, *(f"{name} {value}" for name, value in flags.items() if value)]
             )
-            session.err().print(f"the jobs go on; so does the search: {again}")
+            session.err().print(f"the jobs keep running; to continue the search: {command}")
             return CliExitCode.INTERRUPTED
-        session.show(session.out(), table(search, trials))
+        session.show(session.out(), build_table(search, trials))
         return CliExitCode.SUCCEEDED if trials.best() is not None else CliExitCode.FAILED
 
 
-def table(search: Search, trials: Trials) -> Table:
-    """The best first, then the others as they were made."""
+def build_table(search: Search, trials: Trials) -> Table:
+    """Build a table with the best trial first, followed by the others by number."""
     from rich.table import Table
 
     best = trials.best()
-    found = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
+    grid = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
     for name in ("TRIAL", "STATE", search.metric.upper(), *search.parameters, "JOB"):
-        found.add_column(name, no_wrap=True)
+        grid.add_column(name, no_wrap=True)
     for trial in sorted(trials.all(), key=lambda t: (best is None or t.number != best.number, t.number)):
         state = "best" if best is not None and trial.number == best.number else trial.state
         value = f"{trial.value:.6g}" if trial.value is not None else "-"
-        cells = [_short(trial.parameters.get(name, "-")) for name in search.parameters]
-        found.add_row(str(trial.number), state, value, *cells, search.job_name(trial.number))
-    return found
+        cells = [_format_value(trial.parameters.get(name, "-")) for name in search.parameters]
+        grid.add_row(str(trial.number), state, value, *cells, search.job_name(trial.number))
+    return grid
 
 
-def _short(value: object) -> str:
+def _format_value(value: object) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)

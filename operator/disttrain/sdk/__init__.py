@@ -1,9 +1,11 @@
-"""The SDK for scripts, notebooks and the CLI.
+"""The Python SDK for DistTrainJobs, used by scripts, notebooks and the CLI.
 
-from disttrain.sdk import Client
-client = Client.connect()
-client.submit(job)
-finished = client.wait("mnist", until=lambda job: job.finished)
+Example:
+    from disttrain.sdk import Client
+
+    client = Client.connect()
+    client.submit(job)
+    finished = client.wait("mnist", until=lambda job: job.finished)
 """
 
 from disttrain.sdk.client import Client, Submitted
@@ -26,6 +28,7 @@ from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 
 __all__ = [
-    "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "FieldError", "EventOccurred", "Event", "Invalid", "Job", "JobDeleted",
-    "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "Worker",
+    "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
+    "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
+    "TimedOut", "Unreachable", "Update", "Worker",
 ]  # fmt: skip

@@ -1,7 +1,8 @@
-"""What the API server would say about a job, without an API server.
+"""Validate a job offline, with the same result that the API server would give.
 
-Two sieves: the models (types, unknown fields, ranges), then the CRD's own CEL rules, evaluated on the defaulted object. As the
-API server does, the second one is only asked when the first one found nothing.
+Validation has two stages. The pydantic models check types, ranges and unknown fields. If they find no error, the CRD's
+CEL rules are evaluated on the object with its defaults applied. `disttrain explain` and `disttrain tune` use this
+module.
 """
 
 from __future__ import annotations
@@ -19,39 +20,41 @@ UNKNOWN = "unknown field"
 
 
 def check(manifest: Mapping[str, Any]) -> list[FieldError]:
-    """Everything that is wrong with it, by field."""
-    given: dict[str, Any] = without_nulls(manifest)
-    return _by_models(given) or _by_rules(given)
+    """Return the validation errors of a manifest, or an empty list if it is valid."""
+    cleaned: dict[str, Any] = without_nulls(manifest)
+    return _check_models(cleaned) or _check_rules(cleaned)
 
 
 def without_nulls(value: Any) -> Any:
-    """A key without a value is as if it were not there, for the API server, too."""
+    """Remove keys whose value is null, recursively, as the API server does."""
     if isinstance(value, Mapping):
         return {k: without_nulls(v) for k, v in value.items() if v is not None}
     return [without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
-def _by_models(manifest: Mapping[str, Any]) -> list[FieldError]:
+def _check_models(manifest: Mapping[str, Any]) -> list[FieldError]:
     from pydantic import ValidationError
 
     from disttrain.api import DistTrainJob
 
     try:
         DistTrainJob.model_validate(manifest, strict=True)
-    except ValidationError as problem:
-        said: dict[str, list[str]] = {}
-        shown: dict[str, str] = {}
-        for error in problem.errors(include_url=False):
-            field = dotted(error["loc"])
-            said.setdefault(field, []).append(_sentence(error))
-            shown[field] = _shown(error)
-        joined = {field: " or ".join(dict.fromkeys(sentences)) + shown[field] for field, sentences in said.items()}
-        return [hinted(FieldError(field, message)) for field, message in joined.items()]
+    except ValidationError as invalid:
+        messages: dict[str, list[str]] = {}
+        values: dict[str, str] = {}
+        for error in invalid.errors(include_url=False):
+            field = _format_location(error["loc"])
+            messages.setdefault(field, []).append(_describe_error(error))
+            values[field] = _describe_value(error)
+        joined = {
+            field: " or ".join(dict.fromkeys(alternatives)) + values[field] for field, alternatives in messages.items()
+        }
+        return [add_suggestion(FieldError(field, message)) for field, message in joined.items()]
     return []
 
 
-def dotted(location: Sequence[str | int]) -> str:
-    """`spec.volumes[0].name`; the branches of a union, which pydantic names too, are left out."""
+def _format_location(location: Sequence[str | int]) -> str:
+    """Format a pydantic error location as `spec.volumes[0].name`, omitting the names of union branches."""
     text = ""
     for part in location:
         if isinstance(part, int):
@@ -61,7 +64,7 @@ def dotted(location: Sequence[str | int]) -> str:
     return text.lstrip(".")
 
 
-def _sentence(error: Any) -> str:
+def _describe_error(error: Any) -> str:
     match error["type"]:
         case "extra_forbidden":
             return UNKNOWN
@@ -73,72 +76,72 @@ def _sentence(error: Any) -> str:
             return str(error["msg"]).replace("Input should be", "must be").replace("String should", "must")
 
 
-def _shown(error: Any) -> str:
+def _describe_value(error: Any) -> str:
     plain = isinstance(error["input"], str | int | float | bool) and error["type"] != "extra_forbidden"
     return f", not {error['input']!r}" if plain else ""
 
 
-def _by_rules(manifest: Mapping[str, Any]) -> list[FieldError]:
-    return list(_broken(completed(manifest), _schema(), ""))
+def _check_rules(manifest: Mapping[str, Any]) -> list[FieldError]:
+    return list(_evaluate_rules(with_defaults(manifest), _schema(), ""))
 
 
-def completed(manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """The object with the schema's defaults filled in, as the API server stores it."""
-    found: dict[str, Any] = defaulted(without_nulls(manifest), _schema())
-    return found
+def with_defaults(manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the manifest with the schema's defaults applied, as the API server would store it."""
+    result: dict[str, Any] = _apply_defaults(without_nulls(manifest), _schema())
+    return result
 
 
 def _schema() -> Schema:
     from disttrain.api.crd import crd
 
-    found: Schema = crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-    return found
+    result: Schema = crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+    return result
 
 
-def defaulted(value: Any, schema: Schema) -> Any:
-    """`completed`, for one node of the schema."""
+def _apply_defaults(value: Any, schema: Schema) -> Any:
+    """Apply the defaults of one schema node to a value, recursively."""
     if isinstance(value, Mapping):
         fields = schema.get("properties", {})
-        full = {k: defaulted(v, fields.get(k, schema.get("additionalProperties", {}))) for k, v in value.items()}
+        full = {k: _apply_defaults(v, fields.get(k, schema.get("additionalProperties", {}))) for k, v in value.items()}
         for name, field in fields.items():
             if name not in full and "default" in field:
-                full[name] = defaulted(copy.deepcopy(field["default"]), field)
+                full[name] = _apply_defaults(copy.deepcopy(field["default"]), field)
         return full
     if isinstance(value, list):
-        return [defaulted(item, schema.get("items", {})) for item in value]
+        return [_apply_defaults(item, schema.get("items", {})) for item in value]
     return value
 
 
-def _broken(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
+def _evaluate_rules(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
     from cel import evaluate
 
     for rule in schema.get(RULES, ()):
         if "oldSelf" in rule["rule"]:
-            continue  # about changes; nothing has changed yet
+            continue  # Transition rules apply only to updates.
         if not evaluate(rule["rule"], {"self": value}):
             yield FieldError((path + rule.get("fieldPath", "")).lstrip("."), rule["message"])
     if isinstance(value, Mapping):
         for name, field in value.items():
             inner = schema.get("properties", {}).get(name) or schema.get("additionalProperties")
             if isinstance(inner, Mapping):
-                yield from _broken(field, inner, f"{path}.{name}")
+                yield from _evaluate_rules(field, inner, f"{path}.{name}")
     elif isinstance(value, list):
         for i, item in enumerate(value):
-            yield from _broken(item, schema.get("items", {}), f"{path}[{i}]")
+            yield from _evaluate_rules(item, schema.get("items", {}), f"{path}[{i}]")
 
 
-def hinted(error: FieldError) -> FieldError:
-    """An unknown field with the field that was probably meant."""
-    near = _suggestion(error.field) if error.message == UNKNOWN else ""
-    return FieldError(error.field, f"{UNKNOWN}, did you mean {near}?") if near else error
+def add_suggestion(error: FieldError) -> FieldError:
+    """Add the most similar valid field name to an "unknown field" error. Other errors are returned unchanged."""
+    closest = _find_similar_field(error.field) if error.message == UNKNOWN else ""
+    return FieldError(error.field, f"{UNKNOWN}, did you mean {closest}?") if closest else error
 
 
-def _suggestion(field: str) -> str:
-    """For an unknown `spec.wrkers`: `spec.workers`; empty when nothing is like it."""
+def _find_similar_field(field: str) -> str:
+    """Return the valid field closest to an unknown one (`spec.workers` for `spec.wrkers`), or an empty string."""
     *parents, name = field.split(".")
     node = _schema()
     for parent in parents:
         node = node.get("properties", {}).get(parent.partition("[")[0], {})
         node = node.get("items", node) if "[" in parent else node
-    near = difflib.get_close_matches(name, node.get("properties", {}), n=1)
-    return ".".join((*parents, near[0])) if near else ""
+    closest = difflib.get_close_matches(name, node.get("properties", {}), n=1)
+    return ".".join((*parents, closest[0])) if closest else ""

@@ -1,4 +1,8 @@
-"""The SDK: submit a DistTrainJob and see it through. Synchronous; raw objects in, thin views out."""
+"""`Client`, the entry point of the SDK: submit, inspect, watch and control jobs.
+
+All calls are synchronous. Jobs are submitted as manifests or API models and returned as `Job` views. Any call may raise
+the errors in `disttrain.sdk.errors`.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk import errors, logs, paths, updates
-from disttrain.sdk.drill.faults import Faults
-from disttrain.sdk.drill.runner import Drill
+from disttrain.sdk.drill.faults import FaultInjector
+from disttrain.sdk.drill.runner import DrillRunner
 from disttrain.sdk.drill.state import DrillOptions
 from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
-from disttrain.sdk.watching import Sight, Watch
+from disttrain.sdk.watching import Watch, WatchEvent
 from disttrain_contract import names
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.torchrun import is_torchrun
@@ -27,39 +31,47 @@ if TYPE_CHECKING:
     from disttrain.api.status import DrillResult
 
 MANAGER = "disttrain"
-"""Field manager of what is submitted, so that it does not fight with kubectl's."""
-OURS = f'conflict with "{MANAGER}"'
-"""What `suspend` and `resume` have set is no stranger's: a file may set it back."""
-WRITE = {"fieldManager": MANAGER, "fieldValidation": "Strict"}
+"""The SDK's field manager for server-side apply, which is distinct from that of kubectl."""
+OWN_CONFLICT = f'conflict with "{MANAGER}"'
+"""Identifies a conflict with the SDK's own `suspend` or `resume` patch, which a submitted file may override."""
+WRITE_QUERY = {"fieldManager": MANAGER, "fieldValidation": "Strict"}
 
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """What `submit` did."""
+    """The result of `Client.submit`."""
 
     job: Job
     created: bool
     changed: bool
-    """Created, or its spec changed."""
+    """Whether the job was created or its spec was modified."""
 
 
 class Client:
-    """Jobs of a cluster. `namespace` is where names are looked up unless a call says otherwise."""
+    """A client for the DistTrainJobs of one cluster.
+
+    Attributes:
+        namespace: The namespace in which job names are resolved, unless a call or a manifest specifies another.
+    """
 
     def __init__(self, transport: Transport, namespace: str = "default") -> None:
         self._transport = transport
         self.namespace = namespace
 
     @property
-    def place(self) -> str:
-        """Where names are looked up, for people."""
+    def location(self) -> str:
+        """The namespace and API server of this client, for use in messages."""
         return f"namespace {self.namespace} of {self._transport.host}"
 
     @classmethod
     def connect(
         cls, *, kubeconfig: str | Path | None = None, context: str | None = None, namespace: str | None = None
     ) -> Client:
-        """As kubectl would: kubeconfig and context, else the environment, else the pod's own account."""
+        """Connect as kubectl would: with the given kubeconfig, KUBECONFIG, ~/.kube/config or the pod's account.
+
+        Raises:
+            NoCluster: If there is no usable configuration.
+        """
         from disttrain.sdk.connection import connect
 
         transport, default = connect(kubeconfig, context)
@@ -73,33 +85,42 @@ class Client:
         force_conflicts: bool = False,
         fresh: bool = False,
     ) -> Submitted:
-        """Create it, or change the one that is there (server-side apply). Raises `Invalid` with every wrong field.
+        """Create a job, or update the job of the same name with server-side apply.
 
-        `fresh` sets `spec.checkpoint.resume: Never`. It raises `BadInput` for a command job and `Conflict` if the job
-        exists already.
+        Args:
+            job: The manifest, as a mapping or an API model.
+            dry_run: Validate the job on the server without storing it.
+            force_conflicts: Take ownership of fields that another field manager has set.
+            fresh: Set `spec.checkpoint.resume: Never`, so that training starts from step 0.
+
+        Raises:
+            Invalid: If the API server rejects the job. The error lists all invalid fields.
+            BadInput: If the manifest is not a DistTrainJob, or if `fresh` is set for a command job.
+            Conflict: If another manager owns a field, the job is being deleted, or `fresh` is set for an existing job.
         """
-        manifest = self._manifest(job)
+        manifest = self._prepare_manifest(job)
         if fresh:
             manifest = _make_fresh(manifest)
         namespace, name = manifest["metadata"]["namespace"], manifest["metadata"].get("name")
         if not name:
             return self._create(manifest, {"dryRun": "All"} if dry_run else {})
-        try:  # a dry run first: it names every unknown field, where apply stops at the first with a server error
-            tried = self._create(manifest, {"dryRun": "All"})
+        # A dry-run create reports all unknown fields, whereas apply fails on the first one with a server error.
+        try:
+            validated = self._create(manifest, {"dryRun": "All"})
             if dry_run:
-                return tried
+                return validated
             old = None
         except errors.Conflict:
             old = self.get(name, namespace)
         if old is not None and old.deleting:
             raise errors.Conflict(
-                f"job {name!r} is being deleted: submit it again when it is gone",
+                f"job {name!r} is being deleted; submit it again when it is gone",
                 status=409,
                 hint=f"disttrain wait {name} -n {namespace} --for=delete",
             )
         if old is not None and fresh:
             raise errors.Conflict(
-                f"job {name!r} exists already, and only a new job can start fresh",
+                f"job {name!r} already exists, and only a new job can start fresh",
                 status=409,
                 hint=f"delete it first; its checkpoints are kept: disttrain delete {name} -n {namespace} --wait",
             )
@@ -108,36 +129,47 @@ class Client:
             and (old.spec.get("checkpoint") or {}).get("resume") == ResumePolicy.NEVER
             and _omits_resume(manifest)
         ):
-            manifest = _make_fresh(
-                manifest
-            )  # Apply would otherwise try to remove the immutable field that `fresh` set.
-        query = WRITE | ({"force": "true"} if force_conflicts else {}) | ({"dryRun": "All"} if dry_run else {})
+            # Apply would otherwise try to remove the immutable field that `fresh` set.
+            manifest = _make_fresh(manifest)
+        query = WRITE_QUERY | ({"force": "true"} if force_conflicts else {}) | ({"dryRun": "All"} if dry_run else {})
         new = self._apply(namespace, name, manifest, query)
         changed = old is None or old.raw["metadata"].get("generation") != new.raw["metadata"].get("generation")
         return Submitted(new, created=old is None, changed=changed)
 
     def get(self, name: str, namespace: str | None = None) -> Job:
-        """Raises NotFound."""
-        if not name:  # an unset variable of a script; the API server would answer with all jobs
+        """Return a job by name. Raises NotFound if it does not exist."""
+        if not name:  # Often an unset shell variable. The API server would return all jobs.
             raise errors.BadInput("the job's name is empty")
         return Job(self._send("GET", paths.job(namespace or self.namespace, name)))
 
     def list(self, *, all_namespaces: bool = False) -> Sequence[Job]:
-        """By namespace and name."""
-        found = self._send("GET", paths.jobs(None if all_namespaces else self.namespace)).get("items") or ()
-        return sorted((Job(raw) for raw in found), key=lambda job: (job.namespace, job.name))
+        """Return the jobs, sorted by namespace and name."""
+        items = self._send("GET", paths.jobs(None if all_namespaces else self.namespace)).get("items") or ()
+        return sorted((Job(raw) for raw in items), key=lambda job: (job.namespace, job.name))
 
-    def watch_all(self, *, all_namespaces: bool = False) -> Iterator[Sight]:
-        """Every job now, then every change, for ever."""
+    def watch_all(self, *, all_namespaces: bool = False) -> Iterator[WatchEvent]:
+        """Yield an event for every existing job, and then for every change, indefinitely."""
         yield from Watch(self._transport, paths.jobs(None if all_namespaces else self.namespace))
 
     def watch(self, name: str, *, tick: float = 1.0) -> Generator[Update]:
-        """The job, its events, and a `Tick` whenever nothing has come for `tick` seconds, until it is deleted."""
+        """Yield the job's state, its changes and its events until it is deleted.
+
+        Args:
+            name: The job's name.
+            tick: Seconds without an update after which a `Tick` is yielded.
+        """
         yield from updates.follow(self._transport, self.get(name), tick)
 
     def wait(self, name: str, *, until: Callable[[Job], bool], timeout: float | None = None) -> Job | None:
-        """Until it holds; None when the job is gone. Raises TimedOut."""
-        end = time.monotonic() + timeout if timeout is not None else None
+        """Wait until the job satisfies `until`.
+
+        Returns:
+            The job, or None if it was deleted.
+
+        Raises:
+            TimedOut: If `timeout` seconds pass first.
+        """
+        deadline = time.monotonic() + timeout if timeout is not None else None
         state = "unknown"
         with closing(self.watch(name, tick=0.5)) as stream:
             for update in stream:
@@ -147,28 +179,30 @@ class Client:
                     state = update.job.state
                     if until(update.job):
                         return update.job
-                if end is not None and time.monotonic() > end:
-                    raise errors.TimedOut(f"job {name!r} is still {state} after {timeout:.0f} s; it goes on")
+                if deadline is not None and time.monotonic() > deadline:
+                    raise errors.TimedOut(
+                        f"job {name!r} is still {state} after {timeout:.0f} s; the job was not stopped"
+                    )
         return None
 
     def workers(self, job: Job) -> Sequence[Worker]:
-        """Its pods, by worker index."""
-        found = self._send("GET", paths.core(job.namespace, "pods"), query=paths.of_job(job.name)).get("items") or ()
-        return sorted((Worker(raw) for raw in found), key=lambda worker: worker.index)
+        """Return the job's pods, sorted by worker index."""
+        items = self._send("GET", paths.core(job.namespace, "pods"), query=paths.of_job(job.name)).get("items") or ()
+        return sorted((Worker(raw) for raw in items), key=lambda worker: worker.index)
 
     def events(self, job: Job) -> Sequence[Event]:
-        """About the job, and warnings about its pods; oldest first."""
+        """Return the job's events and the warnings about its pods, oldest first."""
         path = paths.core(job.namespace, "events")
         raws = [
             raw
             for query in (paths.about(job.uid), paths.POD_WARNINGS)
             for raw in self._send("GET", path, query=query).get("items") or ()
         ]
-        found = (Event(raw) for raw in raws)
-        return sorted((e for e in found if updates.concerns(e, job)), key=lambda e: str(e.time))
+        items = (Event(raw) for raw in raws)
+        return sorted((e for e in items if updates.is_event_of_job(e, job)), key=lambda e: str(e.time))
 
     def claim(self, job: Job) -> Mapping[str, Any] | None:
-        """Its checkpoint claim; None when it wants none or there is none."""
+        """Return the job's checkpoint claim, or None if it uses none or the claim does not exist."""
         name = claim_name(job)
         try:
             return self._send("GET", paths.core(job.namespace, "persistentvolumeclaims", name)) if name else None
@@ -184,51 +218,65 @@ class Client:
         previous: bool = False,
         tail: int | None = None,
     ) -> Iterator[LogLine]:
-        """Lines of all pods: in the order of time, or as they come (`follow`: until the job ends)."""
+        """Yield the log lines of all pods of a job, merged by timestamp.
+
+        Args:
+            name: The job's name.
+            ranks: If set, only lines of these ranks are returned, without those of the agents.
+            follow: Stream lines in order of arrival until the job finishes.
+            previous: Read the previous container of each pod. Ignored with `follow`.
+            tail: Start with only this many lines from each pod.
+        """
         job = self.get(name)
-        # torchrun's ranks share one output, the first one's.
+        # The output of all ranks that one torchrun starts is labeled with the pod's first rank.
         if ranks is not None and is_torchrun(job.spec.get("command") or ()):
             ranks = frozenset(rank - rank % job.processes for rank in ranks)
         selection = logs.Selection(ranks=ranks, tail=tail)
         if follow:
-            yield from logs.Following(self._transport, job, selection).lines()
+            yield from logs.LogFollower(self._transport, job, selection).lines()
         else:
             yield from logs.read(self._transport, job, self.workers(job), selection, previous=previous)
 
     def suspend(self, name: str) -> Job:
-        """Workers save a checkpoint and end; the job waits."""
+        """Request that the job's workers save a checkpoint and stop. Returns without waiting."""
         return self._set_suspend(name, suspend=True)
 
     def resume(self, name: str) -> Job:
-        """A suspended job goes on from its checkpoint."""
+        """Request that a suspended job continue from its checkpoint. Returns without waiting."""
         return self._set_suspend(name, suspend=False)
 
     def delete(self, name: str, *, wait: bool = False, timeout: float | None = None) -> Job:
-        """The job and its pods, never its checkpoints. `wait`: until its pods are gone too."""
+        """Delete a job and its pods, but not its checkpoints. With `wait`, block until the pods are gone."""
         job = self.get(name)
-        # Foreground: the job itself vanishes last, so that waiting for it is waiting for its pods.
+        # With foreground deletion the job is removed last, so waiting for it also waits for its pods.
         query = {"propagationPolicy": "Foreground" if wait else "Background"}
         self._send("DELETE", paths.job(job.namespace, name), query=query)
         if wait:
-            with suppress(errors.NotFound):  # gone already
-                self.wait(name, until=lambda seen: seen.uid != job.uid, timeout=timeout)
+            with suppress(errors.NotFound):  # It is already gone.
+                self.wait(name, until=lambda current: current.uid != job.uid, timeout=timeout)
         return job
 
     def drill(
-        self, name: str, order: DrillOptions, say: Callable[[str], None] = lambda line: None
+        self, name: str, options: DrillOptions, on_progress: Callable[[str], None] = lambda line: None
     ) -> Iterator[DrillResult]:
-        """Break something on purpose, and see the job recover: a result for each repetition."""
-        yield from Drill(self, Faults(self._transport), order, say).run(name)
+        """Inject a fault and measure the job's recovery, yielding one result per repetition.
+
+        Args:
+            name: The job's name.
+            options: The fault, its target and its timing.
+            on_progress: Called with each progress message for the user.
+        """
+        yield from DrillRunner(self, FaultInjector(self._transport), options, on_progress).run(name)
 
     def _set_suspend(self, name: str, *, suspend: bool) -> Job:
         path = paths.job(self.namespace, name)
         body = {"spec": {"suspend": suspend}}
-        return Job(self._send("PATCH", path, query=WRITE, body=body, content_type=MERGE_PATCH))
+        return Job(self._send("PATCH", path, query=WRITE_QUERY, body=body, content_type=MERGE_PATCH))
 
     def _create(self, manifest: Mapping[str, Any], query: Mapping[str, str]) -> Submitted:
         path = paths.jobs(manifest["metadata"]["namespace"])
         return Submitted(
-            Job(self._send("POST", path, query={**WRITE, **query}, body=manifest)), created=True, changed=True
+            Job(self._send("POST", path, query={**WRITE_QUERY, **query}, body=manifest)), created=True, changed=True
         )
 
     def _apply(self, namespace: str, name: str, manifest: Mapping[str, Any], query: Mapping[str, str]) -> Job:
@@ -237,22 +285,26 @@ class Client:
                 self._send("PATCH", paths.job(namespace, name), query=query, body=manifest, content_type=APPLY_PATCH)
             )
         except errors.Conflict as conflict:
-            if "force" not in query and conflict.fields and all(OURS in error.message for error in conflict.fields):
+            if (
+                "force" not in query
+                and conflict.fields
+                and all(OWN_CONFLICT in error.message for error in conflict.fields)
+            ):
                 return self._apply(namespace, name, manifest, {**query, "force": "true"})
             owners = "; ".join(f"{error.field}: {error.message}" for error in conflict.fields)
             raise errors.Conflict(
-                f"somebody else has set what the file sets: {owners or conflict}", status=409, fields=conflict.fields,
-                hint="take the field out of the file, or take it over with --force-conflicts",
+                "another field manager owns fields that the file sets: " f"{owners or conflict}", status=409, fields=conflict.fields,
+                hint="remove these fields from the file, or take ownership with --force-conflicts",
             ) from conflict  # fmt: skip
 
-    def _manifest(self, job: Mapping[str, Any] | DistTrainJob) -> dict[str, Any]:
-        from disttrain.sdk.manifest import checked
+    def _prepare_manifest(self, job: Mapping[str, Any] | DistTrainJob) -> dict[str, Any]:
+        from disttrain.sdk.manifest import prepare
 
-        return checked(job, self.namespace)
+        return prepare(job, self.namespace)
 
     def _send(self, method: str, path: str, **request: Any) -> dict[str, Any]:
-        answer = self._transport.send(Request(method=method, path=path, **request))
-        return dict(answer.body) if isinstance(answer.body, Mapping) else {}
+        response = self._transport.send(Request(method=method, path=path, **request))
+        return dict(response.body) if isinstance(response.body, Mapping) else {}
 
 
 def _omits_resume(manifest: Mapping[str, Any]) -> bool:
@@ -264,7 +316,7 @@ def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
     """Return the manifest with `resume: Never`. A task without checkpoints always starts from step 0."""
     spec = manifest.get("spec")
     if not isinstance(spec, Mapping):
-        return manifest  # The API server names the mistake.
+        return manifest  # The API server will report the error.
     if spec.get("command"):
         raise errors.BadInput(
             "--fresh applies only to jobs with an entrypoint, because a command loads its own checkpoints",
@@ -276,6 +328,6 @@ def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
 
 
 def claim_name(job: Job) -> str:
-    """The checkpoint claim that a job uses; empty: it keeps none."""
+    """Return the name of the job's checkpoint claim, or an empty string if it has none."""
     volume = (job.spec.get("checkpoint") or {}).get("volume") or {}
     return str(volume.get("claimName") or (names.claim_name(job.name) if volume.get("size") else ""))

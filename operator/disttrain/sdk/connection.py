@@ -1,4 +1,8 @@
-"""To a real API server, by the official client's configuration: kubeconfig, exec plugins, proxies, in-cluster accounts."""
+"""The HTTP transport to a real API server.
+
+The official Kubernetes client supplies the configuration (kubeconfig, exec plugins, proxies, in-cluster accounts) and
+the connection pool. It is imported lazily, because importing it is slow.
+"""
 
 from __future__ import annotations
 
@@ -17,71 +21,73 @@ from disttrain.sdk.transport import JSON, Request, Response
 
 CONNECT_SECONDS = 10
 READ_SECONDS = 60
-"""For plain requests. Streams wait for ever: silence is not an error there. A connection whose other end is gone without a word is found by
-TCP's keepalive, within three minutes, as with kubectl."""
-UNKNOWN = 401
-"""The API server does not know who asks: a token has run out."""
+"""Read timeout of ordinary requests.
+
+Streams have none, because they may be idle. As with kubectl, TCP keepalive detects a dead peer within three minutes.
+"""
+UNAUTHORIZED = 401
 IN_CLUSTER_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
 class HttpTransport:
-    """The official client's connection pool, with raw JSON: typed models cost five to ten times the time."""
+    """A `Transport` that exchanges raw JSON, which is five to ten times faster than the client's typed models."""
 
-    def __init__(self, api: Any, again: Callable[[], Any] | None = None) -> None:
-        """`again`: reads the kubeconfig anew. A token in it may have been replaced since, as kubectl would notice."""
-        self._api, self._again = api, again
+    def __init__(self, api: Any, reload: Callable[[], Any] | None = None) -> None:
+        """Wrap a Kubernetes API client.
+
+        Args:
+            api: A `kubernetes.client.ApiClient`.
+            reload: Builds a new client from the kubeconfig. It is called after a 401, as the token may have been
+                replaced.
+        """
+        self._api, self._reload = api, reload
         self._pool = api.rest_client.pool_manager
-        if not api.configuration.verify_ssl:  # the kubeconfig says so; said once there, not at every request
+        if not api.configuration.verify_ssl:  # The kubeconfig asks for this, so do not warn on every request.
             import urllib3
 
             urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
 
     @property
     def host(self) -> str:
-        """Which API server."""
         return str(self._api.configuration.host)
 
     def send(self, request: Request) -> Response:
-        """One request, one answer."""
-        answer = self._call(request, stream=False)
-        body = _decode(answer.data)
-        if answer.status >= 400:
-            raise errors.from_status(answer.status, body)
-        return Response(answer.status, body)
+        response = self._request_with_reauth(request, stream=False)
+        body = _decode(response.data)
+        if response.status >= 400:
+            raise errors.from_status(response.status, body)
+        return Response(response.status, body)
 
     def stream(self, request: Request) -> HttpLines:
-        """A request whose answer goes on."""
-        answer = self._call(request, stream=True)
-        if answer.status >= 400:
-            raise errors.from_status(answer.status, _decode(answer.read()))
-        return HttpLines(answer)
+        response = self._request_with_reauth(request, stream=True)
+        if response.status >= 400:
+            raise errors.from_status(response.status, _decode(response.read()))
+        return HttpLines(response)
 
     def execute(self, path: str, command: Sequence[str], container: str) -> Execution:
-        """Start a command in a container."""
         configuration = self._api.configuration
         url = configuration.host.rstrip("/") + path
         return start(configuration, url, self._authorization(), command, container)
 
     def _authorization(self) -> dict[str, str]:
-        settings = (
-            self._api.configuration.auth_settings().values()
-        )  # asks an exec plugin for a new token when it is time
+        # auth_settings() refreshes the token of an exec plugin when it expires.
+        settings = self._api.configuration.auth_settings().values()
         return {s["key"]: s["value"] for s in settings if s.get("in") == "header" and s.get("value")}
 
-    def _call(self, request: Request, *, stream: bool) -> Any:
-        answer = self._ask(request, stream=stream)
-        if answer.status != UNKNOWN or self._again is None:
-            return answer
+    def _request_with_reauth(self, request: Request, *, stream: bool) -> Any:
+        response = self._request(request, stream=stream)
+        if response.status != UNAUTHORIZED or self._reload is None:
+            return response
         try:
-            api = self._again()
-        except Exception:  # there is no usable kubeconfig any more: then that is the answer
-            return answer
-        answer.close()
+            api = self._reload()
+        except Exception:  # The kubeconfig is no longer usable, so report the 401.
+            return response
+        response.close()
         self._api = api
         self._pool = self._api.rest_client.pool_manager
-        return self._ask(request, stream=stream)
+        return self._request(request, stream=stream)
 
-    def _ask(self, request: Request, *, stream: bool) -> Any:
+    def _request(self, request: Request, *, stream: bool) -> Any:
         from urllib3 import Timeout
         from urllib3.exceptions import HTTPError
 
@@ -95,15 +101,16 @@ class HttpTransport:
                 body=None if request.body is None else json.dumps(request.body),
                 timeout=Timeout(connect=CONNECT_SECONDS, read=None if stream else READ_SECONDS),
             )  # fmt: skip
-        except HTTPError as problem:
+        except HTTPError as error:
             raise errors.Unreachable(
-                f"the API server at {configuration.host} does not answer: {_innermost(problem)}",
-                hint="is the cluster up, and is this the right context? (--context, --kubeconfig, KUBECONFIG)",
-            ) from problem
+                f"the API server at {configuration.host} does not respond: {_root_cause(error)}",
+                hint="check that the cluster is running and that the context is correct (--context, --kubeconfig, "
+                "KUBECONFIG)",
+            ) from error
 
 
 class HttpLines:
-    """Lines of one response."""
+    """The lines of a streaming response."""
 
     def __init__(self, response: Any) -> None:
         self._response = response
@@ -112,31 +119,37 @@ class HttpLines:
     def __iter__(self) -> Iterator[bytes]:
         from urllib3.exceptions import HTTPError
 
-        rest = b""
+        remainder = b""
         try:
             for chunk in self._response.stream(amt=None, decode_content=True):
-                *lines, rest = (rest + chunk).split(b"\n")
+                *lines, remainder = (remainder + chunk).split(b"\n")
                 yield from lines
-        except (HTTPError, OSError, ValueError) as problem:
+        except (HTTPError, OSError, ValueError) as error:
             if self._closed:
                 return
-            raise errors.Unreachable(f"the connection was cut: {_innermost(problem)}") from problem
+            raise errors.Unreachable(f"the connection was lost: {_root_cause(error)}") from error
         finally:
-            self._response.close()  # never back to the pool half read
-        if rest:
-            yield rest
+            self._response.close()  # A partly read connection must not return to the pool.
+        if remainder:
+            yield remainder
 
     def close(self) -> None:
-        """Also wakes a thread that waits for the next line."""
+        """Close the response, waking any thread that is waiting for a line."""
         self._closed = True
         try:
             self._response.shutdown()
-        except (ValueError, OSError, AttributeError):  # ended already, or not started
+        except (ValueError, OSError, AttributeError):  # The response has already ended or has not started.
             self._response.close()
 
 
 def connect(kubeconfig: str | Path | None = None, context: str | None = None) -> tuple[HttpTransport, str]:
-    """Transport and namespace, found as kubectl finds them: --kubeconfig, KUBECONFIG, ~/.kube/config, the pod's account."""
+    """Return a transport and the default namespace.
+
+    As in kubectl, the configuration comes from `kubeconfig`, KUBECONFIG, ~/.kube/config or the pod's service account.
+
+    Raises:
+        NoCluster: If there is no usable configuration.
+    """
     import yaml
     from kubernetes import client, config
     from kubernetes.config.kube_config import KubeConfigLoader, KubeConfigMerger
@@ -144,48 +157,50 @@ def connect(kubeconfig: str | Path | None = None, context: str | None = None) ->
     explicit = kubeconfig is not None or context is not None or bool(os.environ.get("KUBECONFIG"))
     file = Path(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config").expanduser()
     if not explicit and not file.exists() and IN_CLUSTER_NAMESPACE.exists():
-        settings = _settings()
+        settings = _new_configuration()
         config.load_incluster_config(client_configuration=settings)  # type: ignore[no-untyped-call]
         return HttpTransport(client.ApiClient(settings)), IN_CLUSTER_NAMESPACE.read_text().strip()
-    where = str(kubeconfig or os.environ.get("KUBECONFIG") or "") or None
+    config_path = str(kubeconfig or os.environ.get("KUBECONFIG") or "") or None
     try:
-        api = _from_file(where, context)
-        merged = KubeConfigMerger(where or str(file)).config  # type: ignore[no-untyped-call]
+        api = _load_client(config_path, context)
+        merged = KubeConfigMerger(config_path or str(file)).config  # type: ignore[no-untyped-call]
         chosen = KubeConfigLoader(merged, active_context=context).current_context  # type: ignore[no-untyped-call]
-    except (config.ConfigException, yaml.YAMLError, TypeError, ValueError, KeyError, OSError) as problem:
-        what = " ".join(str(problem).split())
-        raise errors.NoCluster(f"no usable kubeconfig at {file}: {what}", hint=_NO_CLUSTER) from problem
-    except ImportError as problem:
-        raise errors.NoCluster(f"a SOCKS proxy is set: {problem}", hint="pip install pysocks") from problem
-    again = partial(_from_file, where, chosen["name"])  # the context may be another one by then
-    return HttpTransport(api, again), (chosen.get("context") or {}).get("namespace") or "default"
+    except (config.ConfigException, yaml.YAMLError, TypeError, ValueError, KeyError, OSError) as error:
+        reason = " ".join(str(error).split())
+        raise errors.NoCluster(f"no usable kubeconfig at {file}: {reason}", hint=_NO_CLUSTER_HINT) from error
+    except ImportError as error:
+        raise errors.NoCluster(f"a SOCKS proxy is set: {error}", hint="pip install pysocks") from error
+    reload = partial(_load_client, config_path, chosen["name"])  # Pin the context, because the current one may change.
+    return HttpTransport(api, reload), (chosen.get("context") or {}).get("namespace") or "default"
 
 
-def _from_file(path: str | None, context: str | None) -> Any:
+def _load_client(path: str | None, context: str | None) -> Any:
     from kubernetes import client, config
     from urllib3.util import make_headers
 
-    found = _settings()
-    config.load_kube_config(config_file=path, context=context, client_configuration=found)  # type: ignore[no-untyped-call]
-    proxy = urlsplit(found.proxy or "")
-    if found.proxy in getproxies().values():  # of the environment: as for kubectl, not for this very machine
-        found.no_proxy = ",".join(filter(None, (found.no_proxy, "localhost,127.0.0.0/8,::1")))
+    configuration = _new_configuration()
+    config.load_kube_config(config_file=path, context=context, client_configuration=configuration)  # type: ignore[no-untyped-call]
+    proxy = urlsplit(configuration.proxy or "")
+    if (
+        configuration.proxy in getproxies().values()
+    ):  # As in kubectl, a proxy from the environment does not apply to localhost.
+        configuration.no_proxy = ",".join(filter(None, (configuration.no_proxy, "localhost,127.0.0.0/8,::1")))
     if proxy.username:
-        found.proxy_headers = make_headers(
+        configuration.proxy_headers = make_headers(
             proxy_basic_auth=f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
         )
-    return client.ApiClient(found)
+    return client.ApiClient(configuration)
 
 
-def _settings() -> Any:
+def _new_configuration() -> Any:
     from kubernetes import client
 
-    found = client.Configuration()
-    found.keep_alive = True
-    return found
+    configuration = client.Configuration()
+    configuration.keep_alive = True
+    return configuration
 
 
-_NO_CLUSTER = "set KUBECONFIG or --kubeconfig; for a local cluster: make cluster-up"
+_NO_CLUSTER_HINT = "set KUBECONFIG or --kubeconfig; for a local cluster: make cluster-up"
 
 
 def _decode(data: bytes) -> Any:
@@ -195,6 +210,6 @@ def _decode(data: bytes) -> Any:
         return data.decode(errors="replace")
 
 
-def _innermost(problem: BaseException) -> str:
-    reason = getattr(problem, "reason", None)
-    return _innermost(reason) if isinstance(reason, BaseException) else str(problem).rsplit(": ", 1)[-1]
+def _root_cause(error: BaseException) -> str:
+    reason = getattr(error, "reason", None)
+    return _root_cause(reason) if isinstance(reason, BaseException) else str(error).rsplit(": ", 1)[-1]

@@ -1,6 +1,7 @@
-"""YAML and JSON as kubectl reads them.
+"""Parse YAML and JSON the way kubectl does.
 
-PyYAML speaks YAML 1.1: `1e-5` would be a word, `2030-01-01` a date and `1:30` ninety.
+PyYAML implements YAML 1.1, in which `1e-5` is a string, `2030-01-01` is a date and `1:30` is the number 90. This module
+replaces those rules so that a job file means the same to the SDK and to kubectl.
 """
 
 from __future__ import annotations
@@ -13,44 +14,47 @@ from typing import Any
 import yaml
 
 _FLOAT = re.compile(
-    r"^[-+]?(([0-9][0-9_]*\.[0-9_]*|\.[0-9_]+)([eE][-+]?[0-9]+)?|[0-9][0-9_]*[eE][-+]?[0-9]+|\.(inf|Inf|INF))$|^\.(nan|NaN|NAN)$"
+    r"^[-+]?(([0-9][0-9_]*\.[0-9_]*|\.[0-9_]+)([eE][-+]?[0-9]+)?|[0-9][0-9_]*[eE][-+]?[0-9]+|\.(inf|Inf|INF))$"
+    r"|^\.(nan|NaN|NAN)$"
 )
 _INT = re.compile(r"^[-+]?(0b[01_]+|0x[0-9a-fA-F_]+|0[0-7_]*|[1-9][0-9_]*)$")
-_OURS = {"tag:yaml.org,2002:float": _FLOAT, "tag:yaml.org,2002:int": _INT}
+_NUMBER_PATTERNS = {"tag:yaml.org,2002:float": _FLOAT, "tag:yaml.org,2002:int": _INT}
 
 
 class _Loader(yaml.SafeLoader):
-    """Plain values, told apart in another way."""
+    """A safe loader without timestamps and with kubectl's rules for numbers."""
 
     yaml_implicit_resolvers = {
-        first: [(tag, found) for tag, found in known if tag != "tag:yaml.org,2002:timestamp" and tag not in _OURS]
+        first: [
+            (tag, value) for tag, value in known if tag != "tag:yaml.org,2002:timestamp" and tag not in _NUMBER_PATTERNS
+        ]
         for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
 
 
-for _tag, _form in _OURS.items():
-    _Loader.add_implicit_resolver(_tag, _form, list("-+.0123456789"))
+for _tag, _pattern in _NUMBER_PATTERNS.items():
+    _Loader.add_implicit_resolver(_tag, _pattern, list("-+.0123456789"))
 
 
-def _plain(loader: _Loader, node: yaml.ScalarNode) -> Any:
-    """A word that only looks like a number is one."""
+def _construct_number(loader: _Loader, node: yaml.ScalarNode) -> Any:
+    """Construct a number, or keep the scalar as a string if it only resembles one, such as `0x_` or `1234e567`."""
     make = loader.construct_yaml_int if node.tag.endswith(":int") else loader.construct_yaml_float
     try:
-        found = make(node)
+        value = make(node)
     except ValueError:
         return node.value
-    return found if math.isfinite(found) or node.value.lstrip("+-").startswith(".") else node.value
+    return value if math.isfinite(value) or node.value.lstrip("+-").startswith(".") else node.value
 
 
-for _tag in _OURS:
-    _Loader.add_constructor(_tag, _plain)
+for _tag in _NUMBER_PATTERNS:
+    _Loader.add_constructor(_tag, _construct_number)
 
 
 def load_all(text: str) -> list[Any]:
-    """Every document that is not empty. Raises yaml.YAMLError."""
+    """Return the non-empty documents in the text. Raises yaml.YAMLError if it is malformed."""
     if text.lstrip().startswith("{"):
         try:
-            return [json.loads(text)]  # may be indented with tabs, which YAML forbids
+            return [json.loads(text)]  # JSON may be indented with tabs, which YAML forbids.
         except ValueError:
             pass
-    return [found for found in yaml.load_all(text, Loader=_Loader) if found is not None]
+    return [value for value in yaml.load_all(text, Loader=_Loader) if value is not None]

@@ -1,16 +1,16 @@
-"""What can go wrong between you and the cluster.
+"""The SDK's exceptions, and their construction from API server responses.
 
-DisttrainError            one sentence; `.hint` says how to mend it
-├── BadInput              the file or an argument is wrong: edit it
-├── NoCluster             no kubeconfig, or it cannot be used
-├── Unreachable           the API server does not answer
-├── TimedOut              it did not happen in time; it may still happen
-└── Refused               the API server said no (`.status`, `.fields`)
-    ├── NotAllowed        401, 403: ask for rights
-    ├── NotFound          404: no such job, namespace or API
-    ├── Conflict          409: somebody else owns the field or holds the name
-    ├── Busy              429, 5xx: ask again later
-    └── Invalid           400, 422: the job is wrong, `.fields` say where
+DisttrainError        Base class. `.hint` suggests a fix.
+├── BadInput          A file or an argument is invalid.
+├── NoCluster         There is no usable kubeconfig.
+├── Unreachable       The API server does not respond.
+├── TimedOut          A wait timed out. The operation may still complete.
+└── Refused           The API server returned an error (`.status`, `.fields`).
+    ├── NotAllowed    401, 403: authentication failed or a permission is missing.
+    ├── NotFound      404: the job, namespace or API does not exist.
+    ├── Conflict      409: another manager owns the field, or the name is taken.
+    ├── Busy          429, 5xx: retry later.
+    └── Invalid       400, 422: the job is invalid. `.fields` lists the errors.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 
 
 class DisttrainError(Exception):
-    """Base of all errors of the SDK."""
+    """Base class of all SDK errors. `hint` suggests a fix and may be empty."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -30,7 +30,7 @@ class DisttrainError(Exception):
 
 
 class BadInput(DisttrainError):
-    """The caller must change a file or an argument."""
+    """A file or an argument is invalid."""
 
 
 class NoCluster(DisttrainError):
@@ -38,23 +38,23 @@ class NoCluster(DisttrainError):
 
 
 class Unreachable(DisttrainError):
-    """The API server does not answer."""
+    """The API server does not respond, or the connection was lost."""
 
 
 class TimedOut(DisttrainError):
-    """It did not happen in time."""
+    """A wait timed out. The operation may still complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class FieldError:
-    """One thing that the API server found wrong."""
+    """A validation error for one field."""
 
     field: str
     message: str
 
 
 class Refused(DisttrainError):
-    """The API server said no."""
+    """The API server returned an error, with the HTTP code in `status` and any field errors in `fields`."""
 
     def __init__(self, message: str, *, status: int, fields: tuple[FieldError, ...] = (), hint: str = "") -> None:
         super().__init__(message, hint=hint)
@@ -63,23 +63,23 @@ class Refused(DisttrainError):
 
 
 class NotAllowed(Refused):
-    """The caller lacks a right."""
+    """Authentication failed, or the caller lacks an RBAC permission."""
 
 
 class NotFound(Refused):
-    """No such object, namespace or API."""
+    """The object, namespace or API does not exist."""
 
 
 class Conflict(Refused):
-    """Somebody else owns the field or holds the name."""
+    """Another field manager owns a field, or the name is taken."""
 
 
 class Busy(Refused):
-    """It cannot answer now; the same request may do later."""
+    """The request failed for a temporary reason and can be retried later."""
 
 
 class Invalid(Refused):
-    """The object is wrong."""
+    """The object failed validation."""
 
 
 NOT_INSTALLED = (
@@ -87,9 +87,9 @@ NOT_INSTALLED = (
     "--set image.repository=REGISTRY/disttrain/operator (docs/install.md)"
 )
 SKIPPED_RULES = "some validation rules were not checked"
-"""The API server's note that it stopped early; not an error of the user."""
-_DEBUGGED = frozenset({"pods", "events", "persistentvolumeclaims"})
-"""Kinds of Kubernetes' own that `describe` and `logs` read."""
+"""The API server's note that validation stopped early. It does not describe an error in the job."""
+_DEBUGGER_RESOURCES = frozenset({"pods", "events", "persistentvolumeclaims"})
+"""Built-in resources that `describe` and `logs` read, and that the debugger role grants."""
 _STRICT = re.compile(r"(unknown|duplicate) field \"([^\"]+)\"")
 # Kubernetes 1.34 and older put the schema type before the message of a failed CEL rule.
 _SCHEMA_TYPE = re.compile(r'^(?:null|"object"|"array"): ')
@@ -97,20 +97,20 @@ _QUOTED_VALUE = re.compile(r"^(?:Invalid value|Required value|Unsupported value)
 
 
 def from_status(code: int, body: Any) -> Refused:
-    """A Kubernetes Status (or whatever a proxy answered) as one of our errors."""
+    """Convert an error response to an exception. The body is a Kubernetes Status, or arbitrary text from a proxy."""
     status: Mapping[str, Any] = body if isinstance(body, Mapping) else {}
     message = str(status.get("message") or body or f"HTTP {code}").strip()
-    fields = _fields(status, message)
+    fields = _parse_field_errors(status, message)
     match code:
         case 400 | 422:
-            return Invalid("the API server refuses the job", status=code, fields=fields or (FieldError("", message),))
+            return Invalid("the API server rejected the job", status=code, fields=fields or (FieldError("", message),))
         case 401:
-            return NotAllowed(message, status=code, hint="the API server does not know you (any more): log in again")
-        case 403 if "exceeded quota" in message:  # of objects: it ends when one of them goes
-            return Busy(message, status=code, hint="wait until a job is gone, or delete one that has ended")
+            return NotAllowed(message, status=code, hint="your credentials are invalid or have expired; log in again")
+        case 403 if "exceeded quota" in message:  # An object count quota frees up when a job is deleted.
+            return Busy(message, status=code, hint="delete a finished job, or wait until one is deleted")
         case 403:
             kind = (status.get("details") or {}).get("kind")
-            role = "disttrain-debugger" if kind in _DEBUGGED else "disttrain-editor or disttrain-viewer"
+            role = "disttrain-debugger" if kind in _DEBUGGER_RESOURCES else "disttrain-editor or disttrain-viewer"
             return NotAllowed(message, status=code, hint=f"ask an administrator for the role {role}")
         case 404 if not status.get("details"):
             return NotFound("this cluster does not serve DistTrainJob", status=code, hint=NOT_INSTALLED)
@@ -120,18 +120,18 @@ def from_status(code: int, body: Any) -> Refused:
             return Conflict(message, status=code, fields=fields)
         case _:
             kind = Busy if code == 429 or code >= 500 else Refused
-            return kind(f"the API server answered {code}: {message}", status=code)
+            return kind(f"the API server returned {code}: {message}", status=code)
 
 
-def _fields(status: Mapping[str, Any], message: str) -> tuple[FieldError, ...]:
+def _parse_field_errors(status: Mapping[str, Any], message: str) -> tuple[FieldError, ...]:
     if strict := _STRICT.findall(message):
         return tuple(FieldError(name, f"{kind} field") for kind, name in strict)
     causes = (status.get("details") or {}).get("causes") or ()
-    found = (_field(str(c.get("field") or ""), str(c.get("message") or "")) for c in causes)
-    return tuple(error for error in found if SKIPPED_RULES not in error.message)
+    field_errors = (_clean_field_error(str(c.get("field") or ""), str(c.get("message") or "")) for c in causes)
+    return tuple(error for error in field_errors if SKIPPED_RULES not in error.message)
 
 
-def _field(name: str, message: str) -> FieldError:
+def _clean_field_error(name: str, message: str) -> FieldError:
     name = "" if name == "<nil>" else name.lstrip(".")
     message = _QUOTED_VALUE.sub("", message).replace(f"{name} in body ", "") if name else _QUOTED_VALUE.sub("", message)
     return FieldError(name, _SCHEMA_TYPE.sub("", message))

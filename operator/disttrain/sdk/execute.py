@@ -1,4 +1,7 @@
-"""A command inside a container: `pods/exec` over a WebSocket. No shell, no standard input."""
+"""Run a command in a container through `pods/exec` over a WebSocket, without a shell or standard input.
+
+Drills use this to start the fault injector in a worker pod.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +13,31 @@ from typing import Any
 
 from disttrain.sdk import errors
 
-STDOUT, STDERR, VERDICT = 1, 2, 3
-"""Channels of the protocol; the last one carries a Kubernetes Status when the command has ended."""
+STDOUT, STDERR, STATUS = 1, 2, 3
+"""Channels of the exec protocol. The last one carries a Kubernetes Status when the command exits."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """How the command ended."""
+class ExecResult:
+    """The exit code and standard error of a command."""
 
     code: int
     stderr: str
 
 
 class Execution:
-    """A command that has been started. `close` leaves it to itself: it is not ended by that."""
+    """A command that is running in a container."""
 
     def __init__(self, socket: Any) -> None:
         self._socket = socket
-        self._text: dict[int, str] = {STDOUT: "", STDERR: "", VERDICT: ""}
+        self._text: dict[int, str] = {STDOUT: "", STDERR: "", STATUS: ""}
 
     def line(self, seconds: float) -> str | None:
-        """The next line of its output; None: it ended without. Raises TimedOut."""
+        """Return the next line of standard output, or None if the command exited without one.
+
+        Raises:
+            TimedOut: If no line arrives within `seconds`.
+        """
         self._read(seconds, lambda: "\n" in self._text[STDOUT])
         line, newline, rest = self._text[STDOUT].partition("\n")
         if not newline:
@@ -38,42 +45,53 @@ class Execution:
         self._text[STDOUT] = rest
         return line
 
-    def end(self, seconds: float) -> Ended:
-        """Wait for it. Raises TimedOut, Unreachable when the connection was cut, Refused when it could not be started."""
+    def end(self, seconds: float) -> ExecResult:
+        """Wait for the command to exit.
+
+        Raises:
+            TimedOut: If it does not exit within `seconds`.
+            Unreachable: If the connection was lost.
+            Refused: If the command could not be started.
+        """
         self._read(seconds, lambda: False)
-        return Ended(exit_code(self._text[VERDICT]), self._text[STDERR].strip())
+        return ExecResult(exit_code(self._text[STATUS]), self._text[STDERR].strip())
 
     def close(self) -> None:
-        """Listen no more."""
+        """Close the connection. This does not terminate the command."""
         self._socket.close()
 
-    def _read(self, seconds: float, enough: Callable[[], bool]) -> None:
-        """Until there is enough, or all is said."""
+    def _read(self, seconds: float, is_done: Callable[[], bool]) -> None:
+        """Receive output until `is_done` returns true or the connection closes."""
         end = time.monotonic() + seconds
         while True:
-            self._take(0)
-            if enough() or not self._socket.is_open():
+            self._receive(0)
+            if is_done() or not self._socket.is_open():
                 return
             if (left := end - time.monotonic()) <= 0:
-                raise errors.TimedOut(f"the command in the pod has not answered for {seconds:.0f} s")
-            self._take(left)
+                raise errors.TimedOut(f"the command in the pod did not respond within {seconds:.0f} s")
+            self._receive(left)
 
-    def _take(self, seconds: float) -> None:
-        """What has come, or comes first within that time."""
+    def _receive(self, seconds: float) -> None:
+        """Buffer the available output, waiting at most `seconds` for some to arrive."""
         from websocket import WebSocketException
 
         try:
             self._socket.update(timeout=seconds)
             for channel in self._text:
                 self._text[channel] += self._socket.read_channel(channel)
-        except (WebSocketException, OSError) as problem:
-            raise errors.Unreachable(f"the connection into the pod was cut: {problem}") from problem
+        except (WebSocketException, OSError) as error:
+            raise errors.Unreachable(f"the connection to the pod was lost: {error}") from error
 
 
 def start(
     configuration: Any, url: str, headers: Mapping[str, str], command: Sequence[str], container: str
 ) -> Execution:
-    """Raises `Refused` when the API server says no, `Unreachable` when it says nothing."""
+    """Start a command in a container.
+
+    Raises:
+        Refused: If the API server rejects the request.
+        Unreachable: If the API server does not respond.
+    """
     from kubernetes.stream.ws_client import WSClient, get_websocket_url
     from websocket import WebSocketBadStatusException, WebSocketException
 
@@ -81,17 +99,22 @@ def start(
     target = get_websocket_url(url, query)  # type: ignore[no-untyped-call]
     try:
         return Execution(WSClient(configuration, target, dict(headers), capture_all=False))  # type: ignore[no-untyped-call]
-    except WebSocketBadStatusException as problem:
-        raise errors.from_status(problem.status_code, _body(problem.resp_body)) from problem
-    except (WebSocketException, OSError) as problem:
-        raise errors.Unreachable(f"the API server at {configuration.host} does not answer: {problem}") from problem
+    except WebSocketBadStatusException as error:
+        raise errors.from_status(error.status_code, _decode_body(error.resp_body)) from error
+    except (WebSocketException, OSError) as error:
+        raise errors.Unreachable(f"the API server at {configuration.host} does not respond: {error}") from error
 
 
-def exit_code(verdict: str) -> int:
-    """Of a command, from the Status at its end. Raises when it never ran, or nobody knows."""
-    status = _body(verdict.encode())
+def exit_code(status_json: str) -> int:
+    """Extract the exit code from the final Status message.
+
+    Raises:
+        Refused: If the command could not be started.
+        Unreachable: If the connection closed before a valid Status arrived.
+    """
+    status = _decode_body(status_json.encode())
     if not isinstance(status, Mapping):
-        raise errors.Unreachable("the connection into the pod was cut before the command had ended")
+        raise errors.Unreachable("the connection to the pod was lost before the command exited")
     if status.get("status") == "Success":
         return 0
     for cause in (status.get("details") or {}).get("causes") or ():
@@ -102,7 +125,7 @@ def exit_code(verdict: str) -> int:
     )
 
 
-def _body(data: bytes | None) -> Any:
+def _decode_body(data: bytes | None) -> Any:
     try:
         return json.loads(data or b"")
     except ValueError:

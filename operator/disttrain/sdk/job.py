@@ -1,6 +1,6 @@
-"""A job, its workers and its events as read from the API server: thin views over raw objects.
+"""Read-only views of a job, its worker pods and its events, as returned by the API server.
 
-They forgive what they do not know, so that an older CLI can look at a newer operator's jobs.
+The views wrap the raw JSON and ignore unknown fields, so that an older CLI can read the jobs of a newer operator.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from disttrain.api.status import Condition, DistTrainJobStatus
-from disttrain.sdk.visible import all_visible, visible
+from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 
 Raw = Mapping[str, Any]
@@ -21,170 +21,166 @@ GPU_SUFFIX = "/gpu"
 
 @dataclass(frozen=True)
 class Job:
-    """One DistTrainJob."""
+    """A DistTrainJob at one point in time."""
 
     raw: Raw
 
     @property
     def name(self) -> str:
-        """metadata.name"""
         return str(self.raw["metadata"]["name"])
 
     @property
     def namespace(self) -> str:
-        """metadata.namespace"""
         return str(self.raw["metadata"].get("namespace", ""))
 
     @property
     def uid(self) -> str:
-        """metadata.uid"""
         return str(self.raw["metadata"].get("uid", ""))
 
     @property
     def spec(self) -> Raw:
-        """spec, raw."""
+        """The spec as raw JSON."""
         return self.raw.get("spec") or {}
 
     @property
     def created(self) -> datetime | None:
-        """When it was submitted."""
+        """When the job was submitted."""
         return parse_time(self.raw["metadata"].get("creationTimestamp"))
 
     @property
     def deleting(self) -> bool:
-        """It is being deleted."""
+        """Whether the job is being deleted."""
         return "deletionTimestamp" in self.raw["metadata"]
 
     @cached_property
     def status(self) -> DistTrainJobStatus:
-        """status, typed and safe to show; fields of a newer operator are left out."""
-        return DistTrainJobStatus.model_validate(all_visible(self.raw.get("status") or {}), extra="ignore")
+        """The typed status, with control characters escaped and unknown fields omitted."""
+        return DistTrainJobStatus.model_validate(escape_strings(self.raw.get("status") or {}), extra="ignore")
 
     @property
     def state(self) -> str:
-        """One word for people."""
+        """A one-word summary for display."""
         return "Deleting" if self.deleting else self.status.state or "Pending"
 
     def condition(self, kind: str) -> Condition | None:
-        """The condition of that type."""
+        """Return the condition of the given type, if present."""
         return next((c for c in self.status.conditions or () if c.type == kind), None)
 
     def is_condition_true(self, kind: str) -> bool:
-        """Whether that condition is True."""
-        found = self.condition(kind)
-        return found is not None and found.status == "True"
+        """Return whether the condition of the given type is present and True."""
+        matches = self.condition(kind)
+        return matches is not None and matches.status == "True"
 
     @property
     def succeeded(self) -> bool:
-        """It reached its end."""
         return self.is_condition_true("Succeeded")
 
     @property
     def failed(self) -> bool:
-        """It will not be tried again."""
+        """Whether the job has failed permanently."""
         return self.is_condition_true("Failed")
 
     @property
     def finished(self) -> bool:
-        """Nothing more will happen."""
+        """Whether the job has succeeded or failed."""
         return self.succeeded or self.failed
 
     @property
     def suspended(self) -> bool:
-        """Its workers are gone and it waits for a resume."""
+        """Whether the workers have stopped and the job is waiting to be resumed."""
         return self.is_condition_true("Suspended")
 
     @property
     def workers(self) -> int:
-        """spec.workers"""
+        """The value of `spec.workers`."""
         return int(self.spec.get("workers") or 1)
 
     @property
     def standby(self) -> int:
-        """spec.standby"""
+        """The value of `spec.standby`."""
         return int(self.spec.get("standby") or 0)
 
     @property
     def members(self) -> tuple[int, ...]:
-        """Group position → worker index of the pod that holds it now."""
+        """The worker indices of the pods in the group, ordered by group rank."""
         return tuple(self.status.members or range(self.workers))
 
     @property
     def processes(self) -> int:
-        """Ranks per worker, as the spec says; auto is one per GPU, else one."""
-        asked = self.spec.get("processesPerWorker", "auto")
-        if isinstance(asked, int):
-            return asked
+        """The number of ranks per worker. `auto` resolves to one per requested GPU, or to one without GPUs."""
+        requested = self.spec.get("processesPerWorker", "auto")
+        if isinstance(requested, int):
+            return requested
         limits = (self.spec.get("resources") or {}).get("limits") or {}
         gpus = sum(int(n) for name, n in limits.items() if name.endswith(GPU_SUFFIX) and str(n).isdigit())
         return max(1, gpus)
 
     def can_have_run(self, worker: int, rank: int) -> bool:
-        """Whether that pod's log can hold lines of the rank. Places move when a standby takes one, or the group shrinks: then any pod may have had
-        it."""
+        """Return whether the log of a worker may contain lines of a rank.
+
+        Ranks move between pods when a standby is promoted or the group shrinks. In such jobs any pod may qualify.
+        """
         moved = self.standby > 0 or self.members != tuple(range(self.workers))
         return moved or worker == rank // self.processes
 
 
 @dataclass(frozen=True)
 class Worker:
-    """One worker pod."""
+    """A worker pod at one point in time."""
 
     raw: Raw
 
     @property
     def name(self) -> str:
-        """The pod's name."""
         return str(self.raw["metadata"]["name"])
 
     @property
     def uid(self) -> str:
-        """Another pod of the same name has another one."""
+        """The pod's UID, which distinguishes it from a replacement with the same name."""
         return str(self.raw["metadata"].get("uid", ""))
 
     @property
     def index(self) -> int:
-        """Worker index."""
+        """The worker index, or -1 if the label is missing."""
         text = (self.raw["metadata"].get("labels") or {}).get(labels.WORKER_INDEX, "")
         return int(text) if text.isdigit() else -1
 
     @property
     def incarnation(self) -> str:
-        """The incarnation that it was created for."""
+        """The incarnation for which the pod was created."""
         return str((self.raw["metadata"].get("labels") or {}).get(labels.INCARNATION, "?"))
 
     @property
     def node(self) -> str:
-        """Where it runs; empty until it is scheduled."""
+        """The node's name, or an empty string until the pod is scheduled."""
         return str((self.raw.get("spec") or {}).get("nodeName") or "")
 
     @property
     def created(self) -> datetime | None:
-        """When the pod was made."""
         return parse_time(self.raw["metadata"].get("creationTimestamp"))
 
     @property
     def container(self) -> Raw:
         """The trainer container's status."""
-        found = (self.raw.get("status") or {}).get("containerStatuses") or ()
-        return next((c for c in found if c.get("name") == names.CONTAINER), {})
+        matches = (self.raw.get("status") or {}).get("containerStatuses") or ()
+        return next((c for c in matches if c.get("name") == names.CONTAINER), {})
 
     @property
     def started(self) -> bool:
-        """Its container has run, so that there may be a log."""
+        """Whether the container has started, so that it may have a log."""
         state = self.container.get("state") or {}
         return "running" in state or "terminated" in state
 
     @property
     def ended(self) -> bool:
-        """Its container will not print any more."""
+        """Whether the pod has terminated."""
         phase = (self.raw.get("status") or {}).get("phase")
         return phase in ("Succeeded", "Failed")
 
     @property
     def summary(self) -> str:
-        """What `kubectl get pods` would say, with the reason when it waits or has failed."""
-        return visible(self._summary())
+        """The status as `kubectl get pods` shows it, including the reason for waiting or failing."""
+        return escape_control_chars(self._summary())
 
     def _summary(self) -> str:
         if "deletionTimestamp" in self.raw["metadata"]:
@@ -196,11 +192,11 @@ class Worker:
         if ended := state.get("terminated"):
             code = ended.get("exitCode")
             return f"{ended.get('reason') or 'Ended'} ({code})" if code else "Completed"
-        return str(status.get("reason") or unschedulable(status) or status.get("phase") or "Pending")
+        return str(status.get("reason") or _unschedulable_reason(status) or status.get("phase") or "Pending")
 
 
-def unschedulable(status: Raw) -> str:
-    """`Unschedulable` when the scheduler says so."""
+def _unschedulable_reason(status: Raw) -> str:
+    """Return the reason why the pod is not scheduled, or an empty string."""
     for condition in status.get("conditions") or ():
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             return str(condition.get("reason") or "")
@@ -215,28 +211,27 @@ class Event:
 
     @property
     def reason(self) -> str:
-        """One CamelCase word."""
-        return visible(str(self.raw.get("reason") or ""))
+        """The cause in CamelCase."""
+        return escape_control_chars(str(self.raw.get("reason") or ""))
 
     @property
     def message(self) -> str:
-        """The sentence."""
-        return visible(str(self.raw.get("message") or "").strip())
+        return escape_control_chars(str(self.raw.get("message") or "").strip())
 
     @property
     def warning(self) -> bool:
-        """Somebody should look."""
+        """Whether the event's type is Warning."""
         return self.raw.get("type") == "Warning"
 
     @property
     def about(self) -> str:
-        """`DistTrainJob/mnist`, `Pod/mnist-0`."""
-        thing = self.raw.get("involvedObject") or {}
-        return visible(f"{thing.get('kind', '')}/{thing.get('name', '')}")
+        """The object involved, such as `DistTrainJob/mnist` or `Pod/mnist-0`."""
+        involved = self.raw.get("involvedObject") or {}
+        return escape_control_chars(f"{involved.get('kind', '')}/{involved.get('name', '')}")
 
     @property
     def time(self) -> datetime | None:
-        """When it was last seen."""
+        """When the event last occurred."""
         series = self.raw.get("series") or {}
         stamps = (series.get("lastObservedTime"), self.raw.get("lastTimestamp"), self.raw.get("eventTime"))
         first = next((s for s in stamps if s), self.raw["metadata"].get("creationTimestamp"))
@@ -244,7 +239,7 @@ class Event:
 
 
 def parse_time(text: object) -> datetime | None:
-    """RFC 3339, as the API server writes it; None when there is none."""
+    """Parse an RFC 3339 timestamp. Return None if the value is missing or invalid."""
     if not isinstance(text, str):
         return None
     try:

@@ -1,4 +1,4 @@
-"""One line of a worker's log: when, who, what. Pure."""
+"""Parse and filter the log lines of worker pods, and extract errors from them. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -16,47 +16,51 @@ MAX_RANK = 1024 * 64
 
 @dataclass(frozen=True, slots=True)
 class LogLine:
-    """`rank` is None for what the agent itself says; `note` marks what the SDK says, or the kubelet."""
+    """One line of a worker's log.
+
+    `rank` is None for lines that do not come from a rank. `note` marks a message from the SDK or the kubelet.
+    """
 
     pod: str
     rank: int | None
     time: str
-    """RFC 3339 with nanoseconds, from the node's clock; sorts like a string."""
+    """RFC 3339 with nanoseconds, from the node's clock. Timestamps can be compared as strings."""
     text: str
     note: bool = False
 
 
 def parse(pod: str, line: bytes) -> LogLine:
-    """`2030-01-01T00:00:00.000000001Z [rank 3] loss 0.1`, as the API server gives it with timestamps."""
+    """Parse a timestamped line such as `2030-01-01T00:00:00.000000001Z [rank 3] loss 0.1`."""
     time, _, text = line.decode(errors="replace").partition(" ")
-    if not _TIME.match(time):  # the kubelet's own: "failed to create fsnotify watcher: too many open files"
+    # The kubelet's own errors have no timestamp, for example "failed to create fsnotify watcher".
+    if not _TIME.match(time):
         return LogLine(pod, None, "", line.decode(errors="replace"), note=True)
-    found = _RANK.match(text)
-    if found is None:
+    match = _RANK.match(text)
+    if match is None:
         return LogLine(pod, None, time, text)
-    return LogLine(pod, int(found[1]), time, text[found.end() :])
+    return LogLine(pod, int(match[1]), time, text[match.end() :])
 
 
 def parse_ranks(text: str) -> frozenset[int]:
-    """`0,3-5` → {0, 3, 4, 5}"""
+    """Parse a list of ranks and ranges: `0,3-5` gives {0, 3, 4, 5}. Raises BadInput if it is malformed."""
     ranks: set[int] = set()
     for part in text.split(","):
-        found = _RANGE.match(part.strip())
-        first, last = (int(found[1]), int(found[2] or found[1])) if found else (1, 0)
+        match = _RANGE.match(part.strip())
+        first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
         if first > last or last > MAX_RANK:
             raise BadInput(f"{part.strip()!r} is not a rank or a range of ranks", hint="for example: --rank 0,3-5")
         ranks.update(range(first, last + 1))
     return frozenset(ranks)
 
 
-def wanted(lines: Iterable[LogLine], ranks: frozenset[int] | None) -> Iterator[LogLine]:
-    """Only those ranks; what agents say is left out when ranks are chosen."""
+def filter_ranks(lines: Iterable[LogLine], ranks: frozenset[int] | None) -> Iterator[LogLine]:
+    """Keep the notes and the lines of the given ranks. If `ranks` is None, keep all lines."""
     return (line for line in lines if ranks is None or line.note or line.rank in ranks)
 
 
-_START = "Traceback (most recent call last):"
+_TRACEBACK_START = "Traceback (most recent call last):"
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
-_ALARM = re.compile(
+_ERROR_LINE = re.compile(
     r"\b(ERROR|CRITICAL|FATAL)\b|^\w*(Error|Exception)\b|out of memory|\bKilled\b|Segmentation fault|Fatal Python error"
     # An exception anywhere in a line, for example with its module or after the name of the program.
     r"|\w(Error|Exception): (?!\d)|: (Error|error:) "
@@ -66,12 +70,12 @@ _ALARM = re.compile(
     r"|^\[agent\] (rank \d+ failed|the agent failed|the worker pod is misconfigured)"
 )
 _INNER_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)\d+\]: ?)+")
-"""What torch, torchrun and the agent put before each line of a traceback."""
+"""Prefixes that torch, torchrun and the agent add to each line of a traceback."""
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
-    """What one rank (or agent) of one pod said about its errors, in order."""
+class ErrorBlock:
+    """The error lines of one rank or agent in one pod, in order."""
 
     pod: str
     rank: int | None
@@ -79,25 +83,33 @@ class Trouble:
     lines: tuple[str, ...]
 
 
-def troubles(lines: Iterable[LogLine], first: int | None = None) -> list[Trouble]:
-    """Tracebacks and lines that sound like errors, by rank: the rank `first` (the one that the operator blames), then by time."""
-    found: dict[tuple[str, int | None], list[LogLine]] = {}
-    inside: dict[tuple[str, int | None], bool] = {}
+def find_errors(lines: Iterable[LogLine], first: int | None = None) -> list[ErrorBlock]:
+    """Group tracebacks and error lines by rank, sorted by the time of each group's first line.
+
+    Args:
+        lines: Log lines in chronological order.
+        first: A rank to put first, typically the one that the operator identified as the cause.
+    """
+    by_source: dict[tuple[str, int | None], list[LogLine]] = {}
+    in_traceback: dict[tuple[str, int | None], bool] = {}
     for line in lines:
-        who = (line.pod, line.rank)
-        keep, inside[who] = _keep(line.text, inside.get(who, False))
+        source = (line.pod, line.rank)
+        keep, in_traceback[source] = _classify_line(line.text, in_traceback.get(source, False))
         if keep:
-            found.setdefault(who, []).append(line)
-    blocks = [Trouble(pod, rank, kept[0].time, tuple(k.text for k in kept)) for (pod, rank), kept in found.items()]
+            by_source.setdefault(source, []).append(line)
+    blocks = [
+        ErrorBlock(pod, rank, group[0].time, tuple(k.text for k in group)) for (pod, rank), group in by_source.items()
+    ]
     return sorted(blocks, key=lambda b: (b.rank != first if first is not None else False, b.time))
 
 
-def _keep(text: str, inside: bool) -> tuple[bool, bool]:
-    """(is the line part of an error, does the traceback go on behind it)"""
-    if _START in text:
+def _classify_line(text: str, in_traceback: bool) -> tuple[bool, bool]:
+    """Return whether a line is part of an error, and whether a traceback continues after it."""
+    if _TRACEBACK_START in text:
         return True, True
-    if inside:
-        # Indented lines are frames; the first other one is the exception; a blank one may come before a chained traceback.
-        bare = _INNER_PREFIX.sub("", text)
-        return True, not bare.strip() or bare[:1].isspace() or bare.startswith(_CHAINED)
-    return bool(_ALARM.search(text)) or text.startswith(_CHAINED), False
+    if in_traceback:
+        # Indented lines are frames, and the first other line is the exception. A blank line may precede a chained
+        # traceback.
+        unprefixed = _INNER_PREFIX.sub("", text)
+        return True, not unprefixed.strip() or unprefixed[:1].isspace() or unprefixed.startswith(_CHAINED)
+    return bool(_ERROR_LINE.search(text)) or text.startswith(_CHAINED), False

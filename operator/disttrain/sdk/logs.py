@@ -1,4 +1,7 @@
-"""The logs of a job: of all its pods at once, through restarts and replacements."""
+"""Read and follow the logs of all pods of a job, across reconnects, restarts and pod replacements.
+
+`Client.logs` calls `read` for a snapshot and uses `LogFollower` for a live stream.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +14,24 @@ from dataclasses import dataclass
 from disttrain.sdk import errors, log_lines, paths
 from disttrain.sdk.job import Job, Worker
 from disttrain.sdk.log_lines import LogLine
-from disttrain.sdk.merging import Merge
+from disttrain.sdk.merging import MergedStream
 from disttrain.sdk.transport import Lines, Request, Transport
-from disttrain.sdk.watching import Change, Sight, Watch
+from disttrain.sdk.watching import Change, Watch, WatchEvent
 from disttrain_contract import names
 
 MAX_STREAMS = 64
-"""Each stream is a connection to a kubelet through the API server; more would hurt it."""
+"""Limit on concurrent log streams. Each one holds a connection to a kubelet through the API server."""
 RECONNECT_SECONDS = 0.5
-LAST_WORDS_SECONDS = 10.0
-"""After the job has finished, silence of this length ends a follow. Streams end by themselves when their containers have;
-this is for those that do not, and on a busy node the last lines come seconds late."""
+DRAIN_SECONDS = 10.0
+"""Once the job has finished, following stops after this long without a line.
+
+Streams normally end with their container. This timeout covers those that do not, and allows for a busy node that
+delivers the last lines several seconds late.
+"""
 
 
 class PodLog:
-    """What one pod prints; a cut connection goes on behind the last line that was read."""
+    """The log of one pod. When following, a lost connection is resumed after the last line that was read."""
 
     def __init__(
         self,
@@ -47,61 +53,62 @@ class PodLog:
         self._query |= {"previous": "true"} if previous else {}
         self._tail = tail
         self._last = ""
-        self._noted = set[str]()
-        """What the kubelet has said itself; it does so again at every connection."""
+        self._seen_notes = set[str]()
+        """Kubelet messages that were already yielded. The kubelet repeats them on every connection."""
         self._stop = threading.Event()
         self._lines: Lines | None = None
 
     def close(self) -> None:
-        """End it."""
+        """Stop reading immediately."""
         self._stop.set()
         if self._lines is not None:
             self._lines.close()
 
-    def retire(self) -> None:
-        """Read to the end of this connection, and make no other."""
+    def stop_reconnecting(self) -> None:
+        """Read the current connection to its end, but do not reconnect."""
         self._stop.set()
 
     def __iter__(self) -> Iterator[LogLine]:
-        again = False
+        is_reconnect = False
         while not self._stop.is_set():
             try:
-                if again and self._now().uid != self._uid:
-                    return  # another pod has the name
-                again = self._follow
+                if is_reconnect and self._get_pod().uid != self._uid:
+                    return  # The pod was replaced.
+                is_reconnect = self._follow
                 yield from self._read()
-                # The API server ends its answer as usual also when it has lost the kubelet: whether the container has ended, only the pod says.
-                if not self._follow or "running" not in (self._now().container.get("state") or {}):
+                # The API server also ends the response normally when it loses the kubelet, so check whether the
+                # container still runs.
+                if not self._follow or "running" not in (self._get_pod().container.get("state") or {}):
                     return
             except errors.Unreachable:
                 if not self._follow:
                     raise
             except errors.Refused as refusal:
                 if refusal.status == 404 or self._stop.is_set():
-                    return  # the pod is gone
+                    return  # The pod was deleted.
                 if not self._follow:
                     raise
             self._stop.wait(RECONNECT_SECONDS)
 
-    def _now(self) -> Worker:
+    def _get_pod(self) -> Worker:
         return Worker(self._transport.send(Request(method="GET", path=self._pod_path)).body)
 
     def _read(self) -> Iterator[LogLine]:
-        query, known = dict(self._query), self._last
-        if known:
-            query["sinceTime"] = known
+        query, since = dict(self._query), self._last
+        if since:
+            query["sinceTime"] = since
         elif self._tail is not None:
             query["tailLines"] = str(self._tail)
         self._lines = self._transport.stream(Request(method="GET", path=self._path, query=query))
         try:
             for raw in self._lines:
                 line = log_lines.parse(self._pod, raw)
-                if line.note:  # tells no time to go on from
-                    if line.text not in self._noted:
-                        self._noted.add(line.text)
+                if line.note:  # A note has no timestamp to resume from.
+                    if line.text not in self._seen_notes:
+                        self._seen_notes.add(line.text)
                         yield line
                     continue
-                if line.time <= known:  # sinceTime knows whole seconds only
+                if line.time <= since:  # sinceTime has a resolution of one second.
                     continue
                 self._last = line.time
                 yield line
@@ -111,30 +118,30 @@ class PodLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Which lines are wanted."""
+    """A filter for log lines."""
 
     ranks: frozenset[int] | None = None
     tail: int | None = None
-    """The last lines of each pod only."""
+    """The number of lines to read from the end of each pod's log."""
 
-    def takes(self, job: Job, worker: Worker) -> bool:
-        """Whether a pod can have lines of interest."""
+    def includes(self, job: Job, worker: Worker) -> bool:
+        """Return whether the worker's log may contain selected lines."""
         return self.ranks is None or any(job.can_have_run(worker.index, rank) for rank in self.ranks)
 
 
 def read(
     transport: Transport, job: Job, workers: Sequence[Worker], selection: Selection, *, previous: bool
 ) -> Iterator[LogLine]:
-    """What there is now, in the order of time."""
-    chosen = [w for w in workers if selection.takes(job, w) and (w.started or previous)]
+    """Yield the current logs of the workers, merged by timestamp."""
+    chosen = [w for w in workers if selection.includes(job, w) and (w.started or previous)]
     sources = []
     for worker in chosen:
         log = PodLog(transport, job.namespace, worker.name, follow=False, previous=previous, tail=selection.tail)
-        sources.append(_or_note(worker.name, log))
-    yield from log_lines.wanted(heapq.merge(*sources, key=lambda line: line.time), selection.ranks)
+        sources.append(_read_or_note(worker.name, log))
+    yield from log_lines.filter_ranks(heapq.merge(*sources, key=lambda line: line.time), selection.ranks)
 
 
-def _or_note(pod: str, log: PodLog) -> Iterator[LogLine]:
+def _read_or_note(pod: str, log: PodLog) -> Iterator[LogLine]:
     try:
         yield from log
     except errors.Refused as refusal:
@@ -142,104 +149,111 @@ def _or_note(pod: str, log: PodLog) -> Iterator[LogLine]:
         yield LogLine(pod, None, "", f"no log: {reason}", note=True)
 
 
-class Following:
-    """The state of one `logs --follow`: which pods are read, whether the job has ended."""
+class LogFollower:
+    """Follows the logs of a job. It watches the job and its pods, and opens one log stream per selected pod."""
 
     def __init__(self, transport: Transport, job: Job, selection: Selection) -> None:
         self._transport = transport
         self._job = job
-        self._seats = job.members
+        self._members = job.members
         self._selection = selection
-        self._read: dict[str, str] = {}
-        """Pod name → UID of the one that is being read."""
+        self._reading: dict[str, str] = {}
+        """Maps each pod name to the UID of the pod whose log is being read."""
         self._logs: dict[str, PodLog] = {}
-        self._awaited: set[str] = set()
-        """UIDs of pods that had printed nothing of interest when they were first seen: all that they have is news."""
+        self._late_uids: set[str] = set()
+        """UIDs of pods that started or were selected after following began. `tail` does not apply to them."""
         self._workers: dict[str, Worker] = {}
-        """All that were seen, by name."""
-        self._merge: Merge[Heard] = Merge()
+        """The latest state of every pod seen, by name."""
+        self._merge: MergedStream[_Item] = MergedStream()
 
     def lines(self) -> Iterator[LogLine]:
-        """Until the job has finished and its pods have said their last words."""
-        same = {"fieldSelector": f"metadata.name={self._job.name}"}
-        known = [dict(self._job.raw)]
-        self._merge.add(Watch(self._transport, paths.jobs(self._job.namespace), same, known), _job)
+        """Yield lines until the job has finished and the remaining output of its pods has been read."""
+        selector = {"fieldSelector": f"metadata.name={self._job.name}"}
+        since = [dict(self._job.raw)]
+        self._merge.add(Watch(self._transport, paths.jobs(self._job.namespace), selector, since), _job_item)
         pods = paths.core(self._job.namespace, "pods")
-        self._merge.add(Watch(self._transport, pods, paths.of_job(self._job.name)), _worker)
-        heard, finished = time.monotonic(), self._job.finished
-        for found in self._merge.read(tick=0.25):
-            match found:
+        self._merge.add(Watch(self._transport, pods, paths.of_job(self._job.name)), _worker_item)
+        last_activity, finished = time.monotonic(), self._job.finished
+        for item in self._merge.read(tick=0.25):
+            match item:
                 case LogLine():
-                    yield from log_lines.wanted([found], self._selection.ranks)
-                    heard = time.monotonic()  # after a pager's reader, who may have read for minutes
+                    yield from log_lines.filter_ranks([item], self._selection.ranks)
+                    last_activity = time.monotonic()  # Set after the yield, because a pager may block it for minutes.
                 case Worker():
-                    self._workers[found.name] = found
-                    yield from self._saw(found)
+                    self._workers[item.name] = item
+                    yield from self._on_worker(item)
                 case Job():
-                    heard, finished = (time.monotonic(), True) if found.finished else (heard, finished)
-                    yield from self._moved(found)
-                case JobDeleted():
-                    heard, finished = time.monotonic(), True
+                    last_activity, finished = (time.monotonic(), True) if item.finished else (last_activity, finished)
+                    yield from self._on_job(item)
+                case _JobRemoved():
+                    last_activity, finished = time.monotonic(), True
                 case None:
                     pass
             only_watches_left = self._merge.open_sources == 2
-            patience = LAST_WORDS_SECONDS if not only_watches_left or not self._read else 2 * RECONNECT_SECONDS
-            if finished and time.monotonic() - heard > patience:
+            timeout = DRAIN_SECONDS if not only_watches_left or not self._reading else 2 * RECONNECT_SECONDS
+            if finished and time.monotonic() - last_activity > timeout:
                 return
 
-    def _moved(self, job: Job) -> Iterator[LogLine]:
-        """Another pod may have a rank of interest now."""
-        before, self._seats = self._seats, job.members
-        if self._seats != before:
+    def _on_job(self, job: Job) -> Iterator[LogLine]:
+        """Select pods again if the group's members changed, because ranks may have moved."""
+        before, self._members = self._members, job.members
+        if self._members != before:
             for worker in self._workers.values():
-                self._awaited.add(worker.uid)
-                yield from self._saw(worker)
+                self._late_uids.add(worker.uid)
+                yield from self._on_worker(worker)
 
-    def _is_wanted(self, worker: Worker) -> bool:
-        """Whether it could have a rank of interest when this began, or has one now. Not whoever may have had one since: that is everybody."""
-        places = {rank // self._job.processes for rank in self._selection.ranks or ()}
-        has_one = any(index == worker.index for place, index in enumerate(self._seats) if place in places)
-        return has_one or self._selection.takes(self._job, worker)
+    def _is_selected(self, worker: Worker) -> bool:
+        """Return whether the pod could host a selected rank when following began, or hosts one now.
 
-    def _saw(self, worker: Worker) -> Iterator[LogLine]:
-        old = self._read.get(worker.name)
+        Applying `can_have_run` to the current job would select every pod once the members have changed.
+        """
+        group_ranks = {rank // self._job.processes for rank in self._selection.ranks or ()}
+        hosts_selected_rank = any(
+            index == worker.index for group_rank, index in enumerate(self._members) if group_rank in group_ranks
+        )
+        return hosts_selected_rank or self._selection.includes(self._job, worker)
+
+    def _on_worker(self, worker: Worker) -> Iterator[LogLine]:
+        old = self._reading.get(worker.name)
         if old is not None and old != worker.uid:
-            self._logs[worker.name].retire()  # it would find the new pod under the old name
+            self._logs[
+                worker.name
+            ].stop_reconnecting()  # A reconnect would read the replacement pod, which has the same name.
         if not worker.started:
-            self._awaited.add(worker.uid)
-        if not worker.started or old == worker.uid or not self._is_wanted(worker):
+            self._late_uids.add(worker.uid)
+        if not worker.started or old == worker.uid or not self._is_selected(worker):
             return
-        if old is None and len(self._read) >= MAX_STREAMS:
+        if old is None and len(self._reading) >= MAX_STREAMS:
             raise errors.BadInput(
                 f"job {self._job.name} has {self._job.workers} workers; at most {MAX_STREAMS} can be followed at once",
-                hint="choose ranks, for example --rank 0-7",
+                hint="select ranks, for example --rank 0-7",
             )
         if old is not None:
             where = f" on {worker.node}" if worker.node else ""
-            text = f"replaced by a new pod{where}, made for incarnation {worker.incarnation}"
+            text = f"replaced by a new pod{where}, created for incarnation {worker.incarnation}"
             yield LogLine(worker.name, None, "", text, note=True)
-        self._read[worker.name] = worker.uid
-        tail = self._selection.tail if old is None and worker.uid not in self._awaited else None
+        self._reading[worker.name] = worker.uid
+        tail = self._selection.tail if old is None and worker.uid not in self._late_uids else None
         log = PodLog(self._transport, self._job.namespace, worker.name, follow=True, uid=worker.uid, tail=tail)
         self._logs[worker.name] = log
-        self._merge.add(log, _line)
+        self._merge.add(log, _line_item)
 
 
 @dataclass(frozen=True, slots=True)
-class JobDeleted:
-    """It was deleted."""
+class _JobRemoved:
+    """Signals that the job was deleted."""
 
 
-Heard = LogLine | Worker | Job | JobDeleted | None
+_Item = LogLine | Worker | Job | _JobRemoved | None
 
 
-def _job(sight: Sight) -> Heard:
-    return JobDeleted() if sight.change is Change.GONE else Job(sight.raw)
+def _job_item(event: WatchEvent) -> _Item:
+    return _JobRemoved() if event.change is Change.DELETED else Job(event.raw)
 
 
-def _worker(sight: Sight) -> Heard:
-    return Worker(sight.raw) if sight.change is Change.SEEN else None
+def _worker_item(event: WatchEvent) -> _Item:
+    return Worker(event.raw) if event.change is Change.UPDATED else None
 
 
-def _line(line: LogLine) -> Heard:
+def _line_item(line: LogLine) -> _Item:
     return line

@@ -1,4 +1,4 @@
-"""A job file, and what is wrong with it before a server has to say so."""
+"""Read a job file and prepare its manifest for submission."""
 
 from __future__ import annotations
 
@@ -13,61 +13,72 @@ from disttrain_contract import labels
 if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
 
-KUBECTL = "the other objects of a file are kubectl's business: kubectl apply -f FILE"
+KUBECTL_HINT = "use kubectl apply -f FILE for files with other objects"
 
 
-SERVERS_OWN = frozenset({
-    "uid", "resourceVersion", "generation", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "managedFields", "selfLink",
+SERVER_METADATA = frozenset({
+    "uid", "resourceVersion", "generation", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds",
+    "managedFields", "selfLink",
 })  # fmt: skip
-"""In the metadata of what `get -o yaml` has printed: of that very object at that moment."""
+"""Metadata that the API server assigns. Removing it allows the output of `get -o yaml` to be submitted again."""
 
 
 def read(path: str) -> dict[str, Any]:
-    """The one DistTrainJob in a YAML or JSON file; `-` is standard input."""
+    """Read a YAML or JSON file that contains exactly one DistTrainJob. The path `-` means standard input.
+
+    Raises:
+        BadInput: If the file cannot be read or parsed, or contains anything else.
+    """
     import yaml
 
     from disttrain.sdk.documents import load_all
 
     try:
         text = sys.stdin.read() if path == "-" else Path(path).read_text(encoding="utf-8")
-    except OSError as problem:
-        raise BadInput(f"cannot read {path}: {problem.strerror or problem}") from problem
-    except UnicodeDecodeError as problem:
-        raise BadInput(f"{path} is not a text file: {problem.reason}") from problem
+    except OSError as error:
+        raise BadInput(f"cannot read {path}: {error.strerror or error}") from error
+    except UnicodeDecodeError as error:
+        raise BadInput(f"{path} is not a text file: {error.reason}") from error
     try:
         documents = load_all(text)
-    except yaml.YAMLError as problem:
-        raise BadInput(f"{path} is not YAML: {_where(problem)}") from problem
+    except yaml.YAMLError as error:
+        raise BadInput(f"{path} is not valid YAML: {_describe_yaml_error(error)}") from error
     jobs = [d for d in documents if isinstance(d, dict) and d.get("kind") == labels.KIND]
     if len(jobs) == 1 and len(documents) == 1:
         return jobs[0]
     if len(jobs) > 1:
-        raise BadInput(f"{path} holds {len(jobs)} jobs: submit them one by one, each has its own result")
+        raise BadInput(f"{path} contains {len(jobs)} jobs; submit each from its own file")
     others = ", ".join(sorted({str(d.get("kind")) if isinstance(d, dict) else type(d).__name__ for d in documents}))
     if jobs:
-        raise BadInput(f"{path} holds more than the job: {others}", hint=KUBECTL)
-    raise BadInput(f"{path} holds no {labels.KIND}" + (f" but: {others}" if others else ": it is empty"))
+        raise BadInput(f"{path} contains other objects besides the job: {others}", hint=KUBECTL_HINT)
+    raise BadInput(f"{path} contains no {labels.KIND}" + (f", only: {others}" if others else ": it is empty"))
 
 
-def _where(problem: Exception) -> str:
-    mark = getattr(problem, "problem_mark", None)
-    what = getattr(problem, "problem", None) or str(problem)
-    return f"line {mark.line + 1}, column {mark.column + 1}: {what}" if mark is not None else what
+def _describe_yaml_error(error: Exception) -> str:
+    mark = getattr(error, "problem_mark", None)
+    reason = getattr(error, "problem", None) or str(error)
+    return f"line {mark.line + 1}, column {mark.column + 1}: {reason}" if mark is not None else reason
 
 
-def checked(job: Mapping[str, Any] | DistTrainJob, namespace: str) -> dict[str, Any]:
-    """As it is sent: of our kind, with a name and a namespace."""
+def prepare(job: Mapping[str, Any] | DistTrainJob, namespace: str) -> dict[str, Any]:
+    """Return the manifest to send: without status and server-assigned metadata, and in `namespace` by default.
+
+    Raises:
+        BadInput: If the kind or API version is wrong, or the name is missing.
+    """
     if not isinstance(job, Mapping):
-        # What was not set is left to the API server's defaults, and to others who may own it.
+        # Omit unset fields, so that the server applies its defaults and other managers can own them.
         job = job.model_dump(by_alias=True, exclude_unset=True, mode="json")
     manifest = dict(job)
     manifest.pop("status", None)
     if manifest.get("kind") != labels.KIND:
         raise BadInput(f"kind is {manifest.get('kind')!r}, not {labels.KIND}")
     if manifest.get("apiVersion") != labels.API_VERSION:
-        raise BadInput(f"apiVersion is {manifest.get('apiVersion')!r}: this client speaks {labels.API_VERSION}")
+        raise BadInput(
+            f"apiVersion is {manifest.get('apiVersion')!r}, but this client supports only {labels.API_VERSION}"
+        )
     metadata = manifest.get("metadata")
     if not isinstance(metadata, Mapping) or not (metadata.get("name") or metadata.get("generateName")):
         raise BadInput("metadata.name is missing")
-    manifest["metadata"] = {"namespace": namespace, **{k: v for k, v in metadata.items() if k not in SERVERS_OWN}}
+    manifest["metadata"] = {"namespace": namespace, **{k: v for k, v in metadata.items() if k not in SERVER_METADATA}}
     return manifest

@@ -1,4 +1,4 @@
-"""Several endless iterables as one: a thread each, one queue."""
+"""Merge several blocking iterables, such as watches and log streams, using one thread each and a shared queue."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ T = TypeVar("T")
 
 
 class Source(Protocol[S_co]):
-    """An iterable that can be ended from another thread."""
+    """An iterable that can be stopped from another thread."""
 
     def __iter__(self) -> Iterator[S_co]: ...
 
     def close(self) -> None:
-        """End the iteration."""
+        """Stop the iteration."""
 
 
 class _End:
-    """A source has ended, perhaps with an error."""
+    """Marks the end of a source, with its exception if it failed."""
 
-    def __init__(self, problem: BaseException | None) -> None:
-        self.problem = problem
+    def __init__(self, error: BaseException | None) -> None:
+        self.error = error
 
 
-class Merge(Generic[T]):
-    """What the sources give, in the order in which it comes."""
+class MergedStream(Generic[T]):
+    """The items of several sources, in order of arrival."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[tuple[T] | _End] = queue.SimpleQueue()
@@ -39,46 +39,49 @@ class Merge(Generic[T]):
 
     @property
     def open_sources(self) -> int:
-        """How many have not ended."""
+        """The number of sources that have not ended."""
         return self._open
 
     def add(self, source: Source[S], convert: Callable[[S], T]) -> None:
-        """Start reading a source; also while the merge is being read."""
+        """Start reading a source in a new thread, passing its items through `convert`. May be called during `read`."""
         self._open += 1
         self._closers.append(source.close)
         threading.Thread(target=self._pump, args=(source, convert), daemon=True).start()
 
     def read(self, tick: float | None = None) -> Iterator[T | None]:
-        """Until all sources have ended or one has failed; None whenever nothing has come for `tick` seconds."""
+        """Yield items until all sources have ended, and None after every `tick` seconds without an item.
+
+        If a source raises an exception, the other sources are closed and the exception is raised here.
+        """
         try:
             while self._open:
                 try:
-                    found = self._queue.get(timeout=tick)
+                    item = self._queue.get(timeout=tick)
                 except queue.Empty:
                     yield None
                     continue
-                if not isinstance(found, _End):
-                    yield found[0]
+                if not isinstance(item, _End):
+                    yield item[0]
                     continue
                 self._open -= 1
-                if found.problem is not None:
-                    raise found.problem
+                if item.error is not None:
+                    raise item.error
         finally:
             self.close()
 
     def close(self) -> None:
-        """End all sources; their threads follow as soon as their connections are closed."""
+        """Close all sources. Their threads exit once their connections are closed."""
         self._closed = True
         for close in self._closers:
             close()
 
     def _pump(self, source: Source[S], convert: Callable[[S], T]) -> None:
-        problem: BaseException | None = None
+        error: BaseException | None = None
         try:
-            for found in source:
+            for item in source:
                 if self._closed:
                     break
-                self._queue.put((convert(found),))
-        except BaseException as caught:  # handed to the reader's thread
-            problem = caught
-        self._queue.put(_End(problem))
+                self._queue.put((convert(item),))
+        except BaseException as caught:  # Raised again in the reader's thread.
+            error = caught
+        self._queue.put(_End(error))

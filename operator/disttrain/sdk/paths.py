@@ -1,4 +1,4 @@
-"""Where things are in the Kubernetes API."""
+"""URL paths and query parameters of the Kubernetes API resources that the SDK uses."""
 
 from __future__ import annotations
 
@@ -8,49 +8,49 @@ API = f"/apis/{labels.GROUP}/{labels.VERSION}"
 
 
 def jobs(namespace: str | None) -> str:
-    """All jobs of a namespace; None: of all namespaces."""
+    """Return the path of the jobs in a namespace, or in all namespaces if it is None."""
     return f"{API}/namespaces/{namespace}/{labels.PLURAL}" if namespace else f"{API}/{labels.PLURAL}"
 
 
 def job(namespace: str, name: str) -> str:
-    """One job."""
+    """Return the path of one job."""
     return f"{jobs(namespace)}/{name}"
 
 
 def core(namespace: str, kind: str, name: str = "") -> str:
-    """Pods, events, claims of a namespace."""
+    """Return the path of a core resource collection, such as `pods`, or of one object in it."""
     return f"/api/v1/namespaces/{namespace}/{kind}" + (f"/{name}" if name else "")
 
 
 def log(namespace: str, pod: str) -> str:
-    """What a pod has printed."""
+    """Return the path of a pod's log."""
     return core(namespace, "pods", pod) + "/log"
 
 
 def execute(namespace: str, pod: str) -> str:
-    """A command inside a pod."""
+    """Return the path of a pod's exec subresource."""
     return core(namespace, "pods", pod) + "/exec"
 
 
 def eviction(namespace: str, pod: str) -> str:
-    """The wish that a pod go, as a node's drain says it."""
+    """Return the path of a pod's eviction subresource."""
     return core(namespace, "pods", pod) + "/eviction"
 
 
 def leases(namespace: str) -> str:
-    """Who leads, in a namespace."""
+    """Return the path of the Leases in a namespace."""
     return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
 
 
 def of_job(name: str) -> dict[str, str]:
-    """Query: the children of a job."""
+    """Return the query that selects the child objects of a job."""
     return {"labelSelector": f"{labels.JOB}={name}"}
 
 
 def about(uid: str) -> dict[str, str]:
-    """Query: the events about one object, in this life of its name."""
+    """Return the query that selects the events of the object with this UID."""
     return {"fieldSelector": f"involvedObject.uid={uid}"}
 
 
 POD_WARNINGS = {"fieldSelector": "involvedObject.kind=Pod,type=Warning"}
-"""Query: what went wrong with pods of the namespace."""
+"""The query that selects warning events about pods."""

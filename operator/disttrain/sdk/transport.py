@@ -1,4 +1,4 @@
-"""The seam between the SDK and HTTP: three methods. Tests put a server or a fake behind it."""
+"""The interface between the SDK and HTTP. `disttrain.sdk.connection` implements it for a real API server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ APPLY_PATCH = "application/apply-patch+yaml"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One call of the Kubernetes API."""
+    """A request to the Kubernetes API."""
 
     method: str
     path: str
@@ -27,33 +27,33 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """Status and decoded JSON."""
+    """The HTTP status code and decoded body of a response."""
 
     status: int
     body: Any
 
 
 class Lines(Protocol):
-    """Lines of a watch or a log, as they come."""
+    """The lines of a streaming response, such as a watch or a log."""
 
     def __iter__(self) -> Iterator[bytes]: ...
 
     def close(self) -> None:
-        """End it; from any thread, while another one waits for the next line."""
+        """Close the stream. Safe to call while another thread is waiting for a line."""
 
 
 class Transport(Protocol):
-    """How the SDK speaks to an API server. All methods raise `Refused` on 4xx and 5xx, `Unreachable` without an answer."""
+    """A connection to an API server. Methods raise `Refused` on 4xx and 5xx, and `Unreachable` without a response."""
 
     @property
     def host(self) -> str:
-        """Which API server."""
+        """The URL of the API server."""
 
     def send(self, request: Request) -> Response:
-        """One request, one answer."""
+        """Send a request and return the complete response."""
 
     def stream(self, request: Request) -> Lines:
-        """A request whose answer goes on."""
+        """Send a request and return the lines of the response as they arrive."""
 
     def execute(self, path: str, command: Sequence[str], container: str) -> Execution:
         """Start a command in a container."""

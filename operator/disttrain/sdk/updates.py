@@ -1,4 +1,4 @@
-"""What a follower is told: the job changed, something happened, time passed."""
+"""The stream of updates behind `Client.watch`, which merges the watches on a job and on its events."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from dataclasses import dataclass
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.job import Event, Job
-from disttrain.sdk.merging import Merge
+from disttrain.sdk.merging import MergedStream
 from disttrain.sdk.transport import Transport
-from disttrain.sdk.watching import Change, Sight, Watch
+from disttrain.sdk.watching import Change, Watch, WatchEvent
 
 
 @dataclass(frozen=True, slots=True)
 class JobUpdated:
-    """The job as it is now."""
+    """The current state of the job, sent at the start and after each change."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class JobDeleted:
-    """Somebody deleted it."""
+    """The job was deleted. This is the last update."""
 
     job: Job
 
@@ -36,38 +36,38 @@ class EventOccurred:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Nothing has come for a while."""
+    """No update arrived within the tick interval."""
 
 
 Update = JobUpdated | JobDeleted | EventOccurred | Tick
 
 
-class IfAllowed:
-    """A watch that somebody without the right to it simply does not get."""
+class OptionalWatch:
+    """A watch that ends silently if the API server refuses it, for example for lack of RBAC permissions."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
 
-    def __iter__(self) -> Iterator[Sight]:
+    def __iter__(self) -> Iterator[WatchEvent]:
         try:
             yield from self._watch
         except errors.Refused:
             return
 
     def close(self) -> None:
-        """End it."""
+        """Stop the watch."""
         self._watch.close()
 
 
 def follow(transport: Transport, job: Job, tick: float) -> Iterator[Update]:
-    """From now until the job is deleted; the caller stops earlier when it has seen enough."""
+    """Yield updates until the job is deleted, with a `Tick` after every `tick` seconds without one."""
     yield JobUpdated(job)
-    merge: Merge[Update | None] = Merge()
-    one = {"fieldSelector": f"metadata.name={job.name}"}
-    merge.add(Watch(transport, paths.jobs(job.namespace), one, known=[dict(job.raw)]), _job_update)
+    merge: MergedStream[Update | None] = MergedStream()
+    selector = {"fieldSelector": f"metadata.name={job.name}"}
+    merge.add(Watch(transport, paths.jobs(job.namespace), selector, known=[dict(job.raw)]), _job_update)
     events = paths.core(job.namespace, "events")
-    merge.add(IfAllowed(Watch(transport, events, paths.about(job.uid))), lambda sight: _event_update(sight, job))
-    merge.add(IfAllowed(Watch(transport, events, paths.POD_WARNINGS)), lambda sight: _event_update(sight, job))
+    merge.add(OptionalWatch(Watch(transport, events, paths.about(job.uid))), lambda change: _event_update(change, job))
+    merge.add(OptionalWatch(Watch(transport, events, paths.POD_WARNINGS)), lambda change: _event_update(change, job))
     stream = merge.read(tick)
     try:
         for update in stream:
@@ -78,20 +78,20 @@ def follow(transport: Transport, job: Job, tick: float) -> Iterator[Update]:
         merge.close()
 
 
-def _job_update(sight: Sight) -> Update:
-    job = Job(sight.raw)
-    return JobDeleted(job) if sight.change is Change.GONE else JobUpdated(job)
+def _job_update(change: WatchEvent) -> Update:
+    job = Job(change.raw)
+    return JobDeleted(job) if change.change is Change.DELETED else JobUpdated(job)
 
 
-def _event_update(sight: Sight, job: Job) -> Update | None:
-    event = Event(sight.raw)
-    if sight.change is Change.GONE or not concerns(event, job):  # events are deleted after an hour
+def _event_update(change: WatchEvent, job: Job) -> Update | None:
+    event = Event(change.raw)
+    if change.change is Change.DELETED or not is_event_of_job(event, job):  # Events expire after an hour.
         return None
     return EventOccurred(event)
 
 
-def concerns(event: Event, job: Job) -> bool:
-    """About the job or a pod of it, in this life of its name."""
+def is_event_of_job(event: Event, job: Job) -> bool:
+    """Return whether an event is about this job or its pods, rather than an earlier job with the same name."""
     kind, _, name = event.about.partition("/")
     if kind == "Pod":
         recent = event.time is None or job.created is None or event.time >= job.created

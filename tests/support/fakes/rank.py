@@ -1,4 +1,8 @@
-"""Stands for `disttrain_runtime.worker`, without torch: does what a variable says, when imported and when run."""
+"""A torch-free stand-in for `disttrain_runtime.worker`.
+
+It executes the code in WHEN_IMPORTED at import and the code in DISTTRAIN_PROGRAM when run, and exits with
+DISTTRAIN_CODE.
+"""
 
 from __future__ import annotations
 

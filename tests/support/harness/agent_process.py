@@ -1,52 +1,58 @@
-"""A real agent in a process of its own, with its files in a folder of the test."""
+"""Runs a real agent in a subprocess, with its token, termination message and output in a test's directory."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+
+import pytest
 
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Assignment, Membership, Report, decode_report
 
 ROOT = Path(__file__).resolve().parents[3]
-PATIENCE = 20.0
-"""How long a test waits for what must happen; a busy machine is no failure."""
+TIMEOUT_SECONDS = 20.0
+"""The default timeout for waiting, which is generous so that a busy machine causes no failures."""
 DRIVER = """
 import os, sys
 from pathlib import PurePosixPath as P
 from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
-os._exit(run_agent(os.environ, PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "last-words"), eval(sys.argv[2])))
+os._exit(run_agent(os.environ, PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "termination-log"), eval(sys.argv[2])))
 """
 
 PORT = 29501 + 100 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-"""Of the group's store: stories that run at the same time may not meet."""
+"""The port of the group's store. It differs between xdist workers."""
 
 
 def python(program: str) -> RunConfig:
-    """Every rank runs this program."""
+    """Return a configuration in which two ranks run this Python code."""
     return RunConfig(command=(sys.executable, "-c", program), processes_per_worker=2, grace_seconds=6.0)
 
 
-def members(incarnation: int, per: int = 2, workers: int = 1) -> Membership:
+def members(incarnation: int, processes: int = 2, workers: int = 1) -> Membership:
     return Membership(
-        incarnation=incarnation, workers=workers, processes_per_worker=per, master_addr="127.0.0.1", master_port=PORT
+        incarnation=incarnation,
+        workers=workers,
+        processes_per_worker=processes,
+        master_addr="127.0.0.1",
+        master_port=PORT,
     )
 
 
-def go(incarnation: int, per: int = 2) -> Assignment:
-    return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members(incarnation, per))
+def make_assignment(incarnation: int, processes: int = 2) -> Assignment:
+    return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members(incarnation, processes))
 
 
 def is_alive(pid: int) -> bool:
-    """Not even a zombie."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:
@@ -54,27 +60,43 @@ def is_alive(pid: int) -> bool:
 
 
 def children(pid: int) -> list[int]:
-    """Also the zombies."""
+    """Return the PIDs of a process's children, including zombies."""
     return [int(p) for p in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-async def until(true: Callable[[], object], what: str = "", seconds: float = PATIENCE) -> None:
-    """Wait for what no event tells of."""
+async def until(condition: Callable[[], object], what: str = "", seconds: float = TIMEOUT_SECONDS) -> None:
+    """Poll until the condition is true. On a timeout, fail with a message that names `what`."""
     try:
         async with asyncio.timeout(seconds):
-            while not true():
+            while not condition():
                 await asyncio.sleep(0.01)
     except TimeoutError:
-        raise AssertionError(f"waited {seconds} s for {what or true}") from None
+        raise AssertionError(f"waited {seconds} s for {what or condition}") from None
+
+
+@contextmanager
+def memory_cgroup(limit: int) -> Iterator[Path]:
+    """Create a top-level memory cgroup, v1 or v2, with a limit in bytes."""
+    v1 = Path("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists()
+    path = Path("/sys/fs/cgroup/memory" if v1 else "/sys/fs/cgroup") / f"disttrain-test-{os.getpid()}"
+    try:
+        path.mkdir()
+        (path / ("memory.limit_in_bytes" if v1 else "memory.max")).write_text(str(limit))
+    except OSError:
+        pytest.skip("cannot make a memory cgroup: not root here")
+    try:
+        yield path
+    finally:
+        path.rmdir()
 
 
 class AgentProcess:
-    """One agent; `folder` is its world."""
+    """One agent process. Its ranks find `folder` in the variable FOLDER."""
 
     def __init__(self, folder: Path, run: RunConfig, url: str = "", ca: str = "", volume: Path | None = None) -> None:
         self.folder = folder
         self.out = folder / "stdout"
-        self.termination_log = folder / "last-words"
+        self.termination_log = folder / "termination-log"
         self.worker = WorkerEnv(
             job="mnist",
             job_uid="job-uid",
@@ -95,24 +117,31 @@ class AgentProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def write_token(self, text: str) -> None:
-        """What the kubelet puts there."""
+        """Write the service account token, as the kubelet does."""
         (self.folder / "token").write_text(text)
 
     def configure(self, **changes: object) -> AgentProcess:
-        """Before the start: another environment."""
+        """Replace fields of the agent's `WorkerEnv`. Call this before `start`."""
         self.worker = replace(self.worker, **changes)  # type: ignore[arg-type]
         return self
 
     def start(
         self, early: str = "()", stdout: int | None = None, wrap: tuple[str, ...] = (), before: str = ""
     ) -> AgentProcess:
-        """Run it. `wrap` goes before the command line, `before` is run in the agent's process before it starts."""
+        """Start the agent.
+
+        Args:
+            early: A Python expression for the signals that arrived during startup.
+            stdout: A descriptor to write to instead of the output file.
+            wrap: A prefix for the command line.
+            before: Python code to run in the agent's process first.
+        """
         path = ":".join(map(str, (ROOT / "trainer_image", ROOT, ROOT / "tests")))
-        alone = f"from disttrain_contract import topology; topology.MASTER_PORT_BASE = {PORT - 1}\n"
+        set_port = f"from disttrain_contract import topology; topology.MASTER_PORT_BASE = {PORT - 1}\n"
         environment = dict(os.environ) | {"PYTHONPATH": path, "FOLDER": str(self.folder)}
         with self.out.open("wb") as out:
             self._process = subprocess.Popen(
-                [*wrap, sys.executable, "-c", alone + before + DRIVER, str(self.folder), early],
+                [*wrap, sys.executable, "-c", set_port + before + DRIVER, str(self.folder), early],
                 env=environment | self.worker.to_env(),
                 stdin=subprocess.DEVNULL,
                 stdout=out if stdout is None else stdout,
@@ -126,7 +155,7 @@ class AgentProcess:
 
     @property
     def ranks(self) -> list[int]:
-        """Its children that are not zombies."""
+        """The PIDs of its children, excluding zombies."""
         return [pid for pid in children(self.pid) if is_alive(pid)]
 
     @property
@@ -135,20 +164,14 @@ class AgentProcess:
 
     @property
     def termination_report(self) -> Report:
-        """What the kubelet would find."""
+        """The report in the termination message."""
         return decode_report(self.termination_log.read_text())
-
-    @property
-    def words(self) -> dict[str, object]:
-        """As raw JSON."""
-        found: dict[str, object] = json.loads(self.termination_log.read_text())
-        return found
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
     async def wait_for_exit(self) -> int:
-        """Its exit code."""
+        """Wait for the agent to exit and return its exit code."""
         process = self._process
         assert process is not None
         await until(lambda: process.poll() is not None, "the agent to end")
@@ -156,7 +179,7 @@ class AgentProcess:
         return process.returncode
 
     def cleanup(self) -> None:
-        """Whatever the test left. Ranks die with their agent."""
+        """Kill the agent if it is still running. Its ranks die with it."""
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(signal.SIGKILL)
             self._process.wait()

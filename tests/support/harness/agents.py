@@ -1,4 +1,4 @@
-"""Whole agents with real ranks, and the hub that tells them what to do."""
+"""Helpers for tests that run real agents with real training ranks against an agent server."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from support.command_lines import command_line
 from support.harness.gloo_ranks import free_port
 
 StartAgent = Callable[..., AgentProcess]
-"""An agent, started; see `start` in tests/integration/gloo/recovery/conftest.py."""
+"""Starts an agent; see the `start` fixture in tests/integration/gloo/recovery/conftest.py."""
 UID = pod("a").uid
 
 
 def rank_processes(agent: AgentProcess) -> list[int]:
-    """Their process numbers, in the order of their ranks: they were forked one after the other."""
+    """Return the PIDs of the ranks in rank order, which is the order in which they were forked."""
     return sorted(p for p in children(agent.pid) if b"forkserver.server" not in command_line(p))
 
 
@@ -29,7 +29,7 @@ def start_connected(start: StartAgent, rig: Rig, *args: str, **more: Any) -> Age
 
 
 def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assignment:
-    """Every group meets at a port of its own."""
+    """Return an assignment whose group uses a new port."""
     members = Membership(
         incarnation=incarnation, workers=workers, processes_per_worker=processes, master_addr="127.0.0.1", master_port=free_port()
     )  # fmt: skip
@@ -42,7 +42,7 @@ def latest_report(rig: Rig, incarnation: int, worker: str = "a") -> Report | Non
 
 
 async def wait_for_stall(rig: Rig) -> Stall:
-    """Of the first group: its agent sees that all wait, and blames nobody."""
+    """Start the first incarnation and return its stall, once the agent reports that all ranks are waiting."""
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
     await until(lambda: (r := latest_report(rig, 1)) and r.stall, "the stall", seconds=90)
     report = latest_report(rig, 1)

@@ -82,7 +82,7 @@ def test_workers_is_mutable_only_when_elastic(old: dict, new: dict, allowed: boo
     rules = root()["properties"]["spec"][schema.RULES]
     (rule,) = [r for r in rules if "oldSelf.workers" in r["rule"]]
     assert evaluate(rule["rule"], {"self": new, "oldSelf": old}) is allowed
-    assert rule["message"].startswith("spec.workers cannot be changed after creation without spec.elastic: ")
+    assert rule["message"].startswith("spec.workers cannot be changed after creation without spec.elastic. ")
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ def test_they_can_wait_until_it_has_happened(one: FakeApi, cli: Cli) -> None:
 def test_a_finished_job_cannot_be_suspended(one: FakeApi, cli: Cli) -> None:
     one.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")])
     done = cli("suspend", "mnist")
-    assert (done.code, done.err) == (2, "job mnist has succeeded already: there is nothing to suspend\n")
+    assert (done.code, done.err) == (2, "job mnist has already succeeded, so there is nothing to suspend\n")
 
 
 def test_delete_says_what_stays_and_how_to_remove_it(one: FakeApi, cli: Cli) -> None:
@@ -58,7 +58,7 @@ def test_waiting_exits_with_the_result(one: FakeApi, cli: Cli, ends: str, code: 
 def test_waiting_too_long_exits_124(one: FakeApi, cli: Cli) -> None:
     done = cli("wait", "mnist", "--timeout", "0.5")
     assert done.code == 124
-    assert "error: job 'mnist' is still Pending after 0 s; it goes on" in done.err
+    assert "error: job 'mnist' is still Pending after 0 s; the job was not stopped" in done.err
 
 
 def test_waiting_for_a_deletion_ends_with_it_and_at_once_when_there_is_nothing(one: FakeApi, cli: Cli) -> None:
@@ -70,7 +70,7 @@ def test_waiting_for_a_deletion_ends_with_it_and_at_once_when_there_is_nothing(o
 def test_a_deleted_job_never_finishes(one: FakeApi, cli: Cli) -> None:
     when_watched(one, lambda: one.remove(JOBS, "mnist"))
     done = cli("wait", "mnist")
-    assert (done.code, done.err) == (1, "job mnist was deleted meanwhile\n")
+    assert (done.code, done.err) == (1, "job mnist was deleted while waiting\n")
 
 
 def test_a_job_that_fails_before_it_runs_is_not_running(one: FakeApi, cli: Cli) -> None:
@@ -81,6 +81,6 @@ def test_a_job_that_fails_before_it_runs_is_not_running(one: FakeApi, cli: Cli) 
 def test_who_fails_instead_of_pausing_is_not_called_suspended(one: FakeApi, cli: Cli) -> None:
     later(lambda: one.status("mnist", state="Failed", conditions=[condition("Failed", "True", "CodeError")]))
     done = cli("suspend", "mnist", "--wait")
-    assert (done.code, done.out) == (2, "") and "has failed meanwhile" in done.err
+    assert (done.code, done.out) == (2, "") and "failed before it was suspended" in done.err
     done = cli("resume", "mnist")
-    assert (done.code, done.out) == (2, "") and "has failed already" in done.err
+    assert (done.code, done.out) == (2, "") and "has already failed" in done.err

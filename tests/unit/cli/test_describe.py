@@ -51,16 +51,16 @@ def test_it_tells_all_there_is(recovered: FakeApi, cli: Cli) -> None:
         "3/3 connected, 3 training; 1 process each",
         "step 20/30  loss 0.25",
         "step 20, mnist/checkpoints/step-00000020 sha256:0123456789ab",
-        "claim mnist-checkpoints, 1Gi Bound; stays when the job is deleted",
-        "1 of 5 failures charged",
+        "claim mnist-checkpoints, 1Gi Bound; kept when the job is deleted",
+        "failure budget: 1 of 5 used",
         "CodeError: rank 1 in mnist-1 on node-1, exit code 1",
-        "held against node-1 (2 failures: Hang, Signal): disttrain nodes",
+        "counted against node-1 (2 failures: Hang, Signal); see disttrain nodes",
         "recovered in 2.3 s from step 10 (volume), 4 steps lost",
         '│   File "train.py", line 3',
         "incarnation 2 runs on 3 workers",
         "ImagePullBackOff",
         "DistTrainJob/mnist",
-        "watch it: disttrain follow mnist -n ml",
+        "follow it: disttrain follow mnist -n ml",
     ]:
         assert sentence in done.out, f"{sentence!r} is missing in\n{done.out}"
 
@@ -94,13 +94,13 @@ def test_it_says_who_stands_by_and_who_has_taken_whose_place(api: FakeApi, cli: 
         api.put("pods", pod("mnist", index, phase="Running"))
     api.status("mnist", state="Running", members=[0, 3, 2], workers={"summary": "3/3", "active": 3, "standby": 1})
     said = " ".join(cli("describe", "mnist").out.split())
-    assert "1 of 1 standbys ready" in said
-    assert "1 mnist-1 stands by" in said and "3 mnist-3 1 Running" in said
+    assert "1 of 1 standby ready" in said
+    assert "1 mnist-1 standby" in said and "3 mnist-3 1 Running" in said
 
 
 def test_a_failure_that_was_a_fire_drill_is_called_one(recovered: FakeApi, cli: Cli) -> None:
     recovered.status("mnist", recovery={"count": 1, "last": LAST | {"drill": "kill-rank"}})
-    assert "Last failure: fire drill kill-rank\n" in cli("describe", "mnist").out
+    assert "Last failure: drill kill-rank\n" in cli("describe", "mnist").out
 
 
 def test_fire_drills_are_a_table_with_those_that_are_still_to_come(api: FakeApi, cli: Cli) -> None:
@@ -112,7 +112,7 @@ def test_fire_drills_are_a_table_with_those_that_are_still_to_come(api: FakeApi,
     )
     said = cli("describe", "mnist").out
     assert re.search(r"^kill-rank +rank 1 in mnist-1 +12 +Signal .* 0\.21 s +survivor +0", said, re.M), said
-    assert "still to come: kill-pod of rank 0 after step 500\n" in said
+    assert "planned: kill-pod of rank 0 after step 500\n" in said
 
 
 @pytest.mark.parametrize(
@@ -161,8 +161,8 @@ def test_a_job_that_was_just_submitted_can_be_described(api: FakeApi, cli: Cli) 
     api.put(JOBS, job())
     done = cli("describe", "mnist")
     assert done.code == 0
-    assert "none: a failure starts training again from step 0" in done.out
-    assert "nobody has looked at it yet" in done.out
+    assert "none, so a failure can restart training from step 0" in done.out
+    assert "the job has no status yet" in done.out
 
 
 def seen(*conditions: dict[str, Any], spec: dict[str, Any] | None = None, **status: Any) -> Job:
@@ -182,14 +182,14 @@ BEST = {"step": 20, "best": {"metric": "f1", "value": 0.8, "step": 10}}
          "the trained model: claim mnist-checkpoints, mnist/checkpoints/step-00000020"),
         (seen(condition("Succeeded", "True"), spec={"checkpoint": {"volume": {"size": "1Gi"}}}, checkpoint=CHECKPOINT, progress=BEST),
          "the best model (f1 0.8 at step 10): claim mnist-checkpoints, mnist/checkpoints/step-00000010"),
-        (seen(condition("Failed", "True"), checkpoint=CHECKPOINT), "it goes on from step 20"),
-        (seen(condition("Failed", "True")), "it goes on from what it has saved itself"),
+        (seen(condition("Failed", "True"), checkpoint=CHECKPOINT), "it resumes from step 20"),
+        (seen(condition("Failed", "True")), "it resumes from its own checkpoints"),
         (seen(condition("Failed", "True"), spec={"command": None, "entrypoint": "a:b"}), "it starts from step 0"),
         (seen(condition("Suspended", "True")), "disttrain resume mnist"),
         (seen(condition("Admitted", "False", "ClaimNotFound", "create the claim")), "create the claim"),
-        (seen(condition("WorkersReady", "False", "ErrImagePull", "x"), state="ErrImagePull"), "is 'trainer:dev' right"),
-        (seen(condition("WorkersReady", "False", "Unschedulable", "3 Insufficient cpu")), "no node has room"),
-        (seen(state="Suspending"), "the workers save a checkpoint first"),
+        (seen(condition("WorkersReady", "False", "ErrImagePull", "x"), state="ErrImagePull"), "check that 'trainer:dev' exists"),
+        (seen(condition("WorkersReady", "False", "Unschedulable", "3 Insufficient cpu")), "no node has enough free resources"),
+        (seen(state="Suspending"), "the workers save a checkpoint"),
         (seen(state="Running"), "disttrain logs mnist -f"),
     ],
 )  # fmt: skip

@@ -17,7 +17,7 @@ from tests.unit.cli.conftest import Cli
 from tests.unit.sdk.conftest import condition, job, pod
 
 from disttrain.api.status import DrillResult
-from disttrain.cli.drill import named
+from disttrain.cli.drill import parse_fault
 from disttrain_contract.drill import DrillMarker, Fault, parse_drill_marker
 
 OPERATOR = {"app.kubernetes.io/component": "operator"}
@@ -97,7 +97,7 @@ def test_a_rank_is_killed_and_the_recovery_is_told(world: World, cli: Cli) -> No
     head, row = done.out.splitlines()
     assert head.split() == [
         "FAULT",
-        "WHERE",
+        "TARGET",
         "STEP",
         "CLASS",
         "DETECTED",
@@ -131,7 +131,7 @@ def test_a_rank_that_is_nowhere_is_said(world: World, cli: Cli) -> None:
     world.runs(lambda *_: Ran(err="rank 7 does not run here; ranks here: 0\n", code=3))
     done = cli("drill", "mnist", "--fault", "kill-rank", "--rank", "7", "--yes")
     assert (done.code, done.out) == (2, "")
-    assert "error: rank 7 of job mnist was found in no worker that runs\n  → mnist-" in done.err
+    assert "error: rank 7 of job mnist was not found in any running worker\n  → mnist-" in done.err
 
 
 def test_repeated_it_waits_for_new_steps_and_ends_with_the_median(world: World, cli: Cli) -> None:
@@ -149,7 +149,7 @@ def test_repeated_it_waits_for_new_steps_and_ends_with_the_median(world: World, 
 def test_a_job_that_does_not_recover_in_time_is_exit_1_and_a_stopped_rank_is_let_go(world: World, cli: Cli) -> None:
     world.runs(lambda *_: Ran(out="rank 1\n"))
     done = cli("drill", "mnist", "--fault", "stop-rank", "--timeout", "1", "--repeat", "5", "--yes")
-    assert done.code == 1 and "nobody noticed" in done.out and done.out.splitlines()[1].split()[6:8] == ["-", "-"]
+    assert done.code == 1 and "the fault was not detected" in done.out and done.out.splitlines()[1].split()[6:8] == ["-", "-"]
     said = [command[3:] for _, command in world.api.execs.seen]
     assert said == [["stop-rank"], ["continue-rank", "--rank", "1"]], "and it is not tried again"
 
@@ -157,9 +157,9 @@ def test_a_job_that_does_not_recover_in_time_is_exit_1_and_a_stopped_rank_is_let
 @pytest.mark.parametrize(("word", "fault"), [("stop", "stop-rank"), ("disk-full", "fill-disk")])
 def test_a_fault_may_be_called_by_its_other_name(world: World, cli: Cli, word: str, fault: str) -> None:
     done = cli("drill", "mnist", "--fault", word)
-    assert done.code == 2 and "if it is meant: --yes" in done.err
+    assert done.code == 2 and "pass --yes to confirm" in done.err
     assert f"{word} for {fault}" in " ".join(cli("drill", "--help").out.split())
-    assert named(word) is Fault(fault)
+    assert parse_fault(word) is Fault(fault)
 
 
 def test_a_pod_is_killed_at_once_and_only_the_one_that_was_seen(world: World, cli: Cli) -> None:
@@ -224,7 +224,7 @@ def test_a_shared_disk_is_not_filled_and_the_pods_own_words_say_why(world: World
     )
     world.runs(lambda *_: Ran(err="it is shared with others\n", code=1))
     done = cli("drill", "mnist", "--fault", "fill-disk", "--yes")
-    assert done.code == 2 and "the fault could not be made in pod mnist-1: it is shared with others" in done.err
+    assert done.code == 2 and "the fault could not be injected in pod mnist-1: it is shared with others" in done.err
 
 
 def test_the_operator_that_leads_is_killed_and_its_successor_named(world: World, cli: Cli) -> None:
@@ -246,16 +246,16 @@ def test_the_operator_that_leads_is_killed_and_its_successor_named(world: World,
 
     api.on_delete = on_delete
     done = cli("drill", "mnist", "--fault", "kill-operator", "--operator-namespace", "system", "--yes")
-    assert done.code == 0 and "operator-b leads now" in done.out
-    assert left(world).recovered and left(world).cause == "operator-b leads now"
+    assert done.code == 0 and "operator-b is the new leader" in done.out
+    assert left(world).recovered and left(world).cause == "operator-b is the new leader"
     nowhere = cli("drill", "mnist", "--fault", "kill-operator", "--yes")
-    assert nowhere.code == 2 and "no operator leads in namespace disttrain-system" in nowhere.err
+    assert nowhere.code == 2 and "no operator holds a Lease in namespace disttrain-system" in nowhere.err
 
 
 def test_an_image_that_cannot_wait_for_a_step_is_told_apart(world: World, cli: Cli) -> None:
     world.runs(lambda *_: Ran(err="usage: …\ndrill: error: unrecognized arguments: --at-step 100\n", code=2))
     done = cli("drill", "mnist", "--fault", "kill-rank", "--at-step", "100", "--yes")
-    assert done.code == 2 and "→ the job's image is older" in done.err
+    assert done.code == 2 and "→ the job's image is too old" in done.err
 
 
 def test_a_missing_right_is_named(world: World, cli: Cli) -> None:
@@ -265,7 +265,7 @@ def test_a_missing_right_is_named(world: World, cli: Cli) -> None:
     assert done.code == 2
     assert done.err == (
         f"error: {said}\n"
-        "  → a drill acts with your own rights; kill-rank also needs: get and create on pods/exec\n"
+        "  → a drill uses your own permissions; kill-rank also needs: get and create on pods/exec\n"
     )  # fmt: skip
 
 
@@ -274,17 +274,17 @@ def test_an_image_that_is_older_than_drills_is_told_apart(world: World, cli: Cli
         lambda *_: Ran(err="/opt/venv/bin/python: No module named disttrain_runtime.agent.fault_injection\n", code=1)
     )
     done = cli("drill", "mnist", "--fault", "kill-rank", "--yes")
-    assert done.code == 2 and "→ the job's image is older than fire drills" in done.err
+    assert done.code == 2 and "→ the job's image is too old for this drill" in done.err
 
 
 @pytest.mark.parametrize(
     ("args", "says"),
     [
-        (["--fault", "kill-rank"], "there is nobody to ask\n  → if it is meant: --yes"),
-        (["--fault", "kill-pod", "--rank", "1", "--yes"], "kill-pod hits no rank: leave --rank out"),
-        (["--fault", "kill-operator", "--worker", "1", "--yes"], "kill-operator hits no worker: leave --worker out"),
-        (["--fault", "kill-rank", "--worker", "1", "--rank", "1", "--yes"], "leave --worker out"),
-        (["--fault", "kill-pod", "--worker", "5", "--yes"], "no worker 5 of job mnist runs now"),
+        (["--fault", "kill-rank"], "there is no terminal to confirm it\n  → pass --yes to confirm"),
+        (["--fault", "kill-pod", "--rank", "1", "--yes"], "kill-pod does not target a rank; remove --rank"),
+        (["--fault", "kill-operator", "--worker", "1", "--yes"], "kill-operator does not target a worker; remove --worker"),
+        (["--fault", "kill-rank", "--worker", "1", "--rank", "1", "--yes"], "remove --worker"),
+        (["--fault", "kill-pod", "--worker", "5", "--yes"], "job mnist has no running worker 5"),
         (["--fault", "meteor", "--yes"], "Invalid value for '--fault'"),
     ],
 )
@@ -297,7 +297,7 @@ def test_what_cannot_be_meant_harms_nobody(world: World, cli: Cli, args: list[st
 def test_a_finished_job_is_left_alone(world: World, cli: Cli) -> None:
     world.tell(condition("Succeeded", "True"))
     done = cli("drill", "mnist", "--fault", "kill-rank", "--yes")
-    assert done.code == 2 and "nothing runs that could be hit" in done.err and not world.api.execs.seen
+    assert done.code == 2 and "a drill needs a running job" in done.err and not world.api.execs.seen
 
 
 def announcements(world: World) -> list[Any]:
@@ -343,4 +343,4 @@ def test_who_may_not_write_on_the_job_may_drill_it_all_the_same(world: World, cl
     for _ in range(2):
         world.api.fail("PATCH", "/disttrainjobs/mnist", 403, status_body(403, "Forbidden", refused))
     done = cli("drill", "mnist", "--fault", "kill-rank", "--rank", "1", "--yes")
-    assert done.code == 0 and f"status does not tell of this drill: {refused}" in done.err
+    assert done.code == 0 and f"the result could not be recorded in the job's status: {refused}" in done.err

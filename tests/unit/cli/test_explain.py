@@ -36,7 +36,7 @@ def test_it_lists_what_would_be_made(explained: Callable[..., str]) -> None:
     said = explained(checkpoint={"volume": {"size": "2Gi"}}, resources={"limits": {"cpu": 1, "memory": "4Gi"}})
     assert "Service mnist, headless" in said
     assert "PersistentVolumeClaim mnist-checkpoints: 2Gi, ReadWriteMany, the cluster's default StorageClass" in said
-    assert "3 pods mnist-0 … mnist-2: trainer:dev, cpu 1, memory 4Gi, /dev/shm 2048Mi, 30 s to save and end" in said
+    assert "3 pods mnist-0 … mnist-2: trainer:dev, cpu 1, memory 4Gi, /dev/shm 2048Mi, 30 s grace period" in said
 
 
 @pytest.mark.parametrize(
@@ -44,17 +44,17 @@ def test_it_lists_what_would_be_made(explained: Callable[..., str]) -> None:
     [
         ({"pipeline": {"stages": 3}}, {}, "data parallel × 3 stages (1f1b)"),
         ({"shard": "full"}, {}, "data parallel × parameters sharded (full)"),
-        ({"tensor": 3}, {}, "data parallel × 3 ranks share each layer"),
-        ({"tensor": 3, "shard": "full"}, {}, "data parallel × 3 ranks share each layer × parameters sharded (full)"),
+        ({"tensor": 3}, {}, "data parallel × tensor parallel (3 ranks)"),
+        ({"tensor": 3, "shard": "full"}, {}, "data parallel × tensor parallel (3 ranks) × parameters sharded (full)"),
         (
             {"pipeline": {"stages": 3}, "shard": "full"},
             {"compression": {"method": "bf16", "errorFeedback": False}},
-            "data parallel × 3 stages (1f1b) × parameters sharded (full), gradients by bf16",
+            "data parallel × 3 stages (1f1b) × parameters sharded (full), gradients compressed with bf16",
         ),
         (
             {"tensor": 3},
             {"synchronization": {"method": "diLoCo"}, "compression": {"method": "bf16", "errorFeedback": False}},
-            "3 ranks share each layer, diLoCo: replicas train alone and exchange parameters as often as is its default, changes by bf16",
+            "tensor parallel (3 ranks), diLoCo: replicas train independently and exchange parameters at the default interval, deltas compressed with bf16",
         ),
     ],
 )
@@ -69,9 +69,9 @@ def test_a_split_model_is_said(
 @pytest.mark.parametrize(
     ("recovery", "says"),
     [
-        ({}, "else from copies in memory (as often as they cost less than 3 % of the time), else from step 0"),
-        ({"buddyEverySteps": 5}, "else from copies in memory (every 5 steps), else from step 0"),
-        ({"buddyEverySteps": 0}, "training goes on where replicas hold what is lost, else from step 0"),
+        ({}, "else from in-memory copies (as often as possible within 3 % of the time), else from step 0"),
+        ({"buddyEverySteps": 5}, "else from in-memory copies (every 5 steps), else from step 0"),
+        ({"buddyEverySteps": 0}, "lost shards come from replicas, else from step 0"),
     ],
 )
 def test_where_a_split_model_goes_on_from_is_said(cli: Cli, file: File, recovery: dict[str, Any], says: str) -> None:
@@ -116,32 +116,32 @@ def test_a_plain_command_splits_its_model_by_itself(cli: Cli, file: File) -> Non
 
 def test_standbys_are_made_too_and_take_the_place_of_a_lost_pod(explained: Callable[..., str]) -> None:
     said = explained(standby=2)
-    assert "5 pods mnist-0 … mnist-4 (2 standbys among them)" in said
-    assert "a pod or its node is lost: a standby takes its place, all ranks are started anew" in said
-    assert "the program fails: all ranks are started anew" in said
+    assert "5 pods mnist-0 … mnist-4 (including 2 standbys)" in said
+    assert "a pod or its node is lost: a standby replaces it, all ranks restart" in said
+    assert "the program fails: all ranks restart" in said
 
 
 def test_an_elastic_job_says_how_small_it_may_become(explained: Callable[..., str]) -> None:
     said = explained(elastic={"minWorkers": 2, "maxWorkers": 4})
-    assert "the group goes on with 2 workers, down to 2, and grows when the pods are back" in said
+    assert "the group continues with 2 workers (at least 2) and grows when the pods are replaced" in said
     rigid = explained(elastic={"minWorkers": 3, "maxWorkers": 4})
-    assert "nothing to give, fewer than 3 workers are not allowed" in rigid
+    assert "the group cannot shrink, because it needs at least 3 workers" in rigid
 
 
 def test_a_named_claim_is_used_and_not_made(explained: Callable[..., str]) -> None:
     said = explained(checkpoint={"volume": {"claimName": "disk"}})
-    assert "disk must be there already" in said
+    assert "disk must already exist" in said
     assert "PersistentVolumeClaim" not in said
 
 
 def test_a_suspended_job_makes_nothing(explained: Callable[..., str]) -> None:
     said = explained(suspend=True)
-    assert "nothing yet: spec.suspend is true" in said
+    assert "nothing yet, because spec.suspend is true" in said
     assert "pods" not in said.split("runs")[0]
 
 
 def test_ranks_come_from_workers_and_processes_or_gpus(explained: Callable[..., str]) -> None:
-    assert "3 workers × 2 processes = 6 ranks as by torchrun" in explained(processesPerWorker=2)
+    assert "3 workers × 2 processes = 6 ranks like torchrun" in explained(processesPerWorker=2)
     said = explained(workers=2, resources={"limits": {"nvidia.com/gpu": 4}})
     assert "2 workers × 4 processes = 8 ranks (auto: one per GPU, or one without GPU)" in said
 
@@ -149,12 +149,12 @@ def test_ranks_come_from_workers_and_processes_or_gpus(explained: Callable[..., 
 @pytest.mark.parametrize(
     ("checkpoint", "says"),
     [
-        ({}, "every 1m, in the background, to /checkpoints/mnist/checkpoints; the newest 3 stay"),
+        ({}, "every 1m, in the background, to /checkpoints/mnist/checkpoints; keeps the newest 3"),
         (
             {"everySteps": 50, "keep": 5},
-            "every 50 steps, in the background, to /checkpoints/mnist/checkpoints; the newest 5 stay",
+            "every 50 steps, in the background, to /checkpoints/mnist/checkpoints; keeps the newest 5",
         ),
-        ({"everySeconds": 90, "async": False}, "every 1m30s, while training waits"),
+        ({"everySeconds": 90, "async": False}, "every 1m30s, blocking training"),
     ],
 )
 def test_the_cadence_is_said(cli: Cli, file: File, checkpoint: dict[str, Any], says: str) -> None:
@@ -169,35 +169,35 @@ def test_without_checkpoints_it_warns(explained: Callable[..., str]) -> None:
         in explained()
     )
     said = explained(**TASK)
-    assert "nothing: there is no spec.checkpoint, so a failure that no rank survives starts training again from" in said
-    assert "no rank is left: training goes on from step 0" in said
+    assert "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from" in said
+    assert "all ranks are lost: training resumes from step 0" in said
 
 
 VOLUME = {"checkpoint": {"volume": {"size": "1Gi"}}}
-HAND_ON = "the other ranks keep their processes and hand on their state, no finished step is lost; next incarnation"
+STATE_TRANSFER = "the other ranks keep running and transfer their state, so no completed step is lost"
 
 
 def test_the_ranks_of_a_task_outlive_the_death_of_another_one(explained: Callable[..., str]) -> None:
     said = explained(**TASK, **VOLUME)
-    assert f"a pod or its node is lost: {HAND_ON}, not charged" in said
-    assert f"the program fails: {HAND_ON}, charged" in said
-    assert "no rank is left: training goes on from the newest checkpoint" in said
+    assert f"a pod or its node is lost: {STATE_TRANSFER}; does not count against the budget" in said
+    assert f"the program fails: {STATE_TRANSFER}; counts against the budget" in said
+    assert "all ranks are lost: training resumes from the newest checkpoint" in said
 
 
 def test_where_no_other_rank_is_the_checkpoint_counts(explained: Callable[..., str]) -> None:
     said = explained(**TASK, **VOLUME, workers=1)
     for what in ("a pod or its node is lost", "the program fails"):
-        assert f"{what}: no rank is left, so training goes on from the newest checkpoint; next incarnation" in said
+        assert f"{what}: no rank survives, so training resumes from the newest checkpoint; " in said
     two = explained(**TASK, **VOLUME, workers=1, resources={"limits": {"nvidia.com/gpu": 2}})
-    assert "a pod or its node is lost: no rank is left" in two
-    assert f"the program fails: {HAND_ON}" in two
+    assert "a pod or its node is lost: no rank survives" in two
+    assert f"the program fails: {STATE_TRANSFER}" in two
 
 
 def test_a_command_goes_on_from_what_it_has_saved_itself(explained: Callable[..., str]) -> None:
     said = explained(**VOLUME, elastic={"minWorkers": 2, "maxWorkers": 3})
-    anew = "all ranks are started anew, and the command goes on from what it has saved itself; next incarnation"
-    assert f"the program fails: {anew}, charged" in said
-    assert "the command must cope with another WORLD_SIZE" in said
+    restart = "all ranks restart, and the command resumes from its own checkpoints"
+    assert f"the program fails: {restart}; counts against the budget" in said
+    assert "the command must handle a different WORLD_SIZE" in said
     for word in ("the newest checkpoint", "strategy", "step 0"):
         assert word not in said, "that is a task's"
 
@@ -206,19 +206,19 @@ def test_a_command_goes_on_from_what_it_has_saved_itself(explained: Callable[...
 def test_the_budget_is_counted_by_the_planner(explained: Callable[..., str], failures: int, last: int) -> None:
     said = explained(recovery={"budget": {"failures": failures}})
     if failures == 0:
-        assert "the program fails: the job fails at once" in said
+        assert "the program fails: the job fails immediately" in said
     else:
-        assert f"failure {last} ends the job (spec.recovery.budget.failures: {failures})" in said
-    assert "a pod or its node is lost: all ranks are started anew" in said
-    assert "not charged" in said
+        assert f"failure {last} fails the job (spec.recovery.budget.failures: {failures})" in said
+    assert "a pod or its node is lost: all ranks restart" in said
+    assert "does not count against the budget" in said
 
 
 def test_rules_change_the_answer(explained: Callable[..., str]) -> None:
     said = explained(
         recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}, {"onExitCodes": [3, 2], "action": "Fail"}]}
     )
-    assert "what it has saved itself; next incarnation, not charged the program cannot be started" in said
-    assert "rule: exit code 2, 3: the job fails at once" in said
+    assert "its own checkpoints; does not count against the budget the program cannot be started" in said
+    assert "rule: exit code 2, 3: the job fails immediately" in said
 
 
 def test_deadlines_and_cleaning_are_said(explained: Callable[..., str]) -> None:
@@ -226,10 +226,10 @@ def test_deadlines_and_cleaning_are_said(explained: Callable[..., str]) -> None:
         activeDeadlineSeconds=7200, startupDeadlineSeconds=60, ttlSecondsAfterFinished=86400, cleanPodPolicy="All"
     )
     for sentence in (
-        "never run within 1m",
+        "not running within 1m",
         "active for 2h",
-        "deleted after its end by 1d",
-        "then all pods are removed",
+        "deleted after 1d",
+        "all pods are then deleted",
     ):
         assert sentence in said
 
@@ -329,7 +329,7 @@ def test_what_the_api_server_would_refuse_is_refused_here(
     done = cli("explain", "-f", file(job() | {"spec": GOOD | spec}))
     assert done.code == 2
     assert says in done.err
-    assert "would be refused" in done.err
+    assert "would be rejected" in done.err
 
 
 @pytest.mark.parametrize(

@@ -65,20 +65,20 @@ def test_lines_scroll_above_the_panel() -> None:
     console = terminal()
     with FollowView(console) as view:
         view.show(seen(**STATUS, conditions=[condition("Running", "True", "Running", "incarnation 1 runs")]))
-        view.say("killing mnist-1", "bad")
+        view.print_line("killing mnist-1", "bad")
     shown = text_of(console)
     assert shown.index("incarnation 1 runs") < shown.index("killing mnist-1")
     assert "step 130/300" in shown
 
 
 def test_a_job_that_nobody_looks_at_says_so_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follow, "UNSEEN_SECONDS", -1.0)
+    monkeypatch.setattr(follow, "NO_STATUS_SECONDS", -1.0)
     console = terminal()
     with FollowView(console) as view:
         view.show(JobUpdated(Job(job())))
         view.show(Tick())
         view.show(Tick())
-    assert text_of(console).count("is the operator installed and well?") == 1
+    assert text_of(console).count("check that the operator is running") == 1
 
 
 def test_a_repeated_condition_is_not_news_but_a_new_sentence_is() -> None:

@@ -58,7 +58,7 @@ def test_a_log_is_shown_as_it_was_printed_and_what_status_keeps_of_it_is_not(two
 
 
 def test_following_ends_with_the_job(two_ranks: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("disttrain.sdk.logs.LAST_WORDS_SECONDS", 2.0)
+    monkeypatch.setattr("disttrain.sdk.logs.DRAIN_SECONDS", 2.0)
 
     def life() -> None:
         until(lambda: any(path.endswith("/log") for _, path, _ in list(two_ranks.requests)))
@@ -85,7 +85,7 @@ def test_errors_show_the_first_failing_rank_first(two_ranks: FakeApi, cli: Cli) 
     }
     two_ranks.status("mnist", recovery={"count": 1, "last": last})
     said = cli("logs", "mnist", "--errors").out
-    assert said.startswith("── last failure, as the operator knows it: rank 1 in mnist-1, incarnation 1: CodeError")
+    assert said.startswith("── last failure in the job's status: rank 1 in mnist-1, incarnation 1: CodeError")
     assert said.index("── rank 1 in mnist-1") < said.index("── rank 0 in mnist-0")
     assert "hello" not in said
 

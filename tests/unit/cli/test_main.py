@@ -89,7 +89,7 @@ def test_no_api_server_is_one_sentence(api: FakeApi, cli: Cli) -> None:
     api.stop()
     done = cli("list")
     assert done.code == 2
-    assert done.err.startswith(f"error: the API server at {api.url} does not answer")
+    assert done.err.startswith(f"error: the API server at {api.url} does not respond")
 
 
 def test_no_operator_says_how_to_install_it(api: FakeApi, cli: Cli) -> None:
@@ -100,7 +100,7 @@ def test_no_operator_says_how_to_install_it(api: FakeApi, cli: Cli) -> None:
 def test_a_defect_of_ours_is_named_as_one(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "client", lambda *args: 1 / 0)
     done = cli("list")
-    assert (done.code, "ZeroDivisionError" in done.err, "this is a defect of disttrain" in done.err) == (70, True, True)
+    assert (done.code, "ZeroDivisionError" in done.err, "this is a bug in disttrain" in done.err) == (70, True, True)
     monkeypatch.setenv(main.DEBUG, "1")
     with pytest.raises(ZeroDivisionError):
         cli("list")

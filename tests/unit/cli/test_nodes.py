@@ -42,24 +42,24 @@ def test_marks_are_added_up_over_all_jobs_and_the_worst_comes_first(blamed: Fake
     done = cli("nodes")
     assert done.code == 0, done.err
     head, first = (" ".join(line.split()) for line in done.out.splitlines())
-    assert head == "NODE MARK NEW PODS FAILURES LAST OF JOBS"
-    assert first == "bad 1.10 avoid it for 1h8m 3 0s ago ml/mnist (Node), other/zeta (Hang, Signal)"
+    assert head == "NODE SCORE AVOIDED FAILURES LAST JOBS"
+    assert first == "bad 1.10 for 1h8m 3 0s ago ml/mnist (Node), other/zeta (Hang, Signal)"
 
 
 def test_a_suspicion_is_shown_before_it_steers_anybody(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job("mnist"))
     api.status("mnist", recovery={"count": 1, "nodeFailures": [against("meh", "Signal", 30)]})
-    assert " ".join(cli("nodes").out.splitlines()[1].split()) == "meh 0.28 take it 1 30m ago ml/mnist (Signal)"
+    assert " ".join(cli("nodes").out.splitlines()[1].split()) == "meh 0.28 no 1 30m ago ml/mnist (Signal)"
 
 
 def test_who_may_not_list_all_jobs_sees_those_of_his_namespace(blamed: FakeApi, cli: Cli) -> None:
     blamed.fail("GET", "/apis/disttrain.dev/v1alpha1/disttrainjobs", 403, status_body(403, "Forbidden", "no", kind="x"))
     done = cli("nodes")
-    assert done.code == 0 and "only of namespace ml" in done.err
+    assert done.code == 0 and "showing only namespace ml" in done.err
     assert done.out.splitlines()[1].split()[:2] == ["bad", "0.50"]
 
 
 def test_a_cluster_without_trouble_is_said_to_be_one(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job("mnist"))
     done = cli("nodes")
-    assert (done.code, done.out, done.err) == (0, "", "nothing is held against any node\n")
+    assert (done.code, done.out, done.err) == (0, "", "no failures are recorded for any node\n")

@@ -123,7 +123,7 @@ def test_a_job_is_listed_described_watched_and_deleted(real: Real) -> None:
     assert "python" not in real("describe", "seen").err
     assert real("describe", "seen").code == 0
     done = real("wait", "seen", "--timeout", "1")
-    assert (done.code, "it goes on" in done.err) == (124, True)
+    assert (done.code, "the job was not stopped" in done.err) == (124, True)
     assert real("logs", "seen").code == 0
     deleted = real("delete", "seen", "--wait", "--timeout", "60")
     assert deleted.code == 0

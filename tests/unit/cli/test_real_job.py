@@ -140,6 +140,6 @@ def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
     follower.send_signal(signal.SIGINT)
     code, said = finish(follower)
     assert code == 130
-    assert "the job goes on; watch it again: disttrain follow paused" in said
+    assert "the job keeps running; to follow it again: disttrain follow paused" in said
     client.delete("paused", wait=True, timeout=120)
     assert list(client.workers(client.submit(job("paused", "pass", suspend=True)).job)) == []

@@ -23,7 +23,7 @@ RUNNING = {"state": "Running", "workers": {"summary": "3/3"}, "progress": {"step
 def test_away_from_a_terminal_it_returns_at_once_and_says_how_to_follow(api: FakeApi, cli: Cli, file: File) -> None:
     done = cli("submit", "-f", file(job()))
     assert (done.code, done.out) == (0, "")
-    assert done.err == "disttrainjob mnist created\nfollow it: disttrain follow mnist -n ml\n"
+    assert done.err == "disttrainjob mnist created\nto follow it: disttrain follow mnist -n ml\n"
 
 
 def test_a_followed_job_that_succeeds_exits_0(api: FakeApi, cli: Cli, file: File) -> None:
@@ -42,7 +42,7 @@ def test_a_followed_job_that_succeeds_exits_0(api: FakeApi, cli: Cli, file: File
     assert done.code == 0
     assert "Running            incarnation 1 runs on 3 workers" in done.out
     assert "mnist Succeeded: all 3 workers finished at step 30" in done.out
-    assert "→ what it printed: disttrain logs mnist -n ml" in done.out
+    assert "→ view the logs: disttrain logs mnist -n ml" in done.out
 
 
 def test_a_followed_job_that_fails_exits_1_with_its_traceback_and_what_to_do(
@@ -70,7 +70,7 @@ def test_a_job_that_is_deleted_while_it_is_followed_exits_1(api: FakeApi, cli: C
     when_watched(api, lambda: api.remove(JOBS, "mnist"))
     done = cli("submit", "-f", file(job()), "--follow")
     assert done.code == 1
-    assert "job mnist was deleted; its checkpoints stay" in done.out
+    assert "job mnist was deleted; its checkpoints are kept" in done.out
 
 
 def test_ctrl_c_exits_130_and_the_job_goes_on(api: FakeApi, cli: Cli) -> None:
@@ -78,7 +78,7 @@ def test_ctrl_c_exits_130_and_the_job_goes_on(api: FakeApi, cli: Cli) -> None:
     when_watched(api, lambda: os.kill(os.getpid(), signal.SIGINT))
     done = cli("follow", "mnist")
     assert done.code == 130
-    assert "the job goes on; watch it again: disttrain follow mnist -n ml" in done.err
+    assert "the job keeps running; to follow it again: disttrain follow mnist -n ml" in done.err
     assert (JOBS, "ml", "mnist") in api.objects
 
 
@@ -139,14 +139,14 @@ def test_progress_is_told_in_plain_lines(api: FakeApi, cli: Cli) -> None:
     [
         (
             job(wrkers=1),
-            ["error: the API server refuses the job", "spec.wrkers: unknown field, did you mean spec.workers?"],
+            ["error: the API server rejected the job", "spec.wrkers: unknown field, did you mean spec.workers?"],
         ),
         (
             job(workers=0),
             ["spec.workers: 0: should be greater than or equal to 1", "spec: set exactly one of entrypoint"],
         ),
-        ({"kind": "Pod"}, ["holds no DistTrainJob but: Pod"]),
-        (job() | {"apiVersion": "disttrain.dev/v2"}, ["this client speaks disttrain.dev/v1alpha1"]),
+        ({"kind": "Pod"}, ["contains no DistTrainJob, only: Pod"]),
+        (job() | {"apiVersion": "disttrain.dev/v2"}, ["this client supports only disttrain.dev/v1alpha1"]),
     ],
 )
 def test_a_wrong_file_exits_2_and_says_what_is_wrong(
@@ -164,7 +164,7 @@ def test_a_finished_job_is_not_run_again_and_it_says_how_to(api: FakeApi, cli: C
     done = cli("submit", "-f", file(job()), "--follow")
     assert done.code == 0
     assert "disttrainjob mnist unchanged" in done.err
-    assert "it has succeeded already; to run it again: disttrain delete mnist -n ml --wait" in done.err
+    assert "it has already succeeded; to run it again: disttrain delete mnist -n ml --wait" in done.err
 
 
 def test_a_dry_run_says_so_and_leaves_nothing(api: FakeApi, cli: Cli, file: File) -> None:
@@ -178,7 +178,7 @@ def test_the_namespace_of_the_file_and_of_the_command_line_must_agree(api: FakeA
     raw["metadata"]["namespace"] = "a"
     done = cli("submit", "-f", file(raw), "-n", "b")
     assert done.code == 2
-    assert "says namespace 'a', the command line says 'b'" in done.err
+    assert "specifies namespace 'a', but --namespace is 'b'" in done.err
     assert cli("submit", "-f", file(raw)).code == 0
     assert (JOBS, "a", "mnist") in api.objects
 

@@ -1,4 +1,4 @@
-"""What `dev.cluster env` prints is read by shells, and by our own commands as a shell would read it."""
+"""A shell and `dev.access` interpret the output of `dev.cluster env` identically."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from dev.access import after, image
+from dev.access import apply_exports, image
 from dev.cluster import cli
 
-OURS = "docker.io/disttrain/trainer:dev"
-AWKWARD = "/tmp/a b/$(touch owned)/it's;x"
+LOCAL_IMAGE = "docker.io/disttrain/trainer:dev"
+UNSAFE_PATH = "/tmp/a b/$(touch owned)/it's;x"
 
 
-def test_a_shell_and_our_own_commands_read_the_same(
+def test_shell_and_parser_agree_on_special_characters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("KUBECONFIG", AWKWARD)
-    monkeypatch.setenv("DISTTRAIN_CLUSTER", "given")
+    monkeypatch.setenv("KUBECONFIG", UNSAFE_PATH)
+    monkeypatch.setenv("DISTTRAIN_CLUSTER", "external")
     monkeypatch.setenv("DISTTRAIN_CACHE", "/tmp/c d")
     cli.env()
     printed = capsys.readouterr().out
@@ -26,10 +26,10 @@ def test_a_shell_and_our_own_commands_read_the_same(
         ["sh", "-c", f'{printed}\nprintf "%s\\n%s" "$KUBECONFIG" "$PATH"'],
         env={"PATH": "/usr/bin:/bin"}, cwd=tmp_path, capture_output=True, text=True, check=True,
     ).stdout  # fmt: skip
-    assert shell == f"{AWKWARD}\n/tmp/c d/bin:/usr/bin:/bin"
-    ours = after(printed, {"PATH": "/usr/bin:/bin"})
-    assert f"{ours['KUBECONFIG']}\n{ours['PATH']}" == shell
-    assert not list(tmp_path.iterdir()), "nothing of it was run"
+    assert shell == f"{UNSAFE_PATH}\n/tmp/c d/bin:/usr/bin:/bin"
+    env = apply_exports(printed, {"PATH": "/usr/bin:/bin"})
+    assert f"{env['KUBECONFIG']}\n{env['PATH']}" == shell
+    assert not list(tmp_path.iterdir()), "the shell must not execute the value"
 
 
 def environment_with(
@@ -40,23 +40,23 @@ def environment_with(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     cli.env()
-    return after(capsys.readouterr().out, os.environ)
+    return apply_exports(capsys.readouterr().out, os.environ)
 
 
-def test_a_given_cluster_takes_images_from_the_registry_that_is_named_and_from_no_other(
+def test_external_cluster_requires_registry(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("DISTTRAIN_TRAINER_IMAGE", OURS)  # left over from another cluster in the same shell
-    given = environment_with(monkeypatch, capsys, KUBECONFIG="/theirs")
+    monkeypatch.setenv("DISTTRAIN_TRAINER_IMAGE", LOCAL_IMAGE)  # left over from another cluster in the same shell
+    without_registry = environment_with(monkeypatch, capsys, KUBECONFIG="/theirs")
     with pytest.raises(SystemExit, match="set DISTTRAIN_REGISTRY to it"):
-        image("trainer", given)
+        image("trainer", without_registry)
     named = environment_with(monkeypatch, capsys, KUBECONFIG="/theirs", DISTTRAIN_REGISTRY="r.example.com:5000/team")
     assert image("trainer", named) == "r.example.com:5000/team/disttrain-trainer:dev"
     assert image("operator", named) == "r.example.com:5000/team/disttrain-operator:dev"
 
 
-def test_a_cluster_of_ours_has_the_images_loaded_under_our_own_names(
+def test_local_cluster_uses_default_image_names(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours = environment_with(monkeypatch, capsys, DISTTRAIN_CLUSTER="local", DISTTRAIN_REGISTRY="r.example.com")
-    assert image("trainer", ours) == OURS
+    env = environment_with(monkeypatch, capsys, DISTTRAIN_CLUSTER="local", DISTTRAIN_REGISTRY="r.example.com")
+    assert image("trainer", env) == LOCAL_IMAGE

@@ -18,7 +18,7 @@ def pki(tmp_path):
     return tmp_path / "pki"
 
 
-def test_client_and_server_trust_each_other_and_nobody_else(pki):
+def test_mutual_tls_handshake(pki):
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=str(pki / "ca.crt"))
     server.verify_mode = ssl.CERT_REQUIRED
     server.load_cert_chain(pki / "apiserver.crt", pki / "apiserver.key")
@@ -41,22 +41,22 @@ def test_client_and_server_trust_each_other_and_nobody_else(pki):
     assert subject == {"organizationName": "system:masters", "commonName": "disttrain-admin"}
 
 
-def test_a_node_is_a_node_to_the_authorizer(pki):
+def test_node_certificate_subject(pki):
     certificate = x509.load_pem_x509_certificate((pki / "node-1.crt").read_bytes())
     assert certificate.subject.rfc4514_string() == "CN=system:node:node-1,O=system:nodes"
 
 
-def test_what_is_there_is_kept(pki):
+def test_existing_certificate_is_kept(pki):
     before = (pki / "admin.crt").read_bytes()
     Authority(pki).ensure(ADMIN)
     assert (pki / "admin.crt").read_bytes() == before
 
 
-def test_keys_are_for_the_owner_only(pki):
+def test_keys_are_private(pki):
     assert (pki / "admin.key").stat().st_mode & 0o077 == 0
 
 
-def test_the_users_kubeconfig_points_at_no_file(pki):
+def test_embedded_kubeconfig_refers_to_no_file(pki):
     config = yaml.safe_load(render.embedded_kubeconfig(pki))
     assert str(pki) not in str(config)
     assert config["clusters"][0]["cluster"]["server"] == addresses.API

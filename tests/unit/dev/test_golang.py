@@ -12,5 +12,5 @@ from dev.cluster.golang import is_new_enough
         ("go version devel", False),
     ],
 )
-def test_go_is_new_enough_from_the_release_kubernetes_asks_for(line, enough):
+def test_is_new_enough(line, enough):
     assert is_new_enough(line) is enough

@@ -14,21 +14,21 @@ require k8s.io/mount-utils v0.0.0
 """
 
 
-def test_staging_modules_are_those_required_at_exactly_zero():
+def test_staging_modules_exclude_pseudo_versions():
     assert staging_modules(KUBERNETES_GO_MOD) == ("k8s.io/api", "k8s.io/client-go", "k8s.io/mount-utils")
 
 
-def test_every_staging_module_is_replaced_by_its_published_release():
+def test_staging_modules_are_replaced():
     text = go_mod(versions.KUBE, staging_modules(KUBERNETES_GO_MOD))
     assert f"require k8s.io/kubernetes v{versions.KUBERNETES}\n" in text
     assert f"replace k8s.io/api => k8s.io/api v{versions.KUBERNETES_STAGING}\n" in text
     assert text.count("replace ") == 3
 
 
-def test_a_tool_without_staging_modules_has_no_replacements():
+def test_other_tools_have_no_replacements():
     assert "replace" not in go_mod(versions.ETCD)
 
 
-def test_the_server_says_its_true_version():
+def test_kubernetes_version_is_consistent():
     assert f"gitVersion=v{versions.KUBERNETES}" in versions.KUBE.ldflags
     assert "0." + versions.KUBERNETES.partition(".")[2] == versions.KUBERNETES_STAGING

@@ -1,5 +1,5 @@
 import pytest
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.images import build
 from dev.cluster.images.dockerfile import inputs, instructions, stages
 from dev.cluster.paths import REPOSITORY
@@ -21,19 +21,19 @@ COPY elsewhere /opt/
 """
 
 
-def test_a_line_may_go_on_and_comments_are_not_instructions():
+def test_continuations_are_joined_and_comments_dropped():
     assert instructions(DOCKERFILE)[2] == "RUN one   && two"
 
 
-def test_a_target_depends_on_what_its_stages_copy_also_by_way_of_others():
+def test_inputs_include_parent_stages():
     assert inputs(DOCKERFILE, "app", {}) == ("config", "pyproject.toml", "src")
 
 
-def test_a_target_does_not_depend_on_another_target():
+def test_inputs_exclude_unrelated_stages():
     assert inputs(DOCKERFILE, "other", {}) == ("elsewhere",)
 
 
-def test_an_unknown_target_is_refused_with_the_list_of_those_there_are():
+def test_unknown_target_lists_stages():
     with pytest.raises(KeyError, match="base, packages, app, other"):
         inputs(DOCKERFILE, "nothing", {})
 
@@ -42,18 +42,18 @@ def _project():
     return (REPOSITORY / "Dockerfile").read_text()
 
 
-def test_the_projects_own_dockerfile_has_both_targets_and_every_kept_stage():
+def test_project_dockerfile_has_all_stages():
     names = stages(_project())
     for target in build.TARGETS:
         assert {target, *build.SHARED_STAGES, *build.STAGES[target]} <= set(names)
 
 
-def test_the_runtimes_code_does_not_rebuild_the_operator_nor_the_other_way_round():
+def test_operator_and_runtime_inputs_are_independent():
     assert not {"trainer_image", "trainer_image/disttrain_runtime"} & set(inputs(_project(), "operator", CPU))
     assert not [source for source in inputs(_project(), "trainer", CPU) if source.startswith("operator")]
 
 
-def test_torch_lies_below_everything_of_the_project():
+def test_torch_stage_does_not_depend_on_project_code():
     assert inputs(_project(), "torch", {"TORCH_VARIANT": "cuda"}) == ()
     assert inputs(_project(), "torch", CPU) == ("dev/conda.py", "dev/locks/torch-cpu.json", "pyproject.toml", "uv.lock")
 
@@ -72,22 +72,22 @@ def test_development_image_variant(env, variant, monkeypatch):
 
 @pytest.mark.parametrize("env", [{"TORCH_VARIANT": "rocm"}, {"TORCH_VARIANT": "cpu", "TORCH_VERSION": "2.16"}])
 def test_invalid_variant_is_refused(env):
-    with pytest.raises(Trouble, match="TORCH_VARIANT"):
+    with pytest.raises(ClusterError, match="TORCH_VARIANT"):
         build.arguments(env)
 
 
-def test_both_images_run_as_the_plain_user_and_forward_signals():
+def test_images_run_as_non_root_with_exec_entrypoint():
     final = _project().split("FROM operator-packages AS operator\n")[1].split("FROM torch AS trainer\n")
     for part in final:
         assert "\nUSER 1000:1000\n" in part
         assert '\nENTRYPOINT ["' in part
 
 
-def test_what_a_person_installs_on_top_is_compiled_for_pods_that_may_not_write():
+def test_derived_images_compile_bytecode():
     assert "UV_COMPILE_BYTECODE=1" in _project().split("FROM torch AS trainer\n")[1]
 
 
-def test_what_the_dockerfile_copies_passes_the_dockerignore():
+def test_dockerignore_allows_copied_paths():
     allowed = {
         line.removeprefix("!")
         for line in (REPOSITORY / ".dockerignore").read_text().splitlines()

@@ -10,7 +10,7 @@ def repository(tmp_path):
     return tmp_path
 
 
-def test_nothing_changed_nothing_to_build(repository):
+def test_digest_is_stable(repository):
     assert inputs.digest(repository, "app", {}) == inputs.digest(repository, "app", {})
 
 
@@ -25,13 +25,13 @@ def test_nothing_changed_nothing_to_build(repository):
     ],
     ids=["a file's content", "a file's name", "a file's mode", "a new file", "the Dockerfile"],
 )
-def test_every_change_of_an_input_changes_the_digest(repository, change):
+def test_input_change_changes_digest(repository, change):
     before = inputs.digest(repository, "app", {})
     change(repository)
     assert inputs.digest(repository, "app", {}) != before
 
 
-def test_what_is_not_copied_does_not_count_and_build_arguments_do(repository):
+def test_digest_ignores_other_files_but_not_arguments(repository):
     before = inputs.digest(repository, "app", {})
     (repository / "README.md").write_text("new")
     (repository / "src" / "__pycache__").mkdir()
@@ -40,7 +40,7 @@ def test_what_is_not_copied_does_not_count_and_build_arguments_do(repository):
     assert inputs.digest(repository, "app", {"TORCH_INDEX": "elsewhere"}) != before
 
 
-def test_a_missing_source_is_said(repository):
+def test_missing_source_raises(repository):
     (repository / "src" / "a.py").unlink()
     (repository / "src").rmdir()
     with pytest.raises(FileNotFoundError, match="src"):

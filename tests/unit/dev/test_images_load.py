@@ -1,7 +1,7 @@
 import json
 from pathlib import Path
 
-from dev.cluster.images.load import nameless, upper_folder
+from dev.cluster.images.load import get_upper_dir, list_unnamed
 
 LISTING = """
 REF                            TYPE                                       DIGEST       SIZE    PLATFORMS   LABELS
@@ -11,18 +11,18 @@ sha256:config-old              application/vnd.oci.image.manifest.v1+json sha256
 """.strip()
 
 
-def test_only_an_image_that_lost_its_name_is_dropped():
-    assert nameless(LISTING) == ["sha256:config-old"]
+def test_only_unnamed_images_are_pruned():
+    assert list_unnamed(LISTING) == ["sha256:config-old"]
 
 
-def test_the_lowest_layer_is_filled_where_it_is_bound_from():
-    assert upper_folder(json.dumps([{"Type": "bind", "Source": "/s/1/fs", "Options": ["rw"]}])) == Path("/s/1/fs")
+def test_lowest_layer_uses_bind_source():
+    assert get_upper_dir(json.dumps([{"Type": "bind", "Source": "/s/1/fs", "Options": ["rw"]}])) == Path("/s/1/fs")
 
 
-def test_another_layer_is_filled_above_those_below():
+def test_upper_layer_uses_upperdir():
     mount = {
         "Type": "overlay",
         "Source": "overlay",
         "Options": ["workdir=/s/2/work", "upperdir=/s/2/fs", "lowerdir=/s/1/fs"],
     }
-    assert upper_folder(json.dumps([mount])) == Path("/s/2/fs")
+    assert get_upper_dir(json.dumps([mount])) == Path("/s/2/fs")

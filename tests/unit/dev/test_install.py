@@ -1,17 +1,17 @@
-"""The operator is installed for tests, and never over one that somebody works with."""
+"""`make install` never overwrites a release that someone else installed."""
 
 from __future__ import annotations
 
 import pytest
-from dev.install import ANNOTATION, require_ours
+from dev.install import ANNOTATION, check_release_is_managed
 
 
-def test_an_operator_of_somebody_else_stays_as_it_is() -> None:
-    for theirs in ({}, {"watchNamespaces": ["team-a"]}, {"podAnnotations": None}):
-        with pytest.raises(SystemExit, match="name a test cluster in KUBECONFIG, or remove it"):
-            require_ours(theirs)
+def test_foreign_release_is_refused() -> None:
+    for values in ({}, {"watchNamespaces": ["team-a"]}, {"podAnnotations": None}):
+        with pytest.raises(SystemExit, match="point KUBECONFIG at a test cluster, or remove the release"):
+            check_release_is_managed(values)
 
 
-def test_ours_is_upgraded_and_none_is_made() -> None:
-    require_ours({"podAnnotations": {ANNOTATION: "0123"}})
-    require_ours(None)
+def test_development_or_missing_release_is_accepted() -> None:
+    check_release_is_managed({"podAnnotations": {ANNOTATION: "0123"}})
+    check_release_is_managed(None)

@@ -29,8 +29,10 @@ def test_uv_lock_matches_pyproject():
     lines = sum(project["optional-dependencies"].values(), project["dependencies"])
     declared = {(canonicalize_name(each.name), each.specifier) for each in map(Requirement, lines)}
     packages = tomllib.loads((REPOSITORY / "uv.lock").read_text())["package"]
-    (ours,) = (package for package in packages if package["name"] == "disttrain")
-    locked = {(each["name"], SpecifierSet(each.get("specifier", ""))) for each in ours["metadata"]["requires-dist"]}
+    (project_package,) = (package for package in packages if package["name"] == "disttrain")
+    locked = {
+        (each["name"], SpecifierSet(each.get("specifier", ""))) for each in project_package["metadata"]["requires-dist"]
+    }
     assert locked == declared, "pyproject.toml has changed. Run `make lock`."
 
 

@@ -13,9 +13,9 @@ MOUNTINFO = r"""
 CLUSTER = Path("/home/ada/.cache/disttrain/cluster")
 
 
-def test_mounts_are_undone_from_the_innermost_outwards():
+def test_mount_points_are_listed_deepest_first():
     assert mount_points(MOUNTINFO, CLUSTER) == [CLUSTER / "volumes" / "a b", CLUSTER / "volumes", CLUSTER]
 
 
-def test_a_folder_whose_name_only_begins_alike_is_not_touched():
+def test_sibling_with_common_prefix_is_excluded():
     assert CLUSTER.with_name("cluster-of-another") not in mount_points(MOUNTINFO, CLUSTER)

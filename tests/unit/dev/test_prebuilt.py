@@ -10,7 +10,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from dev.cluster import prebuilt, versions
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths
 from dev.cluster.versions import Bundle, choose_version
 
@@ -68,7 +68,7 @@ def test_deleted_program_is_installed_again(package, tmp_path):
 def test_wrong_checksum_is_refused(package, tmp_path):
     paths = Paths(tmp_path / "cache")
     write_lock("ab" * 32)
-    with pytest.raises(Trouble, match="could not install a tool"):
+    with pytest.raises(ClusterError, match="could not install a tool"):
         prebuilt.install(paths, BUNDLE)
     assert not (prebuilt.get_prefix(paths, BUNDLE) / "bin" / "tool").exists()
 

@@ -4,21 +4,21 @@ import pytest
 from dev.cluster import progress
 
 
-def test_a_step_ends_on_a_line_with_its_time():
+def test_finished_step_prints_duration_and_note():
     out = io.StringIO()
     with progress.step("building", out) as current:
         current.note = "144 MB"
     assert out.getvalue().startswith("  ✓ building  0.0 s  144 MB")
 
 
-def test_a_failed_step_says_so():
+def test_failed_step_is_marked():
     out = io.StringIO()
     with pytest.raises(RuntimeError), progress.step("building", out):
         raise RuntimeError
     assert "✗ building" in out.getvalue()
 
 
-def test_a_log_gets_a_sign_of_life_while_work_goes_on(monkeypatch):
+def test_log_gets_periodic_lines(monkeypatch):
     monkeypatch.setattr(progress, "LOG_EVERY_SECONDS", 0.01)
     out = io.StringIO()
     with progress.step("building", out) as current:
@@ -28,10 +28,10 @@ def test_a_log_gets_a_sign_of_life_while_work_goes_on(monkeypatch):
     assert "\x1b" not in out.getvalue()
 
 
-def test_a_line_never_wraps():
+def test_long_line_is_truncated():
     assert len(progress.line("x", "y" * 500, 1.0)) == progress.WIDTH
 
 
-def test_times_are_short_to_read():
+def test_format_elapsed():
     assert progress.format_elapsed(8.24) == "8.2 s"
     assert progress.format_elapsed(187) == "3 min 07 s"

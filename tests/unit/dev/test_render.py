@@ -14,7 +14,7 @@ def _kubelet(**changes):
     return yaml.safe_load(render.kubelet(NODE, **{**values, **changes}))
 
 
-def test_containerd_reads_its_configuration():
+def test_containerd_config_is_valid_toml():
     text = render.containerd(
         root=Path("/root"),
         state=Path("/state"),
@@ -30,28 +30,28 @@ def test_containerd_reads_its_configuration():
     assert plugin["restrict_oom_score_adj"] is True
 
 
-def test_the_kubelet_collects_no_image_and_evicts_no_pod_for_want_of_disk():
+def test_kubelet_disables_eviction_and_image_gc():
     config = _kubelet()
     assert config["imageGCHighThresholdPercent"] == 100
     assert set(config["evictionHard"].values()) == {"0%"}
 
 
-def test_each_node_has_its_own_corner_of_the_control_groups():
+def test_cgroup_root_is_per_node():
     assert _kubelet()["cgroupRoot"] == "/disttrain/node-2"
 
 
-def test_cgroup_v1_is_allowed_only_where_it_is_met():
+def test_cgroup_v1_is_allowed_only_if_needed():
     assert _kubelet()["failCgroupV1"] is False
     assert "failCgroupV1" not in _kubelet(cgroup_v1=False)
 
 
-def test_pods_of_a_node_get_addresses_of_that_node():
+def test_cni_uses_node_pod_cidr():
     plugins = json.loads(render.cni(NODE, Path("/data")))["plugins"]
     assert plugins[0]["ipam"]["ranges"] == [[{"subnet": NODE.pods}]]
     assert plugins[0]["ipam"]["dataDir"] == "/data"
 
 
-def test_exactly_one_storage_class_is_the_default():
+def test_one_default_storage_class():
     defaults = [
         item["metadata"]["name"]
         for item in render.storage_classes()
@@ -60,7 +60,7 @@ def test_exactly_one_storage_class_is_the_default():
     assert defaults == [render.SHARED_CLASS]
 
 
-def test_the_dns_service_leads_to_coredns():
+def test_dns_service_points_to_coredns():
     service, endpoints = render.dns_objects()
     assert service["spec"]["clusterIP"] == addresses.DNS_SERVICE
     assert endpoints["metadata"]["labels"]["kubernetes.io/service-name"] == service["metadata"]["name"]

@@ -1,6 +1,6 @@
 import pytest
 from dev.cluster.render import PROVISIONER, SHARED_CLASS, SIZED_CLASS
-from dev.cluster.volumes import Create, Remove, bytes_of, plan
+from dev.cluster.volumes import CreateVolume, RemoveVolume, parse_quantity, plan
 
 ROOT = "/volumes"
 
@@ -25,9 +25,9 @@ def volume(name="pvc-0123456789abcdef", phase="Bound", policy="Delete", provisio
     }
 
 
-def test_a_claim_gets_a_volume_bound_to_it():
+def test_pending_claim_gets_bound_volume():
     (action,) = plan([claim()], [], ROOT)
-    assert isinstance(action, Create)
+    assert isinstance(action, CreateVolume)
     spec = action.object["spec"]
     assert action.size == 64 * 2**20
     assert spec["claimRef"]["uid"] == "0123456789abcdef"
@@ -35,12 +35,12 @@ def test_a_claim_gets_a_volume_bound_to_it():
     assert spec["hostPath"]["path"] == action.folder == f"{ROOT}/team_data_01234567"
 
 
-def test_a_claim_that_has_its_volume_needs_nothing_more():
+def test_provisioned_claim_needs_no_action():
     assert plan([claim()], [volume()], ROOT) == []
     assert plan([claim(volumeName="pvc-1")], [], ROOT) == []
 
 
-def test_two_lives_of_one_claim_never_share_a_folder():
+def test_recreated_claim_gets_new_directory():
     (first,) = plan([claim(uid="a" * 16)], [], ROOT)
     (second,) = plan([claim(uid="b" * 16)], [], ROOT)
     assert first.folder != second.folder
@@ -51,12 +51,12 @@ def test_two_lives_of_one_claim_never_share_a_folder():
     [claim(storageClassName="fast"), claim(storageClassName=None), claim(volumeMode="Block")],
     ids=["another class", "no class", "a raw device"],
 )
-def test_what_is_not_ours_is_left_alone(other):
+def test_unsupported_claims_are_ignored(other):
     assert plan([other], [], ROOT) == []
 
 
-def test_the_data_goes_when_its_claim_is_gone():
-    assert plan([], [volume(phase="Released")], ROOT) == [Remove("pvc-0123456789abcdef", f"{ROOT}/x")]
+def test_released_volume_is_removed():
+    assert plan([], [volume(phase="Released")], ROOT) == [RemoveVolume("pvc-0123456789abcdef", f"{ROOT}/x")]
 
 
 def test_retained_and_foreign_volumes_are_kept():
@@ -65,19 +65,19 @@ def test_retained_and_foreign_volumes_are_kept():
     assert plan([], [volume(phase="Bound")], ROOT) == []
 
 
-def test_a_claim_being_deleted_gets_no_volume():
-    dying = claim(storageClassName=SIZED_CLASS)
-    dying["metadata"]["deletionTimestamp"] = "2030-01-01T00:00:00Z"
-    assert plan([dying], [], ROOT) == []
+def test_terminating_claim_gets_no_volume():
+    terminating = claim(storageClassName=SIZED_CLASS)
+    terminating["metadata"]["deletionTimestamp"] = "2030-01-01T00:00:00Z"
+    assert plan([terminating], [], ROOT) == []
 
 
 @pytest.mark.parametrize(
     ("quantity", "size"), [("64Mi", 64 * 2**20), ("2G", 2 * 10**9), ("1.5Gi", 3 * 2**29), ("1000", 1000)]
 )
-def test_sizes_are_read_as_kubernetes_means_them(quantity, size):
-    assert bytes_of(quantity) == size
+def test_quantities_are_parsed(quantity, size):
+    assert parse_quantity(quantity) == size
 
 
-def test_a_size_that_is_none_is_refused():
+def test_invalid_quantity_is_refused():
     with pytest.raises(ValueError, match="64Mi"):
-        bytes_of("much")
+        parse_quantity("much")

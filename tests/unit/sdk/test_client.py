@@ -119,7 +119,7 @@ def test_a_job_that_is_being_deleted_is_not_touched(api: FakeApi, client: Client
     ("change", "says"),
     [
         ({"kind": "Job"}, "kind is 'Job', not DistTrainJob"),
-        ({"apiVersion": "disttrain.dev/v9"}, "this client speaks disttrain.dev/v1alpha1"),
+        ({"apiVersion": "disttrain.dev/v9"}, "this client supports only disttrain.dev/v1alpha1"),
         ({"metadata": {}}, "metadata.name is missing"),
     ],
 )
@@ -173,7 +173,7 @@ def test_an_api_server_that_is_not_there_is_unreachable_and_named(tmp_path: Path
     api = FakeApi()
     client = Client.connect(kubeconfig=api.kubeconfig(tmp_path / "config"))
     api.stop()
-    with pytest.raises(Unreachable, match=f"{api.url} does not answer: .*refused"):
+    with pytest.raises(Unreachable, match=f"{api.url} does not respond: .*refused"):
         client.list()
 
 
@@ -230,7 +230,7 @@ def test_waiting_ends_when_it_holds(api: FakeApi, client: Client) -> None:
 def test_waiting_gives_up_in_time_and_says_that_the_job_goes_on(api: FakeApi, client: Client) -> None:
     client.submit(job())
     api.status("mnist", state="Running")
-    with pytest.raises(TimedOut, match="'mnist' is still Running after 1 s; it goes on"):
+    with pytest.raises(TimedOut, match="'mnist' is still Running after 1 s; the job was not stopped"):
         client.wait("mnist", until=lambda j: j.finished, timeout=1)
 
 

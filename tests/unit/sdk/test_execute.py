@@ -13,7 +13,7 @@ from tests.support.fakes.pod_exec import Ran
 from tests.unit.sdk.conftest import pod
 
 from disttrain.sdk import Client, errors, paths
-from disttrain.sdk.execute import Ended, Execution, exit_code
+from disttrain.sdk.execute import ExecResult, Execution, exit_code
 
 PATH = paths.execute("ml", "mnist-0")
 
@@ -31,7 +31,7 @@ def test_the_command_arrives_word_by_word_and_its_words_come_back(api: FakeApi, 
     api.execs.answer = lambda name, command: Ran(out="one\ntwo\n", err="a warning\n", code=0)
     running = started(client, "python", "-m", "some thing", "--rank", "3")
     assert (running.line(5), running.line(5), running.line(5)) == ("one", "two", None)
-    assert running.end(5) == Ended(0, "a warning")
+    assert running.end(5) == ExecResult(0, "a warning")
     assert api.execs.seen == [("mnist-0", ["python", "-m", "some thing", "--rank", "3"])]
     assert ("GET", PATH) in [(method, path) for method, path, _ in api.requests]
 
@@ -39,7 +39,7 @@ def test_the_command_arrives_word_by_word_and_its_words_come_back(api: FakeApi, 
 def test_its_exit_code_is_told(api: FakeApi, client: Client) -> None:
     api.execs.answer = lambda *_: Ran(err="no\n", code=3)
     running = started(client, "false")
-    assert running.line(5) is None and running.end(5) == Ended(3, "no")
+    assert running.line(5) is None and running.end(5) == ExecResult(3, "no")
 
 
 def test_a_line_is_there_before_the_command_has_ended(api: FakeApi, client: Client) -> None:
@@ -87,7 +87,7 @@ def test_a_pod_that_is_gone_is_not_found(api: FakeApi, client: Client) -> None:
 
 def test_without_a_server_it_is_unreachable(api: FakeApi, client: Client) -> None:
     api.stop()
-    with pytest.raises(errors.Unreachable, match="does not answer"):
+    with pytest.raises(errors.Unreachable, match="does not respond"):
         started(client, "python")
 
 

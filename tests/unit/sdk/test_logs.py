@@ -160,7 +160,7 @@ def test_following_goes_on_in_the_pod_that_replaces_a_lost_one(running: FakeApi,
     until(lambda: len(seen) == 3)
     assert [line.text for line in seen] == [
         "before",
-        "replaced by a new pod on node-2, made for incarnation 1",
+        "replaced by a new pod on node-2, created for incarnation 1",
         "after",
     ]
 
@@ -227,7 +227,7 @@ def test_who_reads_slowly_misses_nothing_of_a_finished_job(
     running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`disttrain logs -f | less`: the pipe is full while somebody reads the first page."""
-    monkeypatch.setattr(logs, "LAST_WORDS_SECONDS", 1.0)
+    monkeypatch.setattr(logs, "DRAIN_SECONDS", 1.0)
     running.status("mnist", conditions=[condition("Failed", "True")])
     running.print("mnist-0", *(f"[rank 0] {n}" for n in range(4)))
     seen = []
@@ -241,7 +241,7 @@ def test_who_reads_slowly_misses_nothing_of_a_finished_job(
 def test_a_group_that_shrinks_elsewhere_opens_no_more_streams(
     running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs, "LAST_WORDS_SECONDS", 1.0)
+    monkeypatch.setattr(logs, "DRAIN_SECONDS", 1.0)
     monkeypatch.setattr(logs, "MAX_STREAMS", 1)
     seen: list[LogLine] = []
     thread = follow(client, seen, ranks=frozenset({0}))
@@ -257,7 +257,7 @@ def test_a_group_that_shrinks_elsewhere_opens_no_more_streams(
 def test_following_ends_after_the_last_words_of_a_finished_job(
     running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs, "LAST_WORDS_SECONDS", 2.0)
+    monkeypatch.setattr(logs, "DRAIN_SECONDS", 2.0)
     seen: list[LogLine] = []
     thread = follow(client, seen)
     running.print("mnist-0", "[rank 0] a")
@@ -292,7 +292,7 @@ def lines(*said: tuple[int, str]) -> list[LogLine]:
 
 
 def test_troubles_are_tracebacks_and_alarms_by_rank_in_order_of_time() -> None:
-    found = log_lines.troubles(
+    found = log_lines.find_errors(
         lines(
             (1, "loss 0.2"),
             (1, "Traceback (most recent call last):"),
@@ -311,7 +311,7 @@ def test_troubles_are_tracebacks_and_alarms_by_rank_in_order_of_time() -> None:
 
 
 def test_the_rank_that_the_operator_blames_comes_first() -> None:
-    found = log_lines.troubles(lines((0, "ValueError: a"), (2, "ValueError: b")), first=2)
+    found = log_lines.find_errors(lines((0, "ValueError: a"), (2, "ValueError: b")), first=2)
     assert [t.rank for t in found] == [2, 0]
 
 
@@ -321,7 +321,7 @@ def test_chained_tracebacks_stay_whole() -> None:
         "During handling of the above exception, another exception occurred:", "",
         "Traceback (most recent call last):", "  File y", "TypeError: b", "goodbye",
     ]  # fmt: skip
-    (found,) = log_lines.troubles(lines(*((0, text) for text in said)))
+    (found,) = log_lines.find_errors(lines(*((0, text) for text in said)))
     assert found.lines[0] == "Traceback (most recent call last):"
     assert found.lines[-1] == "TypeError: b"
     assert "goodbye" not in found.lines

@@ -12,7 +12,7 @@ from tests.unit.sdk.conftest import job
 from disttrain.sdk import BadInput
 from disttrain.sdk.check import check
 from disttrain.sdk.documents import load_all
-from disttrain.sdk.manifest import checked, read
+from disttrain.sdk.manifest import prepare, read
 
 
 def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,12 +26,12 @@ def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeyp
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("a: [1", "is not YAML: line 1, column 6"),
-        ("", "holds no DistTrainJob: it is empty"),
-        ("kind: Deployment", "holds no DistTrainJob but: Deployment"),
-        ("hello", "holds no DistTrainJob but: str"),
-        ("kind: DistTrainJob\n---\nkind: DistTrainJob", "holds 2 jobs"),
-        ("kind: DistTrainJob\n---\nkind: ConfigMap", "holds more than the job: ConfigMap, DistTrainJob"),
+        ("a: [1", "is not valid YAML: line 1, column 6"),
+        ("", "contains no DistTrainJob: it is empty"),
+        ("kind: Deployment", "contains no DistTrainJob, only: Deployment"),
+        ("hello", "contains no DistTrainJob, only: str"),
+        ("kind: DistTrainJob\n---\nkind: DistTrainJob", "contains 2 jobs"),
+        ("kind: DistTrainJob\n---\nkind: ConfigMap", "contains other objects besides the job: ConfigMap, DistTrainJob"),
     ],
 )
 def test_a_wrong_file_is_named_with_what_is_wrong(tmp_path: Path, text: str, says: str) -> None:
@@ -69,7 +69,7 @@ def test_what_was_printed_by_get_can_be_submitted_again() -> None:
         "managedFields": [],
         "labels": {"a": "b"},
     }
-    assert checked(exported, "ml")["metadata"] == {"namespace": "ml", **job()["metadata"], "labels": {"a": "b"}}
+    assert prepare(exported, "ml")["metadata"] == {"namespace": "ml", **job()["metadata"], "labels": {"a": "b"}}
 
 
 def test_a_key_without_a_value_is_as_if_it_were_not_there() -> None:

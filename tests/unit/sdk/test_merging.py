@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from disttrain.sdk.merging import Merge
+from disttrain.sdk.merging import MergedStream
 
 
 class Numbers:
@@ -28,8 +28,8 @@ class Numbers:
         self.closed.set()
 
 
-def merged(*sources: Numbers) -> Merge[int]:
-    merge: Merge[int] = Merge()
+def merged(*sources: Numbers) -> MergedStream[int]:
+    merge: MergedStream[int] = MergedStream()
     for source in sources:
         merge.add(source, lambda n: n * 10)
     return merge

@@ -19,7 +19,7 @@ from tests.unit.sdk.conftest import event, job, pod
 from disttrain.sdk import Client, JobDeleted, JobUpdated, Unreachable, watching
 from disttrain.sdk.connection import connect
 from disttrain.sdk.updates import EventOccurred
-from disttrain.sdk.watching import Change, Sight, Watch
+from disttrain.sdk.watching import Change, WatchEvent, Watch
 
 JOBS_PATH = "/apis/disttrain.dev/v1alpha1/namespaces/ml/disttrainjobs"
 
@@ -56,7 +56,7 @@ def test_it_tells_what_is_and_then_what_changes(api: FakeApi, watch: Watch) -> N
     api.put(JOBS, job("a", workers=4))
     api.remove(JOBS, "a")
     until(lambda: len(seen) == 3)
-    assert seen == [(Change.SEEN, "a", 3), (Change.SEEN, "a", 4), (Change.GONE, "a", 4)]
+    assert seen == [(Change.UPDATED, "a", 3), (Change.UPDATED, "a", 4), (Change.DELETED, "a", 4)]
 
 
 def test_what_changed_while_the_connection_was_down_is_told_once(api: FakeApi, watch: Watch) -> None:
@@ -71,7 +71,7 @@ def test_what_changed_while_the_connection_was_down_is_told_once(api: FakeApi, w
         api.remove(JOBS, "deleted")
     until(lambda: watches(api) == 2)
     until(lambda: len(seen) == 5)
-    assert sorted(seen[3:]) == [(Change.GONE, "deleted", 3), (Change.SEEN, "changed", 9)]
+    assert sorted(seen[3:]) == [(Change.DELETED, "deleted", 3), (Change.UPDATED, "changed", 9)]
 
 
 def test_an_expired_watch_starts_over(api: FakeApi, watch: Watch) -> None:
@@ -81,12 +81,12 @@ def test_an_expired_watch_starts_over(api: FakeApi, watch: Watch) -> None:
     api.forget_history()
     until(lambda: watches(api) >= 2)
     api.put(JOBS, job("b"))
-    until(lambda: (Change.SEEN, "b", 3) in seen)
-    assert seen.count((Change.SEEN, "a", 3)) == 1
+    until(lambda: (Change.UPDATED, "b", 3) in seen)
+    assert seen.count((Change.UPDATED, "a", 3)) == 1
 
 
 def test_an_api_server_that_stays_away_ends_it(api: FakeApi, watch: Watch, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "PATIENCE", 0.2)
+    monkeypatch.setattr(watching, "RETRY_TIMEOUT_SECONDS", 0.2)
     api.stop()
     with pytest.raises(Unreachable):
         list(watch)
@@ -95,14 +95,14 @@ def test_an_api_server_that_stays_away_ends_it(api: FakeApi, watch: Watch, monke
 def test_a_watch_that_has_lasted_longer_than_that_is_tried_again_all_the_same(
     api: FakeApi, watch: Watch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watching, "PATIENCE", 0.2)
+    monkeypatch.setattr(watching, "RETRY_TIMEOUT_SECONDS", 0.2)
     api.put(JOBS, job("a"))
     seen = collect(watch)
     until(lambda: watches(api) == 1)
     time.sleep(0.3)
     api.cut()
     api.put(JOBS, job("b"))
-    until(lambda: (Change.SEEN, "b", 3) in seen)
+    until(lambda: (Change.UPDATED, "b", 3) in seen)
 
 
 def test_a_connection_whose_other_end_is_gone_without_a_word_is_noticed(api: FakeApi, watch: Watch) -> None:
@@ -173,5 +173,5 @@ def test_sights_of_many_jobs_come_from_one_watch(api: FakeApi, client: Client) -
     for name in ("a", "b"):
         client.submit(job(name))
     with closing(client.watch_all()) as stream:  # type: ignore[type-var]
-        first: list[Sight] = list(islice(stream, 2))
+        first: list[WatchEvent] = list(islice(stream, 2))
     assert {s.raw["metadata"]["name"] for s in first} == {"a", "b"}

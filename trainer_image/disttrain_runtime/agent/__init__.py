@@ -1,1 +1,10 @@
-"""PID 1 of a worker pod: starts ranks, watches them, tells the operator. Never imports torch."""
+"""The agent: PID 1 of a worker pod. It starts and monitors the ranks, and reports to the operator.
+
+It never imports torch. Start reading at `app`, which connects the parts:
+
+- `state_machine` decides what to do. It is pure, as are `reports`, `launch` and `diagnosis`.
+- `operator_client` receives assignments and sends reports.
+- `rank_starter`, `supervisor` and `forkserver` start, signal and reap processes.
+- `watchdog` detects hung ranks, and `diagnosis` explains why a rank exited.
+- `output` writes the pod's log.
+"""

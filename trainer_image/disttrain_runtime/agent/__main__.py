@@ -7,13 +7,16 @@ import signal
 
 
 def main() -> None:
-    """Never returns. PID 1 has no default action for SIGTERM, so one that comes during the imports is kept."""
-    early: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: early.append(number))
+    """Run the agent and exit the process.
+
+    PID 1 ignores signals for which it has no handler, so a SIGTERM that arrives during the imports is recorded.
+    """
+    early_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
     from disttrain_runtime.agent.app import PodPaths
     from disttrain_runtime.agent.entry import run_agent
 
-    os._exit(run_agent(os.environ, PodPaths(), early))
+    os._exit(run_agent(os.environ, PodPaths(), early_signals))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,13 @@
-"""The shell of the agent: carries events to `decide` and actions to processes, stream and logs."""
+"""The agent's event loop, which connects the pure state machine to processes, the operator and the log.
+
+Assignments, rank messages, process exits, signals and timers all become events. `App._handle` passes each event to
+`state_machine.transition`, and `App._perform` performs the resulting actions.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import os
+import logging
 import signal
 import time
 from collections.abc import Mapping, Sequence
@@ -31,172 +35,150 @@ from disttrain_contract.messages import (
     Report,
 )
 from disttrain_contract.topology import master_port
-from disttrain_runtime.agent import state_machine as d
-from disttrain_runtime.agent.cgroup import memory_group
-from disttrain_runtime.agent.diagnose import Death, cannot_start, diagnose
-from disttrain_runtime.agent.forkserver.client import Warm
-from disttrain_runtime.agent.launch import (
-    SCRIPT_PRELOAD,
-    SPARE,
-    RankSpec,
-    job_directory,
-    parent_environment,
-    place_environment,
-    preload,
-    rank_specs,
-    spare_spec,
-)
-from disttrain_runtime.agent.oom import OomKills
-from disttrain_runtime.agent.output import Output
-from disttrain_runtime.agent.rank_process import Listener, RankProcess
-from disttrain_runtime.agent.reports import Told, present
-from disttrain_runtime.agent.spares import Spares
+from disttrain_runtime.agent import state_machine as sm
+from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
+from disttrain_runtime.agent.launch import SPARE, RankSpec, build_spare_spec, get_job_directory
+from disttrain_runtime.agent.memory import MemoryMonitor, find_memory_cgroup
+from disttrain_runtime.agent.output import PodOutput
+from disttrain_runtime.agent.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
+from disttrain_runtime.agent.reports import RankReports, build_report
+from disttrain_runtime.agent.spares import SparePool
 from disttrain_runtime.agent.supervisor import Supervisor
-from disttrain_runtime.agent.termination import write_last_words
-from disttrain_runtime.agent.watchdog import detection as hang
-from disttrain_runtime.agent.watchdog.monitor import Alarm, Watch
+from disttrain_runtime.agent.termination import write_termination_message
+from disttrain_runtime.agent.watchdog.detection import HangPolicy
+from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.run_record import build_record
-from disttrain_runtime.system.devices import count_visible_gpus, processes_per_worker
+from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 
 if TYPE_CHECKING:
-    from disttrain_runtime.agent.stream import Stream
+    from disttrain_runtime.agent.operator_client import OperatorClient
+
+logger = logging.getLogger(__name__)
 
 RESERVED_SECONDS = 3.0
-"""Of the pod's grace period, for our own end: last report, last words, last log lines."""
+"""The part of the pod's grace period that is reserved for the final report, termination message and log lines."""
 FLUSH_SECONDS = 2.0
-"""For the operator to read the last report; the termination message says the same, only later."""
-VOLUME_SECONDS = 5.0
-"""How long the first ranks wait for the job's directory; a volume that hangs is the ranks' to report."""
-SCRIPT_ROOM = 1 << 30
-"""Bytes of memory limit below which a program that is not ours is not preloaded: it may have been measured to fit."""
+"""How long to wait for the operator to read the final report. The termination message delivers it too, but later."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodPaths:
-    """Files that the kubelet puts into the pod."""
+    """The files that the kubelet provides in the pod."""
 
     token_file: PurePosixPath = paths.TOKEN_FILE
     termination_log: PurePosixPath = paths.TERMINATION_LOG
 
 
 class App:
-    """One agent, on one event loop, in the main thread."""
+    """The running agent. Create it on the event loop of the main thread."""
 
-    def __init__(self, worker: WorkerEnv, places: PodPaths, environment: Mapping[str, str]) -> None:
+    def __init__(self, worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str]) -> None:
         self._worker = worker
-        self._places = places
+        self._paths = pod_paths
         self._environment = environment
         self._loop = asyncio.get_running_loop()
-        self._rules = d.Rules(
+        self._config = sm.AgentConfig(
             job_uid=worker.job_uid,
             worker_index=worker.worker_index,
             stop_seconds=max(worker.run.grace_seconds - RESERVED_SECONDS, worker.run.grace_seconds / 2),
-            alone=not worker.operator_url,
-            task=worker.run.entrypoint is not None,
+            standalone=not worker.operator_url,
+            in_process_recovery=worker.run.entrypoint is not None,
         )
-        self._agent = d.Agent()
-        self._told = Told()
+        self._agent = sm.AgentSnapshot()
+        self._rank_reports = RankReports()
         self._drill: DrillReport | None = None
-        self._processes = processes_per_worker(worker.run.processes_per_worker, count_visible_gpus(environment))
-        self._memory = OomKills(memory_group())
         self._timer: asyncio.TimerHandle | None = None
-        self._leaving: asyncio.Future[int] = self._loop.create_future()
-        directory = job_directory(worker)
-        self._output = Output(directory, worker.worker_index, self._room_soon)
-        self._volume_ready = asyncio.ensure_future(_make(directory))
-        self._warm = self._make_warm()
-        listener = Listener(self._heard_lines, self._heard_message)
-        self._supervisor = Supervisor(listener, self._rank_exited, init=True, warm=self._warm)
-        spare = spare_spec(worker, self._processes, environment)
-        self._spares = Spares(self._supervisor, self._memory, spare, self._is_over, self._output.say)
-        self._watch = self._make_watch()
-        self._stream = None if self._rules.alone else self._dial()
-        if self._warm is not None:
-            self._warm.on_change = self._on_fork_server_change
+        self._exit_code: asyncio.Future[int] = self._loop.create_future()
+        self._client: OperatorClient | None = None
+
+        self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
+        self._output.capture_logging()
+        gpus = count_visible_gpus(environment)
+        self._processes = resolve_processes_per_worker(worker.run.processes_per_worker, gpus)
+        self._memory = MemoryMonitor(find_memory_cgroup())
+        self._fork_server = create_fork_server(
+            worker, self._processes, environment, self._memory, self._on_fork_server_change
+        )
+        listener = RankListener(self._on_rank_lines, self._on_rank_message)
+        self._supervisor = Supervisor(listener, self._on_rank_exit, init=True, fork_server=self._fork_server)
+        self._starter = RankStarter(worker, environment, self._supervisor, self._fork_server)
+        spare = build_spare_spec(worker, self._processes, environment)
+        self._spares = SparePool(self._supervisor, self._memory, spare, self._is_stopping)
+        self._watchdog = self._create_watchdog(has_gpus=gpus > 0)
+        if not self._config.standalone:
+            self._client = self._create_client()
 
     @property
     def report(self) -> Report:
-        """The whole present state."""
-        watch = self._watch
-        report = present(self._agent, self._told, self._processes, self._loop.time(), watch.stall, watch.waiting)
-        fork_server_error = self._warm.error if self._warm is not None else None
+        """The pod's complete current state."""
+        stall, waiting = self._watchdog.stall, self._watchdog.waiting
+        report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
+        fork_server_error = self._fork_server.error if self._fork_server is not None else None
         return replace(report, drill=self._drill, fork_server_error=fork_server_error)
 
-    async def run(self, early: Sequence[int] = ()) -> int:
-        """Until the pod's work is over; the exit code. `early`: signals that came before we could listen."""
+    async def run(self, early_signals: Sequence[int] = ()) -> int:
+        """Run until the pod is done, and return the exit code. `early_signals` arrived before this call."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._apply, d.Terminated())
-        self._loop.add_signal_handler(
-            PARTITION_SIGNAL, time.sleep, PARTITION_SECONDS
-        )  # a fire drill: nothing gets in or out
-        self._loop.set_exception_handler(self._defect)
-        dialing = asyncio.create_task(self._stream.run()) if self._stream else None
+            self._loop.add_signal_handler(number, self._handle, sm.SigtermReceived())
+        # A partition drill blocks the event loop, so that nothing is sent or received.
+        self._loop.add_signal_handler(PARTITION_SIGNAL, time.sleep, PARTITION_SECONDS)
+        self._loop.set_exception_handler(self._on_loop_error)
+        connection = asyncio.create_task(self._client.run()) if self._client else None
         if self._worker.worker_index >= self._worker.workers:
-            self._stand_by()
-        if early:
-            self._apply(d.Terminated())
-        elif self._rules.alone:
-            self._apply(d.Assigned(self._assign_alone()))
-        code = await self._leaving
-        self._output.say(f"leaving: {self._agent.state}, {describe(code)}")
-        write_last_words(self.report, self._places.termination_log)
-        self._watch.close()
-        self._supervisor.dismiss()
-        if self._warm is not None:
-            self._warm.close()
-        self._supervisor.end_strays()
-        if self._stream is not None and dialing is not None:
-            await self._stream.flush(FLUSH_SECONDS)
-            dialing.cancel()
+            self._prepare_standby()
+        if early_signals:
+            self._handle(sm.SigtermReceived())
+        elif self._config.standalone:
+            self._handle(sm.Assigned(self._build_standalone_assignment()))
+        code = await self._exit_code
+        logger.info("exiting: %s, %s", self._agent.state, describe(code))
+        write_termination_message(self.report, self._paths.termination_log)
+        self._watchdog.close()
+        self._supervisor.kill_spares()
+        if self._fork_server is not None:
+            self._fork_server.close()
+        self._supervisor.kill_orphans()
+        if self._client is not None and connection is not None:
+            await self._client.flush(FLUSH_SECONDS)
+            connection.cancel()
         return code
 
-    def abandon(self) -> None:
-        """After a defect: leave nothing running."""
+    def kill_ranks(self) -> None:
+        """Kill all ranks. This is the cleanup after an unexpected exception."""
         self._supervisor.kill()
 
-    def drain(self) -> None:
-        """Write what is left of the logs."""
+    def flush_logs(self) -> None:
+        """Block, for a limited time, until the remaining log lines are written."""
         self._output.drain(FLUSH_SECONDS)
 
-    def _dial(self) -> Stream:
-        # Imported here, while the warm parent, which everybody will wait for, imports torch already.
-        from disttrain_runtime.agent.stream import Dial, Stream
+    # Setup
 
-        worker = self._worker
-        dial = Dial(worker.operator_url, worker.operator_ca, self._places.token_file)
-        return Stream(dial, lambda: self.report, self._assigned, self._stream_changed, self._output.say)
+    def _create_client(self) -> OperatorClient:
+        # Imported late, so that the fork server is already importing torch, which every worker waits for.
+        from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
 
-    def _make_warm(self) -> Warm | None:
-        modules = preload(self._worker.run, self._environment.get("PATH"))
-        limit = self._memory.limit_bytes()
-        if not modules or (modules == SCRIPT_PRELOAD and limit is not None and limit < SCRIPT_ROOM):
-            return None
-        environment = parent_environment(self._worker, self._processes, self._environment)
-        return Warm(modules, environment, self._output.say, self._memory.excuse)
+        # Events are handled outside the client's task, which would swallow an exception from the state machine.
+        def on_assignment(assignment: Assignment) -> None:
+            self._loop.call_soon(self._handle, sm.Assigned(assignment))
 
-    def _on_fork_server_change(self) -> None:
-        if self._warm is not None and self._warm.ready:
-            self._spares.replenish()
-        self._changed(urgent=True)
+        def on_connection_change(connected: bool) -> None:
+            self._loop.call_soon(self._handle, sm.ConnectionChanged(connected))
 
-    def _make_watch(self) -> Watch:
-        run, spinning = self._worker.run, count_visible_gpus(self._environment) > 0
-        rules = hang.Rules(timeout=run.hang_timeout_seconds, spinning=spinning, scripts=run.entrypoint is None)
-        alarm = Alarm(self._output.stacks, self._hung, self._killed, lambda: self._changed(urgent=True))
-        return Watch(rules, lambda: self._supervisor.ranks, alarm)
+        endpoint = OperatorEndpoint(self._worker.operator_url, self._worker.operator_ca, self._paths.token_file)
+        return OperatorClient(endpoint, lambda: self.report, on_assignment, on_connection_change)
 
-    def _hung(self, rank: RankProcess, failure: Failure) -> None:
-        """It cannot say so itself."""
-        self._heard_message(rank.spec, RankEvent.FAILURE, failure)
+    def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:
+        run = self._worker.run
+        policy = HangPolicy(timeout=run.hang_timeout_seconds, spinning=has_gpus, scripts=run.entrypoint is None)
+        callbacks = WatchdogCallbacks(
+            self._output.write_stacks, self._on_rank_hung, self._on_rank_killed, self._notify_operator
+        )
+        return Watchdog(policy, lambda: self._supervisor.ranks, callbacks)
 
-    def _killed(self, rank: RankProcess) -> None:
-        """What is decided about it need not wait until the kernel has taken its memory apart."""
-        if rank in self._supervisor.ranks and (failure := self._diagnose(rank, -signal.SIGKILL)) is not None:
-            self._heard_message(rank.spec, RankEvent.FAILURE, failure)
-
-    def _assign_alone(self) -> Assignment:
-        """What an operator would say to the only worker of a job."""
+    def _build_standalone_assignment(self) -> Assignment:
+        """Return the assignment that an operator would send to the only worker of a job."""
         members = Membership(
             incarnation=1,
             workers=1,
@@ -206,231 +188,199 @@ class App:
         )
         return Assignment(job_uid=self._worker.job_uid, incarnation=1, membership=members)
 
-    def _assigned(self, assignment: Assignment) -> None:
-        """Not within the stream, which survives every error of its own, but not ours."""
-        self._loop.call_soon(self._apply, d.Assigned(assignment))
+    # Events and actions
 
-    def _stream_changed(self, connected: bool) -> None:
-        self._loop.call_soon(self._apply, d.StreamChanged(connected))
-
-    def _apply(self, event: d.Event) -> None:
-        """The one way in: every event, one after the other."""
+    def _handle(self, event: sm.AgentEvent) -> None:
+        """Apply one event to the state machine and perform the resulting actions."""
         before = self._agent
-        self._agent, actions = d.decide(self._rules, before, event, self._loop.time())
+        self._agent, actions = sm.transition(self._config, before, event, self._loop.time())
         if self._agent.incarnation != before.incarnation:
-            self._told = self._told.next_incarnation()
-            self._drill = None
-            self._watch.begin()
-            self._output.incarnation = self._agent.incarnation
-            if self._agent.state is AgentState.IDLE:
-                self._output.say(f"incarnation {self._agent.incarnation}: waiting for the group")
+            self._begin_incarnation()
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
-            self._output.say(f"rank {failure.rank} failed: {failure.message}")
-        self._supervisor.wait_for_descendants = self._agent.graceful and not self._rules.task
+            logger.error("rank %d failed: %s", failure.rank, failure.message)
+        self._supervisor.wait_for_descendants = self._agent.graceful and not self._config.in_process_recovery
         for action in actions:
-            self._do(action)
-        if _has_no_seat(self._agent) and not _has_no_seat(before):
-            self._stand_by()
+            self._perform(action)
+        if self._agent.is_standby and not before.is_standby:
+            self._prepare_standby()
         if self._agent != before:
-            self._schedule()
-            self._changed(urgent=True)
+            self._schedule_tick()
+            self._notify_operator()
 
-    def _do(self, action: d.Action) -> None:
+    def _begin_incarnation(self) -> None:
+        self._rank_reports = self._rank_reports.next_incarnation()
+        self._drill = None
+        self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
+        self._output.incarnation = self._agent.incarnation
+        if self._agent.state is AgentState.IDLE:
+            logger.info("incarnation %d: waiting for the group", self._agent.incarnation)
+
+    def _perform(self, action: sm.AgentAction) -> None:
         match action:
-            case d.Start(members, group_rank):
+            case sm.StartRanks(members, group_rank):
                 self._protect_previous_logs(members)
-                self._move(members, group_rank)
+                self._starter.reassign_live_ranks(members, group_rank, self._agent.live)
                 self._start_when_ready(members, group_rank)
-            case d.Hold(incarnation):
-                self._supervisor.hold(Reconfigure(incarnation=incarnation))
-            case d.Terminate(spare):
-                self._watch.over()
-                self._output.say("asking the ranks to end")
-                self._supervisor.terminate(spare)
-            case d.Kill(only):
-                self._output.say("killing the ranks: they had their time to end")
+            case sm.AbortGroup(incarnation):
+                self._supervisor.broadcast(Reconfigure(incarnation=incarnation))
+            case sm.TerminateRanks(skip):
+                self._watchdog.end_group()
+                logger.info("sending SIGTERM to the ranks")
+                self._supervisor.terminate(skip)
+            case sm.KillRanks(only):
+                logger.warning("killing the ranks: they did not exit in time")
                 self._supervisor.kill(only)
-            case d.Break(drill):
-                self._output.say(
-                    f"{drill.fault} of rank {drill.rank}: a fire drill that the job has planned (spec.drill)"
-                )
+            case sm.InjectFault(drill):
+                logger.info("drill: %s of rank %d, as scheduled by spec.drill", drill.fault, drill.rank)
                 self._record_drill(self._agent.incarnation, DrillReport(request=drill))
-                Thread(target=self._break, args=(drill, self._agent.incarnation), daemon=True).start()
-            case d.Leave(code):
-                if not self._leaving.done():
-                    self._leaving.set_result(code)
+                Thread(target=self._run_drill, args=(drill, self._agent.incarnation), daemon=True).start()
+            case sm.ExitAgent(code):
+                if not self._exit_code.done():
+                    self._exit_code.set_result(code)
 
-    def _break(self, drill: DrillRequest, incarnation: int) -> None:
-        """On a thread of its own."""
-        from disttrain_runtime.agent.fault_injection import carry_out  # hardly any agent needs it
+    def _schedule_tick(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        deadline = self._agent.next_deadline()
+        self._timer = self._loop.call_at(deadline, self._handle, sm.Tick()) if deadline is not None else None
 
-        def say(line: str) -> None:
-            self._loop.call_soon_threadsafe(self._output.say, f"fire drill: {line}")
+    def _notify_operator(self, *, urgent: bool = True) -> None:
+        if self._client is not None:
+            self._client.notify_changed(urgent)
+
+    def _is_stopping(self) -> bool:
+        return self._agent.exit_code is not None or self._agent.stop_reason is not None
+
+    # Starting ranks
+
+    def _protect_previous_logs(self, members: Membership) -> None:
+        worker, directory = self._worker, get_job_directory(self._worker)
+        if directory is not None and worker.run.entrypoint is not None:
+            run = build_record(worker.job_uid, worker.run, {**self._environment, IMAGE_DIGEST: members.image_digest})
+            self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
+
+    def _start_when_ready(self, members: Membership, group_rank: int) -> None:
+        if (prerequisite := self._starter.find_prerequisite(members, self._agent.live)) is not None:
+            prerequisite.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
+            return
+        agent = self._agent
+        if self._is_stopping() or not members.incarnation == agent.started_incarnation == agent.incarnation:
+            return  # The start was superseded during the wait.
+        self._watchdog.is_whole_group = members.workers == 1
+        if not agent.live:
+            self._supervisor.kill_orphans()
+        self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
+        live, failure = self._starter.start_missing_ranks(members, group_rank, agent.live)
+        self._agent = sm.record_live_ranks(self._agent, live)
+        if failure is not None:
+            self._handle(sm.RankExited(failure.local_rank, failure))
+            return
+        kept = f", kept {len(agent.live)}" if agent.live else ""
+        started = len(live) - len(agent.live)
+        logger.info("incarnation %d: started %d of the group's ranks%s", members.incarnation, started, kept)
+        self._notify_operator()
+        self._maintain_spares(1)
+
+    def _prepare_standby(self) -> None:
+        """Start a spare for every rank, so that the group does not wait for this pod when it becomes a member."""
+        if self._fork_server is not None:
+            self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares(self._processes))
+
+    def _maintain_spares(self, count: int) -> None:
+        if self._config.can_reconfigure:
+            self._spares.maintain(count)
+
+    # Drills
+
+    def _run_drill(self, drill: DrillRequest, incarnation: int) -> None:
+        """Inject a fault. This blocks, so it runs on its own thread."""
+        from disttrain_runtime.agent.fault_injection import inject_fault  # Few agents need it.
 
         def report(outcome: DrillReport) -> None:
             self._loop.call_soon_threadsafe(self._record_drill, incarnation, outcome)
 
         def is_cancelled() -> bool:
             agent = self._agent
-            return agent.incarnation != incarnation or agent.state is not AgentState.RUNNING or self._is_over()
+            return agent.incarnation != incarnation or agent.state is not AgentState.RUNNING or self._is_stopping()
 
-        carry_out(drill, say, report, is_cancelled)
+        inject_fault(drill, report, is_cancelled)
 
     def _record_drill(self, incarnation: int, outcome: DrillReport) -> None:
         if incarnation == self._agent.incarnation:
             self._drill = outcome
-            self._changed(urgent=True)
+            self._notify_operator()
 
-    def _protect_previous_logs(self, members: Membership) -> None:
-        worker, directory = self._worker, job_directory(self._worker)
-        if directory is not None and worker.run.entrypoint is not None:
-            run = build_record(worker.job_uid, worker.run, {**self._environment, IMAGE_DIGEST: members.image_digest})
-            self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
+    # Callbacks
 
-    def _move(self, members: Membership, group_rank: int) -> None:
-        """Ranks that live go to the next group at once, whatever the others still wait for."""
-        for spec in rank_specs(self._worker, members, group_rank, self._environment):
-            if spec.local_rank in self._agent.live:
-                self._supervisor.move(spec, self._order(members, group_rank, spec))
+    def _on_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
+        self._output.write_rank_lines(spec, lines)
+        if self._output.is_full:
+            self._supervisor.pause()
 
-    def _order(self, members: Membership, group_rank: int, spec: RankSpec) -> Reconfigure:
-        place = place_environment(self._worker, members, group_rank, spec.local_rank)
-        return Reconfigure(incarnation=members.incarnation, environment=place)
+    def _on_output_drained(self) -> None:
+        """Resume reading from the ranks. This is called on the writer's thread."""
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self._supervisor.resume)
 
-    def _start_when_ready(self, members: Membership, group_rank: int) -> None:
-        """What new ranks will stand on: the job's directory, and the process that they are forked from."""
-        # A fork server that is being replaced must not delay a recovery that needs no new process.
-        forks = members.processes_per_worker > len(self._agent.live) + self._supervisor.spares
-        awaited = (self._volume_ready, *((self._warm.decided,) if self._warm is not None and forks else ()))
-        for thing in awaited:
-            if not thing.done():
-                thing.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
-                return
-        self._start(members, group_rank)
+    def _on_rank_message(self, spec: RankSpec, event: RankEvent, body: RankBody) -> None:
+        if spec.rank == SPARE:
+            return  # A spare is not part of the job yet.
+        reports = self._rank_reports
+        if isinstance(body, Progress) and self._config.can_reconfigure and reports.restore is None and spec.rank == 0:
+            return  # It belongs to the previous group, because a new group first reports what it has restored.
+        self._rank_reports = reports.with_message(spec.local_rank, body)
+        if isinstance(body, GroupAborted):
+            if body.incarnation == self._agent.incarnation:
+                self._handle(sm.RankGroupAborted(spec.local_rank, body.failure))
+        elif isinstance(body, Failure):
+            rank_exit = RankExit(rank=spec.rank, local_rank=spec.local_rank, status=0, reported=body, step=reports.step)
+            if (failure := classify_exit(rank_exit)) is not None:
+                self._handle(sm.RankFailed(spec.local_rank, failure))
+        # The first step of a group is urgent, because it marks the end of a recovery.
+        self._notify_operator(urgent=reports.progress is None or event is not RankEvent.PROGRESS)
 
-    def _start(self, members: Membership, group_rank: int) -> None:
-        agent = self._agent
-        if agent.leaving is not None or agent.ending or not members.incarnation == agent.started == agent.incarnation:
-            return  # overtaken while the volume was made ready, or the warm parent
-        live, self._watch.alone = set(self._agent.live), members.workers == 1
-        if not live:
-            self._supervisor.end_strays()
-        self._memory.begin()  # whoever was killed for memory before has been diagnosed
-        moved = len(live)
-        for spec in rank_specs(self._worker, members, group_rank, self._environment):
-            if spec.local_rank in live or self._supervisor.adopt(spec, self._order(members, group_rank, spec)):
-                live.add(spec.local_rank)
-                continue
-            try:
-                self._supervisor.start(spec)
-            except (OSError, ValueError) as error:
-                self._agent = d.started(self._agent, frozenset(live))
-                failure = cannot_start(spec.rank, spec.local_rank, spec.argv[0] if spec.argv else "", error)
-                self._apply(d.RankEnded(spec.local_rank, failure))
-                return
-            live.add(spec.local_rank)
-        self._agent = d.started(self._agent, frozenset(live))
-        kept = f", kept {moved}" if moved else ""
-        self._output.say(f"incarnation {members.incarnation}: started {len(live) - moved} of the group's ranks{kept}")
-        self._changed(urgent=True)
-        self._keep_spares(1)
+    def _on_rank_hung(self, rank: RankProcess, failure: Failure) -> None:
+        self._on_rank_message(rank.spec, RankEvent.FAILURE, failure)
 
-    def _stand_by(self) -> None:
-        """All that a pod without a seat can do: build its ranks, so that nobody waits for them when it gets one."""
-        if self._warm is not None:
-            self._warm.decided.add_done_callback(lambda _: self._keep_spares(self._processes))
+    def _on_rank_killed(self, rank: RankProcess) -> None:
+        """Report a SIGKILL at once, without waiting for the kernel to free the rank's memory."""
+        if rank in self._supervisor.ranks and (failure := self._classify_exit(rank, -signal.SIGKILL)) is not None:
+            self._on_rank_message(rank.spec, RankEvent.FAILURE, failure)
 
-    def _keep_spares(self, count: int) -> None:
-        """What a dead rank will be replaced from."""
-        if self._rules.regroups:
-            self._spares.keep(count)
+    def _on_rank_exit(self, rank: RankProcess, status: int) -> None:
+        if rank.invalid_lines:
+            logger.warning("invalid lines on the report socket of rank %d: %d", rank.spec.rank, rank.invalid_lines)
+        failure = self._classify_exit(rank, status)
+        self._rank_reports = self._rank_reports.without_failure(rank.spec.local_rank)
+        self._handle(sm.RankExited(rank.spec.local_rank, failure))
 
-    def _is_over(self) -> bool:
-        return self._agent.leaving is not None or self._agent.ending is not None
-
-    def _rank_exited(self, rank: RankProcess, status: int) -> None:
-        if rank.junk:
-            self._output.say(f"rank {rank.spec.rank} wrote {rank.junk} lines to its report pipe that are not reports")
-        failure = self._diagnose(rank, status)
-        self._told = self._told.bury(rank.spec.local_rank)
-        self._apply(d.RankEnded(rank.spec.local_rank, failure))
-
-    def _diagnose(self, rank: RankProcess, status: int) -> Failure | None:
-        local_rank = rank.spec.local_rank
-        beat = rank.board.beat()  # exact, or 0 before a group's first step; what was told may be a second old
-        return diagnose(
-            Death(
+    def _classify_exit(self, rank: RankProcess, status: int) -> Failure | None:
+        # The heartbeat's step is exact, or 0 before a group's first step. The reported step may be a second old.
+        heartbeat = rank.heartbeat_page.read()
+        return classify_exit(
+            RankExit(
                 rank=rank.spec.rank,
-                local_rank=local_rank,
+                local_rank=rank.spec.local_rank,
                 status=status,
                 stderr=rank.stderr,
-                said=self._told.failures.get(local_rank),
-                oom_kills=self._memory.of_ranks(),
+                reported=self._rank_reports.failures.get(rank.spec.local_rank),
+                oom_kills=self._memory.count_rank_kills(),
                 memory_limit=self._memory.limit_bytes(),
                 signalled=rank.signalled,
-                step=(beat.step if beat is not None else 0) or self._told.step,
+                step=(heartbeat.step if heartbeat is not None else 0) or self._rank_reports.step,
             )
         )
 
-    def _heard_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
-        self._output.lines(spec, lines)
-        if self._output.full:
-            self._supervisor.pause()
+    def _on_fork_server_change(self) -> None:
+        if self._fork_server is not None and self._fork_server.ready:
+            self._spares.replenish()
+        self._notify_operator()
 
-    def _room_soon(self) -> None:
-        """Called on the writer's thread."""
-        with suppress(RuntimeError):  # the loop is gone: these are the last lines
-            self._loop.call_soon_threadsafe(self._supervisor.resume)
-
-    def _heard_message(self, spec: RankSpec, event: RankEvent, body: RankBody) -> None:
-        if spec.rank == SPARE:
-            return  # it has no place yet, so nothing that it says is about the job
-        if isinstance(body, Progress) and self._rules.regroups and self._told.restore is None and spec.rank == 0:
-            return  # of the group before: a group's first word is what it starts from
-        first = self._told.progress is None  # the first step of a group is what everybody waits for
-        self._told = self._told.hear(spec.local_rank, body)
-        if isinstance(body, GroupAborted):
-            if body.incarnation == self._agent.incarnation:
-                self._apply(d.RankHolds(spec.local_rank, body.failure))
-        elif isinstance(body, Failure):
-            death = Death(rank=spec.rank, local_rank=spec.local_rank, status=0, said=body, step=self._told.step)
-            if (failure := diagnose(death)) is not None:
-                self._apply(d.RankFailed(spec.local_rank, failure))
-        self._changed(urgent=first or event is not RankEvent.PROGRESS)
-
-    def _changed(self, urgent: bool) -> None:
-        if self._stream is not None:
-            self._stream.changed(urgent)
-
-    def _schedule(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        wake_at = self._agent.wake_at()
-        self._timer = self._loop.call_at(wake_at, self._apply, d.Tick()) if wake_at is not None else None
-
-    def _defect(self, _loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """One of our callbacks raised: better an agent that ends than one that no longer decides."""
+    def _on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+        """Exit if a callback has raised, because the agent's state can no longer be trusted."""
         error = context.get("exception")
-        if "handle" not in context:  # a transport's trouble, which the stream gets over
-            self._output.say(f"{context.get('message')}: {error}")
-        elif not self._leaving.done():
-            self._leaving.set_exception(error if isinstance(error, Exception) else RuntimeError(str(context)))
-
-
-def _has_no_seat(agent: d.Agent) -> bool:
-    wanted = agent.wanted
-    if wanted is None or agent.live:
-        return False
-    return wanted.membership is None and wanted.group_rank is None and wanted.stop is None
-
-
-async def _make(directory: PurePosixPath | None) -> None:
-    """The job's directory, for scripts that count on it. What is wrong with the volume, the ranks will find out."""
-    if directory is None:
-        return
-    try:
-        async with asyncio.timeout(VOLUME_SECONDS):
-            await asyncio.to_thread(os.makedirs, directory, exist_ok=True)
-    except (OSError, TimeoutError):
-        return
+        if "handle" not in context:  # A transport error, from which the operator client recovers.
+            logger.warning("%s: %s", context.get("message"), error)
+        elif not self._exit_code.done():
+            self._exit_code.set_exception(error if isinstance(error, Exception) else RuntimeError(str(context)))

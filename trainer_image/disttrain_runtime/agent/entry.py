@@ -1,4 +1,8 @@
-"""From the container's start to its exit code: whatever happens, somebody is told why."""
+"""Runs the agent from container start to exit code, and reports the failures of the agent itself.
+
+`__main__` and `trial` call `run_agent`. An invalid pod configuration or a bug in the agent ends up in the pod's log and
+in its termination message.
+"""
 
 from __future__ import annotations
 
@@ -8,50 +12,63 @@ from collections.abc import Mapping, Sequence
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Report
 from disttrain_runtime.agent.app import App, PodPaths
-from disttrain_runtime.agent.launch import rank_command
-from disttrain_runtime.agent.termination import defect, misconfigured, write_last_words
-from disttrain_runtime.agent.writer import write_stdout
+from disttrain_runtime.agent.launch import build_rank_command
+from disttrain_runtime.agent.output import AGENT_PREFIX, write_stdout
+from disttrain_runtime.agent.termination import (
+    build_internal_error_report,
+    build_misconfiguration_report,
+    write_termination_message,
+)
 
 
-def run_agent(environment: Mapping[str, str], places: PodPaths, early_signals: Sequence[int] = ()) -> int:
-    """The agent's whole life; its exit code. `early_signals` arrived while it was being imported.
+def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals: Sequence[int] = ()) -> int:
+    """Run the agent until the pod is done, and return the container's exit code.
 
-    The event loop is left as it is: the process ends here, and waiting for threads that hang on a dead volume or
-    name server would only delay that.
+    The event loop is not closed. The process exits next, and closing would wait for threads that may be blocked on a
+    hung volume or name server.
+
+    Args:
+        environment: The container's environment.
+        pod_paths: The files that the kubelet provides.
+        early_signals: Signals that arrived while the agent was being imported.
     """
     try:
         worker = WorkerEnv.from_env(environment)
-        if not rank_command(worker.run):
+        if not build_rank_command(worker.run):
             raise LookupError("neither an entrypoint nor a command is given")
         if worker.workers != 1 and not worker.operator_url:
-            raise LookupError(f"a job of {worker.workers} workers needs an operator, and none is given")
+            raise LookupError(f"a job of {worker.workers} workers needs an operator, but no operator URL is set")
     except (LookupError, TypeError, ValueError) as error:
-        return _broken(misconfigured(error), places)
+        return _report_agent_failure(build_misconfiguration_report(error), pod_paths)
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
-    return loop.run_until_complete(_live(worker, places, environment, early_signals))
+    return loop.run_until_complete(_run_app(worker, pod_paths, environment, early_signals))
 
 
-async def _live(worker: WorkerEnv, places: PodPaths, environment: Mapping[str, str], early: Sequence[int]) -> int:
+async def _run_app(
+    worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str], early_signals: Sequence[int]
+) -> int:
     try:
-        app = App(worker, places, environment)
-    except ImportError as error:  # of what only an agent with an operator needs
-        return _broken(misconfigured(error), places)
+        app = App(worker, pod_paths, environment)
+    except ImportError as error:  # The operator client and its dependencies are imported late.
+        return _report_agent_failure(build_misconfiguration_report(error), pod_paths)
     except Exception as error:
-        return _broken(defect(error, 0), places)
+        return _report_agent_failure(build_internal_error_report(error, 0), pod_paths)
     try:
-        return await app.run(early)
+        return await app.run(early_signals)
     except Exception as error:
-        app.abandon()
-        return _broken(defect(error, app.report.incarnation), places)
+        app.kill_ranks()
+        return _report_agent_failure(build_internal_error_report(error, app.report.incarnation), pod_paths)
     finally:
-        app.drain()
+        app.flush_logs()
 
 
-def _broken(report: Report, places: PodPaths) -> int:
+def _report_agent_failure(report: Report, pod_paths: PodPaths) -> int:
+    """Print the failure, write the termination message and return the exit code."""
     failure = report.failure
     if failure is None:
-        raise ValueError("a broken agent says what broke")
-    write_stdout("", f"[agent] {failure.message}\n{failure.traceback}".encode(errors="replace"))
-    write_last_words(report, places.termination_log)
+        raise ValueError("the report of a failed agent must contain a failure")
+    # The log handler may not exist yet.
+    write_stdout("", f"{AGENT_PREFIX}{failure.message}\n{failure.traceback}".encode(errors="replace"))
+    write_termination_message(report, pod_paths.termination_log)
     return failure.exit_code

@@ -1,4 +1,4 @@
-"""Start a rank as a program of its own: fork, exec. For all that no warm parent can fork; it always works."""
+"""Starts a rank with fork and exec. This is the fallback for every rank that the fork server cannot start."""
 
 from __future__ import annotations
 
@@ -10,39 +10,41 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.system.process import kill_on_parent_exit
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
-    """A rank's ends of its two pipes and of its socket. They stay the caller's, who closes them."""
+class RankDescriptors:
+    """The rank's ends of its stdout pipe, stderr pipe and report socket. The caller owns and closes them."""
 
     out: int
     err: int
     report: int
 
 
-Launch = Callable[[RankSpec, Ends], int]
-"""Starts a rank that leads a session of its own, is our child, and dies with us. Returns its process number. Raises
-OSError or ValueError when its program cannot be executed."""
+Launcher = Callable[[RankSpec, RankDescriptors], int]
+"""Starts a rank and returns its PID. The rank is a session leader and a child of the agent, and dies with the agent.
+
+It raises OSError or ValueError if the program cannot be executed.
+"""
 
 
-def execute(spec: RankSpec, ends: Ends) -> int:
-    """A `Launch`."""
+def execute(spec: RankSpec, fds: RankDescriptors) -> int:
+    """Start a rank as a new program. This is a `Launcher`."""
     process = subprocess.Popen(
         spec.argv,
-        env={**spec.environment, env.REPORT_FD: str(ends.report)},
+        env={**spec.environment, env.REPORT_FD: str(fds.report)},
         stdin=subprocess.DEVNULL,
-        stdout=ends.out,
-        stderr=ends.err,
-        pass_fds=(ends.report,),
+        stdout=fds.out,
+        stderr=fds.err,
+        pass_fds=(fds.report,),
         start_new_session=True,
-        preexec_fn=partial(kernel.kill_on_parent_exit, os.getpid()),
+        preexec_fn=partial(kill_on_parent_exit, os.getpid()),
     )
-    return disowned(process)
+    return detach_popen(process)
 
 
-def disowned(process: subprocess.Popen[bytes]) -> int:
-    """Its number. The supervisor reaps every child; a Popen that thinks its process alive would look for it, too."""
+def detach_popen(process: subprocess.Popen[bytes]) -> int:
+    """Return the PID of a process and keep `Popen` from reaping it, because the supervisor reaps all children."""
     process.returncode = 0
     return process.pid

@@ -1,19 +1,22 @@
-"""One fault in a worker pod, on purpose: executed in the trainer's container by `disttrain drill`, or made by the pod's own agent when
-the job has planned it (`spec.drill`).
+"""Injects the fault of a drill inside a worker pod.
 
-python -m disttrain_runtime.agent.fault_injection kill-rank [--rank 3] [--at-step 100]
-python -m disttrain_runtime.agent.fault_injection fill-disk --claim-bytes 1073741824 --seconds 10
-python -m disttrain_runtime.agent.fault_injection partition
+The agent calls `inject_fault` for a drill that `spec.drill` has scheduled. `disttrain drill` runs this module in the
+trainer container, where it prints one line once the fault is injected:
 
-A rank is a child of the agent that leads a session of its own: so its data-loading children are none, nor are strays.
-Which one it is says its name in /proc, which ranks of ours carry, or the environment that it was executed with. A spare
-and the warm parent are never hit: a drill is about what trains.
+    python -m disttrain_runtime.agent.fault_injection kill-rank [--rank 3] [--at-step 100]
+    python -m disttrain_runtime.agent.fault_injection fill-disk --claim-bytes 1073741824 --seconds 10
+    python -m disttrain_runtime.agent.fault_injection partition
+
+Ranks are found through /proc. A rank is a child of the agent that leads its own session, which excludes DataLoader
+workers and orphans. Its number comes from its process name or its environment. Spares and the fork server are never
+targeted.
 """
 
 from __future__ import annotations
 
 import argparse
 import errno
+import logging
 import os
 import re
 import select
@@ -42,114 +45,119 @@ from disttrain_contract.drill import (
     Fault,
 )
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery import heartbeat as pulse
+from disttrain_runtime.recovery.heartbeat import PAGE, HeartbeatRecord, read_heartbeat
 from disttrain_runtime.system import syscalls
-from disttrain_runtime.system.process import stat_fields
+from disttrain_runtime.system.procfs import read_stat_fields
 
-AGENT = 1
-"""The first process of the container."""
+logger = logging.getLogger(__name__)
+
+AGENT_PID = 1
 SIGNALS = {
     Fault.KILL_RANK: signal.SIGKILL,
     Fault.STOP_RANK: signal.SIGSTOP,
     CONTINUE_RANK: signal.SIGCONT,
 }
-_NAMED = re.compile(r"rank-(\d+)")
-_NO_RANK = frozenset({SPARE, FORK_SERVER})
-_PARENT, _SESSION = 4 - 3, 6 - 3  # in `stat_fields`
-"""Fields of /proc/PID/stat, counted from behind the name, which may contain blanks."""
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-LARGEST, SMALLEST = 64 * 1024 * 1024, 4096
-"""Steps in which a disk is filled: large ones for speed, then ever smaller ones up to the last block."""
-ROUNDING = 1.25
-"""A file system may be a little larger than the claim that it was made for: storage is handed out in steps."""
-LOOK_SECONDS = 0.001
-"""Between looks at a rank's page: shorter than any step."""
+_RANK_NAME = re.compile(r"rank-(\d+)")
+_NON_RANK_NAMES = frozenset({SPARE, FORK_SERVER})
+_PARENT, _SESSION = 4 - 3, 6 - 3
+"""The indexes of fields 4 and 6 of /proc/PID/stat in the result of `read_stat_fields`."""
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
+MAX_CHUNK_BYTES, MIN_CHUNK_BYTES = 64 * 1024 * 1024, 4096
+"""A disk is filled in large chunks for speed, and then in smaller and smaller ones down to the last block."""
+CLAIM_TOLERANCE = 1.25
+"""A file system may be somewhat larger than its claim, because storage is provisioned in fixed sizes."""
+POLL_SECONDS = 0.001
+"""The interval at which a rank's heartbeat is read. It is shorter than any step."""
 REFILL_SECONDS = 0.1
-"""Room that somebody makes meanwhile is taken as well."""
+"""The interval at which space that has been freed is filled again."""
 
 
-class Impossible(Exception):
-    """The fault cannot be made here."""
+class InjectionError(Exception):
+    """The fault cannot be injected in this pod."""
 
 
-class NotHere(Exception):
-    """That rank is not in this pod."""
+class RankNotFoundError(Exception):
+    """The rank does not run in this pod."""
 
 
-class RankExited(NotHere):
+class RankExitedError(RankNotFoundError):
     """The rank exited before it reached the step of the fault."""
 
 
-class GroupEnded(Impossible):
+class GroupEndedError(InjectionError):
     """The rank left its process group before it reached the step of the fault."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rank:
-    """A process that trains."""
+class RunningRank:
+    """A rank and its process."""
 
     rank: int
     pid: int
 
 
-def rank_of(name: str, environment: Mapping[str, str]) -> int | None:
-    """Which rank a process of the agent is; None: none. Its name counts before the environment, which may be old: a rank
-    of ours keeps its process when it is given another place."""
-    if named := _NAMED.fullmatch(name):
-        return int(named[1])
+def identify_rank(name: str, environment: Mapping[str, str]) -> int | None:
+    """Return the rank of a process with this name and environment, or None if it is not a rank.
+
+    The name takes precedence, because a reconfigured rank keeps the environment that it was executed with.
+    """
+    if match := _RANK_NAME.fullmatch(name):
+        return int(match[1])
     text = environment.get("RANK", "")
-    return int(text) if name not in _NO_RANK and text.isdecimal() else None
+    return int(text) if name not in _NON_RANK_NAMES and text.isdecimal() else None
 
 
-def ranks(agent: int) -> Iterator[Rank]:
-    """All that run now under this agent."""
+def find_ranks(agent: int) -> Iterator[RunningRank]:
+    """Yield the ranks that are running under the agent with this PID."""
     for folder in Path("/proc").iterdir():
         if not folder.name.isdecimal():
             continue
-        with suppress(OSError):  # it ended while we looked
-            pid, fields = int(folder.name), stat_fields(folder / "stat")
+        with suppress(OSError):  # The process has exited.
+            pid, fields = int(folder.name), read_stat_fields(folder / "stat")
             if int(fields[_PARENT]) == agent and int(fields[_SESSION]) == pid:
-                rank = rank_of((folder / "comm").read_text(errors="replace").strip(), _environment(folder))
+                rank = identify_rank((folder / "comm").read_text(errors="replace").strip(), _read_environment(folder))
                 if rank is not None:
-                    yield Rank(rank, pid)
+                    yield RunningRank(rank, pid)
 
 
-def send(
+def signal_rank(
     agent: int,
-    wanted: int | None,
+    target_rank: int | None,
     number: signal.Signals,
     on_signal: Callable[[int, int], None],
     at_step: int = 0,
-    patience: float | None = None,
+    timeout: float | None = None,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> None:
     """Send a signal to a rank as soon as it has finished a step.
 
     Args:
         agent: The process ID of the agent.
-        wanted: The rank, or None for the first rank of this pod.
+        target_rank: The rank, or None for the first rank of this pod.
         number: The signal.
         on_signal: Called with the rank and its last finished step just before the signal is sent, because the pod
             may end with the rank.
         at_step: The step to wait for.
-        patience: How many seconds to wait for that step. The default is `AT_STEP_SECONDS`.
+        timeout: How many seconds to wait for that step. The default is `AT_STEP_SECONDS`.
         is_cancelled: Returns True once the process group that the fault is meant for has ended.
 
     Raises:
-        NotHere: If the rank does not run in this pod, or exits first.
-        Impossible: If the process group ends first, or the step is not reached in time.
+        RankNotFoundError: If the rank does not run in this pod, or exits first.
+        InjectionError: If the process group ends first, or the step is not reached in time.
     """
-    here = sorted(ranks(agent), key=lambda r: r.rank)
-    found = next((r for r in here if wanted in (None, r.rank)), None)
-    if found is None:
-        listed = ", ".join(str(r.rank) for r in here)
-        raise NotHere(f"rank {wanted} does not run here; ranks here: {listed}" if listed else "no rank runs here")
-    handle = syscalls.pidfd_open(found.pid)
+    local_ranks = sorted(find_ranks(agent), key=lambda r: r.rank)
+    target = next((r for r in local_ranks if target_rank in (None, r.rank)), None)
+    if target is None:
+        listed = ", ".join(str(r.rank) for r in local_ranks)
+        raise RankNotFoundError(
+            f"rank {target_rank} does not run here; ranks here: {listed}" if listed else "no rank runs here"
+        )
+    handle = syscalls.pidfd_open(target.pid)
     try:
-        if found not in ranks(agent):  # it ended meanwhile, and its number may be somebody else's
-            raise RankExited(f"rank {found.rank} ended just now")
-        step = _reached(found, handle, at_step, AT_STEP_SECONDS if patience is None else patience, is_cancelled)
-        on_signal(found.rank, step)
+        if target not in find_ranks(agent):  # It has exited in the meantime, and its PID may have been reused.
+            raise RankExitedError(f"rank {target.rank} has just exited")
+        step = _wait_for_step(target, handle, at_step, AT_STEP_SECONDS if timeout is None else timeout, is_cancelled)
+        on_signal(target.rank, step)
         syscalls.pidfd_send_signal(handle, number)
     finally:
         os.close(handle)
@@ -159,24 +167,27 @@ def _describe_target(rank: int, step: int) -> str:
     return f"rank {rank}{STEP_SEPARATOR}{step}" if step else f"rank {rank}"
 
 
-def _reached(rank: Rank, handle: int, at_step: int, patience: float, is_cancelled: Callable[[], bool]) -> int:
-    """Wait until it has finished that step; the one that it is at then. 0: it notes none, or has finished none.
+def _wait_for_step(
+    rank: RunningRank, handle: int, at_step: int, timeout: float, is_cancelled: Callable[[], bool]
+) -> int:
+    """Wait until the rank has completed `at_step`, and return its step. Return 0 if it writes no heartbeat.
 
-    Its group may end before: in the next one the fault would be nobody's drill."""
-    page, end = _page(rank.pid), time.monotonic() + patience
+    The wait fails if the rank's group ends first, because the drill does not apply to the next group.
+    """
+    page, deadline = _open_heartbeat_page(rank.pid), time.monotonic() + timeout
     if page is None:
         return 0
     with os.fdopen(page, "rb", buffering=0) as file:
         step = 0
-        while (beat := _beat(file.fileno())).step < at_step or is_cancelled():
-            step = max(step, beat.step)
-            if select.select([handle], [], [], LOOK_SECONDS)[0]:
-                raise RankExited(f"rank {rank.rank} ended after step {step}")
-            if is_cancelled() or has_left_group(beat.phase, step):
-                raise GroupEnded(f"the group of rank {rank.rank} ended after step {step}, before step {at_step}")
-            if time.monotonic() > end:
-                raise Impossible(f"rank {rank.rank} has not finished step {at_step} within {patience:.0f} s")
-        return beat.step
+        while (heartbeat := _read_page(file.fileno())).step < at_step or is_cancelled():
+            step = max(step, heartbeat.step)
+            if select.select([handle], [], [], POLL_SECONDS)[0]:
+                raise RankExitedError(f"rank {rank.rank} ended after step {step}")
+            if is_cancelled() or has_left_group(heartbeat.phase, step):
+                raise GroupEndedError(f"the group of rank {rank.rank} ended after step {step}, before step {at_step}")
+            if time.monotonic() > deadline:
+                raise InjectionError(f"rank {rank.rank} has not finished step {at_step} within {timeout:.0f} s")
+        return heartbeat.step
 
 
 def has_left_group(phase: Phase, highest_step: int) -> bool:
@@ -188,29 +199,29 @@ def has_left_group(phase: Phase, highest_step: int) -> bool:
     return phase is Phase.RECONFIGURING or (phase is Phase.RENDEZVOUS and highest_step > 0)
 
 
-def _page(pid: int) -> int | None:
-    """Where a rank of ours notes its steps for the agent: a file without a name, which it keeps open."""
+def _open_heartbeat_page(pid: int) -> int | None:
+    """Open the rank's heartbeat page, an anonymous file that the rank keeps open."""
     for link in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(OSError):  # closed while we looked
+        with suppress(OSError):  # The descriptor has been closed.
             if str(link.readlink()).startswith("/memfd:rank "):
                 return os.open(link, os.O_RDONLY)
     return None
 
 
-def _beat(page: int) -> pulse.HeartbeatRecord:
-    beat = pulse.read(bytearray(os.pread(page, pulse.PAGE, 0)))
-    return beat if beat is not None else pulse.HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
+def _read_page(page: int) -> HeartbeatRecord:
+    heartbeat = read_heartbeat(bytearray(os.pread(page, PAGE, 0)))
+    return heartbeat if heartbeat is not None else HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
-def cut_off(agent: int, seconds: float, say: Callable[[str], None]) -> None:
-    """For so long no rank here moves and the agent is silent. Its connections stay open: so a node looks whose cable is pulled."""
-    handles = [syscalls.pidfd_open(rank.pid) for rank in ranks(agent)]
+def simulate_partition(agent: int, seconds: float, on_injected: Callable[[str], None]) -> None:
+    """Freeze the ranks and the agent for `seconds`. Their connections stay open, as when a node loses its network."""
+    handles = [syscalls.pidfd_open(rank.pid) for rank in find_ranks(agent)]
     if not handles:
-        raise NotHere("no rank runs here")
+        raise RankNotFoundError("no rank runs here")
     try:
         _signal_all(handles, signal.SIGSTOP)
         os.kill(agent, PARTITION_SIGNAL)
-        say(f"{len(handles)} ranks and their agent")
+        on_injected(f"{len(handles)} rank{'' if len(handles) == 1 else 's'} and the agent")
         time.sleep(seconds)
     finally:
         _signal_all(handles, signal.SIGCONT)
@@ -224,20 +235,17 @@ def _signal_all(handles: Sequence[int], number: signal.Signals) -> None:
             syscalls.pidfd_send_signal(handle, number)
 
 
-def carry_out(
-    drill: DrillRequest,
-    log: Callable[[str], None],
-    report: Callable[[DrillReport], None],
-    is_cancelled: Callable[[], bool],
-) -> None:
+def inject_fault(drill: DrillRequest, report: Callable[[DrillReport], None], is_cancelled: Callable[[], bool]) -> None:
     """Inject a planned fault from within the agent. Blocks until the fault's step, or for the length of a partition.
 
     Args:
         drill: The fault.
-        log: Receives lines for the pod's log.
         report: Receives the outcome, for the operator.
         is_cancelled: Returns True once the incarnation that the fault is meant for has ended.
     """
+
+    def log(line: str) -> None:
+        logger.info("drill: %s", line)
 
     def on_signal(rank: int, step: int) -> None:
         log(_describe_target(rank, step))
@@ -246,87 +254,90 @@ def carry_out(
     agent = os.getpid()
     try:
         if drill.fault is Fault.PARTITION:
-            cut_off(agent, PARTITION_SECONDS, log)
+            simulate_partition(agent, PARTITION_SECONDS, log)
         else:
-            send(agent, drill.rank, SIGNALS[drill.fault], on_signal, drill.at_step, inf, is_cancelled)
-    except (RankExited, GroupEnded) as problem:
+            signal_rank(agent, drill.rank, SIGNALS[drill.fault], on_signal, drill.at_step, inf, is_cancelled)
+    except (RankExitedError, GroupEndedError) as error:
         # The operator is about to learn why. An error would make it spend the next drill on the same dying group.
-        log(f"no {drill.fault}: {problem}")
-    except (NotHere, Impossible, OSError) as problem:
-        log(f"no {drill.fault}: {problem}")
-        report(DrillReport(request=drill, error=str(problem)))
+        log(f"{drill.fault} was not injected: {error}")
+    except (RankNotFoundError, InjectionError, OSError) as error:
+        log(f"{drill.fault} was not injected: {error}")
+        report(DrillReport(request=drill, error=str(error)))
 
 
-def fill(folder: Path, claim_bytes: int, seconds: float, say: Callable[[str], None]) -> None:
-    """Leave no room in the file system of `folder` for so long.
+def fill_disk(folder: Path, claim_bytes: int, seconds: float, on_injected: Callable[[str], None]) -> None:
+    """Keep the file system of `folder` full for `seconds`.
 
-    The file has no name: the kernel frees it with this process, however that ends.
+    The filler file is unlinked, so the kernel frees it however this process ends.
+
+    Raises:
+        InjectionError: If the file system is larger than the claim, which means that it is shared.
     """
-    whole = os.statvfs(folder)
-    if whole.f_blocks * whole.f_frsize > claim_bytes * ROUNDING:
-        raise Impossible(
-            f"the file system of {folder} holds {whole.f_blocks * whole.f_frsize >> 20} MiB, but the claim asks for "
-            f"{claim_bytes >> 20} MiB: it is shared with others, whose disk would be filled, too"
+    stats = os.statvfs(folder)
+    if stats.f_blocks * stats.f_frsize > claim_bytes * CLAIM_TOLERANCE:
+        raise InjectionError(
+            f"the file system of {folder} holds {stats.f_blocks * stats.f_frsize >> 20} MiB, but the claim asks for "
+            f"{claim_bytes >> 20} MiB: it is shared with other volumes, which would be filled too"
         )
     with tempfile.TemporaryFile(dir=folder) as file:
-        size = take_all(file.fileno(), 0)
-        say(f"{folder}, {size >> 20} MiB taken")
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0:
-            time.sleep(min(left, REFILL_SECONDS))
-            size = take_all(file.fileno(), size)
+        size = allocate_free_space(file.fileno(), 0)
+        on_injected(f"{folder}, {size >> 20} MiB allocated")
+        deadline = time.monotonic() + seconds
+        while (remaining := deadline - time.monotonic()) > 0:
+            time.sleep(min(remaining, REFILL_SECONDS))
+            size = allocate_free_space(file.fileno(), size)
 
 
-def take_all(file: int, size: int) -> int:
-    """Make the file grow until nothing more fits; its new size."""
-    step = LARGEST
-    while step >= SMALLEST:
+def allocate_free_space(file: int, size: int) -> int:
+    """Extend the file from `size` bytes until the file system is full, and return its new size."""
+    step = MAX_CHUNK_BYTES
+    while step >= MIN_CHUNK_BYTES:
         try:
             os.posix_fallocate(file, size, step)
             size += step
         except OSError as error:
-            if error.errno not in FULL:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
             step //= 2
     return size
 
 
-def volume(environment: Mapping[str, str]) -> Path:
-    """The job's directory on its checkpoint volume."""
+def get_job_directory(environment: Mapping[str, str]) -> Path:
+    """Return the job's directory on the checkpoint volume."""
     mount, job = (environment.get(env.PREFIX + name, "") for name in ("CHECKPOINT_MOUNT", "JOB"))
     if not mount or not job:
-        raise Impossible("the job has no checkpoint volume")
+        raise InjectionError("the job has no checkpoint volume")
     return Path(paths.job_dir(PurePosixPath(mount), job))
 
 
-def main(argv: Sequence[str], environment: Mapping[str, str], agent: int = AGENT) -> int:
-    """The exit code."""
-    asked = _parse(argv)
+def main(argv: Sequence[str], environment: Mapping[str, str], agent: int = AGENT_PID) -> int:
+    """Inject the fault that the command line names, and return a `DrillExitCode`."""
+    options = _parse_arguments(argv)
     try:
-        if asked.fault == Fault.FILL_DISK:
-            fill(volume(environment), asked.claim_bytes, asked.seconds, _say)
-        elif asked.fault == Fault.PARTITION:
-            cut_off(agent, PARTITION_SECONDS, _say)
+        if options.fault == Fault.FILL_DISK:
+            fill_disk(get_job_directory(environment), options.claim_bytes, options.seconds, _print_line)
+        elif options.fault == Fault.PARTITION:
+            simulate_partition(agent, PARTITION_SECONDS, _print_line)
         else:
-            send(agent, asked.rank, SIGNALS[asked.fault], _print_target, asked.at_step)
-    except NotHere as problem:
-        sys.stderr.write(f"{problem}\n")
+            signal_rank(agent, options.rank, SIGNALS[options.fault], _print_target, options.at_step)
+    except RankNotFoundError as error:
+        sys.stderr.write(f"{error}\n")
         return DrillExitCode.NOT_HERE
-    except (Impossible, OSError) as problem:
-        sys.stderr.write(f"{problem}\n")
+    except (InjectionError, OSError) as error:
+        sys.stderr.write(f"{error}\n")
         return DrillExitCode.IMPOSSIBLE
     return DrillExitCode.DONE
 
 
-def _parse(argv: Sequence[str]) -> argparse.Namespace:
+def _parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m disttrain_runtime.agent.fault_injection", description="Make one fault in this pod."
+        prog="python -m disttrain_runtime.agent.fault_injection", description="Inject one fault in this pod."
     )
     faults = parser.add_subparsers(dest="fault", required=True)
     for name in SIGNALS:
-        of_a_rank = faults.add_parser(name)
-        of_a_rank.add_argument("--rank", type=int)
-        of_a_rank.add_argument("--at-step", type=int, default=0)
+        rank_parser = faults.add_parser(name)
+        rank_parser.add_argument("--rank", type=int)
+        rank_parser.add_argument("--at-step", type=int, default=0)
     faults.add_parser(Fault.PARTITION)
     disk = faults.add_parser(Fault.FILL_DISK)
     disk.add_argument("--claim-bytes", type=int, required=True)
@@ -334,17 +345,17 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _environment(folder: Path) -> dict[str, str]:
-    """What a process was executed with."""
-    words = (folder / "environ").read_bytes().decode(errors="replace").split("\0")
-    return dict(word.split("=", 1) for word in words if "=" in word)
+def _read_environment(folder: Path) -> dict[str, str]:
+    """Return the environment that a process was executed with."""
+    entries = (folder / "environ").read_bytes().decode(errors="replace").split("\0")
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry)
 
 
 def _print_target(rank: int, step: int) -> None:
-    _say(_describe_target(rank, step))
+    _print_line(_describe_target(rank, step))
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     print(line, flush=True)
 
 

@@ -1,68 +1,226 @@
-"""Where the ranks' output goes: prefixed to our own standard output, and a copy of each rank's to the volume."""
+"""Writes the pod's log: the output of the ranks and the agent's own log records.
+
+Each line on stdout starts with `[rank N] `, `[spare] ` or `[agent] `, and the SDK parses these prefixes. The output of
+each rank is also copied to a file on the volume. All writes run on background threads, so that an unread pipe or a hung
+volume cannot block the event loop and make the agent miss its lease.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
+import time
+from collections import deque
 from collections.abc import Callable
-from pathlib import PurePosixPath
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from threading import Condition, Thread
 
 from disttrain_contract.paths import log_file, stacks_file
 from disttrain_runtime.agent.launch import SPARE, RankSpec
-from disttrain_runtime.agent.writer import VolumeFiles, Writer, write_stdout
+
+logger = logging.getLogger(__name__)
+
+AGENT_PREFIX = "[agent] "
+MAX_BACKLOG_BYTES = 1024 * 1024
+"""The queue size at which stdout applies backpressure to the ranks, and the copy on the volume drops lines."""
+MAX_LOG_FILE_BYTES = 64 * 1024 * 1024
+"""The size at which a log file is rotated. One previous file is preserved, so the latest 64 to 128 MiB remain."""
+MAX_RANK_LOG_BYTES = 256 * 1024 * 1024
+"""The total size of one rank's logs over all incarnations, so that logs leave enough space for checkpoints."""
+RETRY_SECONDS = 30.0
+"""How long writing pauses after an error on the volume, such as a full disk."""
 
 
-class Output:
-    """Never blocks the event loop, never fails."""
+class QueuedWriter:
+    """A queue of byte strings and a daemon thread that writes them.
 
-    def __init__(self, job_directory: PurePosixPath | None, worker: int, on_room: Callable[[], None]) -> None:
-        """`on_room` is called on another thread, when standard output takes more again."""
+    Args:
+        name: The name of the thread.
+        write: Writes one item, given its key and data. It may block.
+        on_drained: Called on the thread when the queue is no longer full.
+    """
+
+    def __init__(
+        self, name: str, write: Callable[[str, bytes], None], on_drained: Callable[[], None] | None = None
+    ) -> None:
+        self._write = write
+        self._on_drained = on_drained
+        self._queue: deque[tuple[str, bytes]] = deque()
+        self._backlog = 0
+        self._busy = False
+        self._changed = Condition()
+        Thread(target=self._run, name=name, daemon=True).start()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the backlog has reached `MAX_BACKLOG_BYTES`."""
+        return self._backlog >= MAX_BACKLOG_BYTES
+
+    def put(self, key: str, data: bytes) -> None:
+        """Queue data without blocking, even if the queue is full. The caller is responsible for checking `is_full`."""
+        with self._changed:
+            self._queue.append((key, data))
+            self._backlog += len(data)
+            self._changed.notify_all()
+
+    def drain(self, timeout: float) -> bool:
+        """Wait until everything is written. Return False after `timeout` seconds."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._queue and not self._busy, timeout)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._queue)
+                key, data = self._queue.popleft()
+                self._busy = True
+            self._write(key, data)
+            with self._changed:
+                was_full = self.is_full
+                self._backlog -= len(data)
+                self._busy = False
+                self._changed.notify_all()
+            if was_full and not self.is_full and self._on_drained is not None:
+                self._on_drained()
+
+
+def write_stdout(_key: str, data: bytes) -> None:
+    """Write all data to descriptor 1, or drop it if the reader is gone."""
+    view = memoryview(data)
+    try:
+        while view:
+            view = view[os.write(1, view) :]
+    except OSError:
+        pass
+
+
+class VolumeLogFiles:
+    """Appends to log files on the job's volume, rotates them and deletes old ones. An error only loses lines."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._open: dict[str, int] = {}
+        """The descriptors by path, for only one incarnation, because an agent may live through thousands."""
+        self._sizes: dict[str, int] = {}
+        self._not_before = 0.0
+
+    def write(self, path: str, data: bytes) -> None:
+        """Append data to a file. After an error, log a warning and drop all data for `RETRY_SECONDS`."""
+        if self._clock() < self._not_before:
+            return
+        try:
+            file = self._get_descriptor(path)
+            if self._sizes[path] >= MAX_LOG_FILE_BYTES:
+                Path(path).replace(f"{path}.1")
+                os.close(self._open.pop(path))
+                file = self._get_descriptor(path)
+            os.write(file, data)
+        except OSError as error:
+            self._not_before = self._clock() + RETRY_SECONDS
+            logger.warning("the log copy on the volume is dropping lines: %s: %s", error.strerror, path)
+            return
+        self._sizes[path] += len(data)
+
+    def _get_descriptor(self, path: str) -> int:
+        if path not in self._open:
+            directory = str(PurePosixPath(path).parent)
+            for other in [p for p in self._open if str(PurePosixPath(p).parent) != directory]:
+                os.close(self._open.pop(other))  # The file belongs to another incarnation.
+                del self._sizes[other]
+            Path(directory).mkdir(parents=True, exist_ok=True)
+            _delete_old_logs(Path(path))
+            file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644)
+            try:
+                self._sizes[path] = os.fstat(file).st_size
+            except OSError:
+                os.close(file)
+                raise
+            self._open[path] = file
+        return self._open[path]
+
+
+def _delete_old_logs(path: Path) -> None:
+    """Delete the oldest logs of this rank until they fit in `MAX_RANK_LOG_BYTES`. Directory names sort by age."""
+    files = sorted(path.parent.parent.glob(f"*/{path.name}*"), key=lambda file: (file.parent.name, -len(file.name)))
+    with suppress(OSError):  # Another pod has deleted a file first.
+        sizes = [file.stat().st_size for file in files]
+        while files and sum(sizes) > MAX_RANK_LOG_BYTES:
+            sizes.pop(0)
+            files.pop(0).unlink()
+
+
+class _LogHandler(logging.Handler):
+    """Formats the agent's log records and queues them for stdout."""
+
+    def __init__(self, stdout: QueuedWriter) -> None:
+        super().__init__()
+        self._stdout = stdout
+
+    def emit(self, record: logging.LogRecord) -> None:  # type: ignore[explicit-override]
+        self._stdout.put("", f"{AGENT_PREFIX}{self.format(record)}\n".encode(errors="replace"))
+
+
+class PodOutput:
+    """Routes output to stdout and to the volume. Only `drain` blocks, and no method raises.
+
+    Args:
+        job_directory: The job's directory on the volume, if it has one.
+        worker: The index of this worker.
+        on_drained: Called on another thread when `is_full` becomes False.
+    """
+
+    def __init__(self, job_directory: PurePosixPath | None, worker: int, on_drained: Callable[[], None]) -> None:
         self.incarnation = 0
-        """Whose ranks are speaking."""
+        """The incarnation in whose directory the logs are written."""
         self._directory, self._worker = job_directory, worker
-        self._stdout = Writer("stdout", write_stdout, on_room)
-        self._files = VolumeFiles(self.say)
-        self._volume = Writer("volume-log", self._write_to_volume) if job_directory else None
+        self._stdout = QueuedWriter("stdout", write_stdout, on_drained)
+        self._files = VolumeLogFiles()
+        self._volume = QueuedWriter("volume-log", self._write_to_volume) if job_directory else None
         self.is_refused: Callable[[], bool] | None = None
         """Checks whether the job may not use the run on the volume. A refused job leaves that run's logs unchanged."""
 
     def _write_to_volume(self, path: str, data: bytes) -> None:
-        """Runs on the writer's thread, because the check reads from a volume that may hang."""
+        """Write to a log file. This runs on the writer's thread, because `is_refused` reads a volume that may hang."""
         if (is_refused := self.is_refused) is not None and is_refused():
             return
         self.is_refused = None
         self._files.write(path, data)
 
     @property
-    def full(self) -> bool:
-        """Ranks should be kept from printing more."""
-        return self._stdout.full
+    def is_full(self) -> bool:
+        """Whether stdout has such a backlog that the ranks' output should no longer be read."""
+        return self._stdout.is_full
 
-    def say(self, text: str) -> None:
-        """A line of the agent's own."""
-        self._stdout.put("", f"[agent] {text}\n".encode(errors="replace"))
+    def capture_logging(self) -> None:
+        """Send the runtime's log records in this process to stdout, with the agent's prefix."""
+        package_logger = logging.getLogger("disttrain_runtime")
+        package_logger.addHandler(_LogHandler(self._stdout))
+        package_logger.setLevel(logging.INFO)
+        package_logger.propagate = False
 
-    def lines(self, spec: RankSpec, lines: list[bytes]) -> None:
-        """What a rank printed."""
+    def write_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
+        """Write a rank's lines to stdout, with a prefix, and to its log file."""
         prefix = b"[spare] " if spec.rank == SPARE else b"[rank %d] " % spec.rank
         self._stdout.put("", b"".join(prefix + line + b"\n" for line in lines))
         if spec.rank == SPARE or self._volume is None or self._directory is None:
-            return  # what it prints while it waits is no rank's log
-        if not self._volume.full:
+            return  # A spare has no log file.
+        if not self._volume.is_full:
             path = log_file(self._directory, self.incarnation, spec.rank)
             self._volume.put(str(path), b"\n".join(lines) + b"\n")
 
-    def stacks(self, text: str) -> str:
-        """Of all local ranks, when one hangs or their group was ended while all waited: here, and in a file beside their logs. Says where
-        a person finds them."""
+    def write_stacks(self, text: str) -> str:
+        """Write a stack dump to the log and to a file next to the ranks' logs, and describe where users find it."""
         for line in text.splitlines():
-            self.say(line)
-        if self._volume is None or self._directory is None or self._volume.full:
+            logger.info("%s", line)
+        if self._volume is None or self._directory is None or self._volume.is_full:
             return "the pod's log"
         file = str(stacks_file(self._directory, self.incarnation, self._worker))
         self._volume.put(file, text.encode(errors="replace"))
         return f"{file} and the pod's log"
 
     def drain(self, timeout: float) -> None:
-        """Blocks until all is written, but not for long: called once, at the end."""
+        """Wait until everything is written, for at most `timeout` seconds per destination. Call this once, at exit."""
         self._stdout.drain(timeout)
         if self._volume is not None:
             self._volume.drain(timeout)

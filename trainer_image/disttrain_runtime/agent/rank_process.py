@@ -1,4 +1,7 @@
-"""One rank: its process, the two pipes that come from it, and the socket on which it reports and hears orders."""
+"""The agent's handle on one rank: its process, output pipes, report socket and heartbeat page.
+
+The supervisor creates and reaps these. The rank sends its messages on the socket, and receives `Reconfigure` on it.
+"""
 
 from __future__ import annotations
 
@@ -13,135 +16,143 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode_reconfigure
-from disttrain_runtime.agent import process_tree
-from disttrain_runtime.agent.execute import Ends, Launch
+from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.lines import LineBuffer, Tail
-from disttrain_runtime.agent.pipe import RankPipe
-from disttrain_runtime.agent.watchdog import main_thread
-from disttrain_runtime.agent.watchdog.heartbeat_page import Board
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.recovery.heartbeat import HeartbeatPage, HeartbeatRecord
+from disttrain_runtime.system import procfs
 
-_CHUNK = 64 * 1024
-_LAST_WORDS = 1024 * 1024
-"""How much is read from each pipe after the rank's end. What the rank wrote is there already (a pipe holds 64 KiB); a
-stray child that still writes must not hold us up."""
-STDERR_TAIL = 32 * 1024
+_READ_BYTES = 64 * 1024
+_MAX_DRAIN_BYTES = 1024 * 1024
+"""The most that is read from each pipe after the rank has exited.
+
+The rank's own output fits in the 64 KiB pipe buffer. The limit keeps an orphan that still writes from blocking the
+agent.
+"""
+STDERR_TAIL_BYTES = 32 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Listener:
-    """Who hears of a rank's output. Called on the event loop; must not block."""
+class RankListener:
+    """Callbacks for a rank's output lines and messages. They run on the event loop and must not block."""
 
     on_lines: Callable[[RankSpec, list[bytes]], None]
     on_message: Callable[[RankSpec, RankEvent, RankBody], None]
 
 
 class RankProcess:
-    """A started rank. Raises OSError or ValueError when its program cannot be executed."""
+    """A running rank. The constructor starts it, and raises OSError or ValueError if it cannot be executed."""
 
-    def __init__(self, spec: RankSpec, listener: Listener, loop: asyncio.AbstractEventLoop, launch: Launch) -> None:
+    def __init__(
+        self, spec: RankSpec, listener: RankListener, loop: asyncio.AbstractEventLoop, launch: Launcher
+    ) -> None:
         self.spec = spec
         self.signalled = False
-        """We have told it to end."""
+        """The agent has sent it SIGTERM or SIGKILL."""
         self.killed = False
-        """It has no time left."""
-        self.outlived: int | None = None
-        """Its status, if it exited after SIGTERM while processes that it had started are still running."""
-        self.told = set[int]()
-        """Who of those has had the signal, too."""
+        """The agent has sent it SIGKILL."""
+        self.deferred_status: int | None = None
+        """Its exit status, if it exited after SIGTERM while processes that it had started are still running."""
+        self.signalled_orphans = set[int]()
+        """Those of its orphans to which the agent has forwarded SIGTERM."""
         self.with_handler = set[int]()
         """Descendants that had a SIGTERM handler when the rank was signalled."""
-        self.printed = 0
-        """Bytes."""
+        self.output_bytes = 0
+        """The number of bytes that it has written to stdout and stderr."""
         self._listener = listener
         self._loop = loop
-        self._stderr = Tail(STDERR_TAIL)
-        self._pipe = RankPipe()
-        self.board = Board()
-        """Where the rank leaves its signs of life."""
-        self._beat_at_order: HeartbeatRecord | None = None
-        self._awaits_death = False
+        self._stderr = TailBuffer(STDERR_TAIL_BYTES)
+        self._messages = MessageBuffer()
+        self.heartbeat_page = HeartbeatPage()
+        self._heartbeat_at_reconfigure: HeartbeatRecord | None = None
+        self._watching_for_kill = False
         self._outputs: dict[int, LineBuffer] = {}
         self.paused = True
-        """Nobody reads its output: it may be blocked on that."""
+        """Its output is not being read, so it may be blocked on a write."""
         self.pid = self._spawn(launch)
-        """Also the number of its process group and session."""
+        """Also the ID of its process group and session."""
         self.sessions = {self.pid}
         """Its session and, once it is signalled, those of its descendants: torchrun starts one for each worker."""
         self.resume()
 
     @property
     def stderr(self) -> str:
-        """The end of what it printed there."""
+        """The end of its stderr."""
         return self._stderr.text()
 
     @property
-    def junk(self) -> int:
-        """Lines on the report pipe that were not ours."""
-        return self._pipe.junk
+    def invalid_lines(self) -> int:
+        """The number of lines on the report socket that were not valid messages."""
+        return self._messages.invalid_lines
 
     def terminate(self) -> None:
-        """SIGTERM to the rank alone, as the kubelet does to PID 1: a data-loading child that dies of the signal would
-        break the very checkpoint that the signal asks for."""
+        """Send SIGTERM to the rank only, as the kubelet does to PID 1.
+
+        A DataLoader worker that died of the signal would break the checkpoint that the signal asks for.
+        """
         self.signalled = True
-        descendants = process_tree.list_descendants(self.pid)  # first, because the signal may orphan them
+        descendants = procfs.list_descendants(self.pid)  # First, because the signal may orphan them.
         self.sessions.update(descendants.values())
-        self.with_handler = {pid for pid in descendants if kernel.catches(pid, signal.SIGTERM)}
+        self.with_handler = {pid for pid in descendants if procfs.has_signal_handler(pid, signal.SIGTERM)}
         with suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL to all it started, as far as it stayed in the rank's process group."""
+        """Send SIGKILL to the rank's process group, and record that the agent has ended the rank."""
         self.signalled = self.killed = True
         self.kill_group()
 
     def kill_group(self) -> None:
-        """Safe until the rank is reaped: so long the kernel gives its number to nobody else."""
+        """Send SIGKILL to the rank's process group. This is safe until the rank is reaped and its PID can be reused."""
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
-    def await_death(self, killed: Callable[[RankProcess], None]) -> None:
-        """Once it has given a sign of life: call this on the event loop as soon as SIGKILL has hit it, long before it can be reaped."""
-        if self._awaits_death or self.board.beat() is None:
+    def watch_for_kill(self, on_killed: Callable[[RankProcess], None]) -> None:
+        """Arrange for `on_killed` to run on the event loop as soon as SIGKILL hits the rank.
+
+        That is long before the rank can be reaped. The call has no effect before the first heartbeat, so repeat it.
+        """
+        if self._watching_for_kill or self.heartbeat_page.read() is None:
             return
-        self._awaits_death = True
+        self._watching_for_kill = True
 
-        def dies() -> None:
-            if main_thread.is_killed(self.pid):
-                with suppress(RuntimeError):  # the loop is gone, and with it who would hear
-                    self._loop.call_soon_threadsafe(killed, self)
+        def on_exit() -> None:
+            if procfs.is_killed(self.pid):
+                with suppress(RuntimeError):  # The event loop is closed.
+                    self._loop.call_soon_threadsafe(on_killed, self)
 
-        with suppress(OSError, RuntimeError):  # no more descriptors or threads: it is known when it is reaped
-            self.board.await_death(dies)
+        # Without a free descriptor or thread, the exit is noticed when the rank is reaped.
+        with suppress(OSError, RuntimeError):
+            self.heartbeat_page.watch_for_exit(on_exit)
 
     @property
-    def ignores_order(self) -> bool:
-        """It has not moved since it was given one: its group is over, and it does not know."""
-        return self._beat_at_order is not None and self._beat_at_order == self.board.beat()
+    def ignores_reconfigure(self) -> bool:
+        """Whether the heartbeat has not changed since the last `Reconfigure`, so the rank has not acted on it."""
+        return (
+            self._heartbeat_at_reconfigure is not None and self._heartbeat_at_reconfigure == self.heartbeat_page.read()
+        )
 
-    def order(self, order: Reconfigure) -> None:
-        """Tell it where it belongs now. A rank that does not read is found out otherwise; an order never blocks us."""
-        self._beat_at_order = self.board.beat()
+    def send_reconfigure(self, message: Reconfigure) -> None:
+        """Send a `Reconfigure` without blocking. A rank that does not read it is caught by the watchdog."""
+        self._heartbeat_at_reconfigure = self.heartbeat_page.read()
         with suppress(OSError):
-            self._socket.send(encode_reconfigure(order))
+            self._socket.send(encode_reconfigure(message))
 
     def pause(self) -> None:
-        """Read no more output: the rank blocks when its pipe is full, as it would on a terminal. Reports still flow."""
+        """Stop reading the output, so that the rank blocks once its pipe is full. Messages are still read."""
         for fd in self._outputs:
             self._loop.remove_reader(fd)
         self.paused = True
 
     def resume(self) -> None:
-        """Read on."""
+        """Resume reading the output."""
         if self.paused:
             self.paused = False
             for fd, lines in self._outputs.items():
                 self._loop.add_reader(fd, partial(self._read_output, fd, lines))
 
     def close(self) -> None:
-        """The process is gone and reaped: read its last words, let go of its pipes."""
+        """Read the remaining output and messages of the reaped rank, and close its descriptors."""
         for fd, lines in list(self._outputs.items()):
             self._drain(fd, partial(self._read_output, fd, lines))
             if rest := lines.flush():
@@ -153,18 +164,20 @@ class RankProcess:
         self._outputs = {}
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        self.board.close()
+        self.heartbeat_page.close()
 
-    def _spawn(self, launch: Launch) -> int:
-        with ExitStack() as ours, ExitStack() as theirs:  # what was opened is closed again where the next is refused
-            ours.callback(self.board.close)
-            out, err = _pipe(ours, theirs), _pipe(ours, theirs)
-            self._socket, their_socket = socket.socketpair()
-            ours.callback(self._socket.close)
-            theirs.callback(their_socket.close)
-            spec = replace(self.spec, environment={**self.spec.environment, env.HEARTBEAT_FILE: self.board.path})
-            pid = launch(spec, Ends(out[1], err[1], their_socket.fileno()))
-            ours.pop_all()
+    def _spawn(self, launch: Launcher) -> int:
+        with ExitStack() as agent_ends, ExitStack() as rank_ends:  # On an error, close everything that was opened.
+            agent_ends.callback(self.heartbeat_page.close)
+            out, err = _open_pipe(agent_ends, rank_ends), _open_pipe(agent_ends, rank_ends)
+            self._socket, rank_socket = socket.socketpair()
+            agent_ends.callback(self._socket.close)
+            rank_ends.callback(rank_socket.close)
+            spec = replace(
+                self.spec, environment={**self.spec.environment, env.HEARTBEAT_FILE: self.heartbeat_page.path}
+            )
+            pid = launch(spec, RankDescriptors(out[1], err[1], rank_socket.fileno()))
+            agent_ends.pop_all()
         self._socket.setblocking(False)
         for fd in (out[0], err[0]):
             os.set_blocking(fd, False)
@@ -174,38 +187,38 @@ class RankProcess:
         return pid
 
     def _read_output(self, fd: int, lines: LineBuffer) -> int:
-        data = self._take(fd)
-        self.printed += len(data)
+        data = self._read(fd)
+        self.output_bytes += len(data)
         if fd == self._err:
             self._stderr.feed(data)
-        if found := lines.feed(data):
-            self._listener.on_lines(self.spec, found)
+        if complete_lines := lines.feed(data):
+            self._listener.on_lines(self.spec, complete_lines)
         return len(data)
 
     def _read_report(self) -> int:
-        data = self._take(self._socket.fileno())
-        for event, body in self._pipe.feed(data):
+        data = self._read(self._socket.fileno())
+        for event, body in self._messages.feed(data):
             self._listener.on_message(self.spec, event, body)
         return len(data)
 
-    def _take(self, fd: int) -> bytes:
-        """What is there; at the end of the pipe its reader is removed."""
+    def _read(self, fd: int) -> bytes:
+        """Read the available bytes. At end of file, stop watching the descriptor."""
         try:
-            data = os.read(fd, _CHUNK)
-        except (BlockingIOError, ConnectionResetError):  # reset: it died with an order unread
+            data = os.read(fd, _READ_BYTES)
+        except (BlockingIOError, ConnectionResetError):  # A reset means that the rank exited with unread input.
             return b""
         if not data:
             self._loop.remove_reader(fd)
         return data
 
     def _drain(self, fd: int, read: Callable[[], int]) -> None:
-        taken = 0
-        while taken < _LAST_WORDS and (count := read()):
-            taken += count
+        total = 0
+        while total < _MAX_DRAIN_BYTES and (count := read()):
+            total += count
 
 
-def _pipe(ours: ExitStack, theirs: ExitStack) -> tuple[int, int]:
+def _open_pipe(agent_ends: ExitStack, rank_ends: ExitStack) -> tuple[int, int]:
     reading, writing = os.pipe()
-    ours.callback(os.close, reading)
-    theirs.callback(os.close, writing)
+    agent_ends.callback(os.close, reading)
+    rank_ends.callback(os.close, writing)
     return reading, writing

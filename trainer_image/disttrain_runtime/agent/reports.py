@@ -1,4 +1,7 @@
-"""What the ranks of this pod have told about themselves, and the report made of it. Pure."""
+"""Collects the messages of the pod's ranks and builds the report for the operator. Pure.
+
+A report always contains the pod's complete current state, so a lost or repeated report does no harm.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ from disttrain_contract.messages import (
     Restore,
 )
 from disttrain_contract.stall import Stall
-from disttrain_runtime.agent.state_machine import Agent, Ending
+from disttrain_runtime.agent.state_machine import AgentSnapshot, StopReason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
-    """The newest of each kind, for one incarnation."""
+class RankReports:
+    """The latest message of each kind from the ranks of one incarnation."""
 
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
@@ -30,14 +33,14 @@ class Told:
     remote_copy: RemoteCopy | None = None
     restore: Restore | None = None
     failures: dict[int, Failure] = field(default_factory=dict)
-    """By local rank: what a rank said before it died."""
+    """The first failure that each local rank has reported."""
 
-    def hear(self, local_rank: int, body: RankBody) -> Told:
-        """With one more message."""
+    def with_message(self, local_rank: int, body: RankBody) -> RankReports:
+        """Return a copy that includes one more message."""
         match body:
             case Progress():
                 return replace(self, progress=body)
-            case Checkpoint():  # a commit after a problem: the problem is over
+            case Checkpoint():  # A successful commit resolves the problem.
                 return replace(self, checkpoint=body, checkpoint_problem=None)
             case CheckpointProblem():
                 return replace(self, checkpoint_problem=body)
@@ -50,26 +53,42 @@ class Told:
             case Failure():
                 return replace(self, failures={local_rank: body, **self.failures})
 
-    def bury(self, local_rank: int) -> Told:
-        """Its process is gone: what it said of itself is not true of the one that takes its place."""
-        return replace(self, failures={r: said for r, said in self.failures.items() if r != local_rank})
+    def without_failure(self, local_rank: int) -> RankReports:
+        """Return a copy without the failure of a rank that has exited, so that its replacement does not inherit it."""
+        return replace(self, failures={r: failure for r, failure in self.failures.items() if r != local_rank})
 
-    def next_incarnation(self) -> Told:
-        """What is still true when new ranks start: the checkpoint is on the volume, and where else. Whether the
-        volume still has a problem, only who saves next can tell, maybe in another pod."""
-        return Told(checkpoint=self.checkpoint, remote_copy=self.remote_copy)
+    def next_incarnation(self) -> RankReports:
+        """Return what stays valid in the next incarnation: the latest checkpoint and its remote copy.
+
+        A checkpoint problem is dropped. Only the next save, which may run in another pod, shows whether it persists.
+        """
+        return RankReports(checkpoint=self.checkpoint, remote_copy=self.remote_copy)
 
     @property
     def step(self) -> int | None:
-        """The last step that is known."""
+        """The last reported step."""
         return self.progress.step if self.progress else None
 
 
-def present(
-    agent: Agent, told: Told, processes: int, now: float, stall: Stall | None = None, waiting: bool | None = None
+def build_report(
+    agent: AgentSnapshot,
+    rank_reports: RankReports,
+    processes: int,
+    now: float,
+    stall: Stall | None = None,
+    waiting: bool | None = None,
 ) -> Report:
-    """The whole present state of the pod."""
-    failure, state = agent.failure, agent.told_state
+    """Build the pod's current report.
+
+    Args:
+        agent: The state of the state machine.
+        rank_reports: What the ranks have reported.
+        processes: The number of ranks that this pod can run.
+        now: The current time, on the clock of `agent.failed_at`.
+        stall: See `Watchdog.stall`.
+        waiting: See `Watchdog.waiting`.
+    """
+    failure, state = agent.failure, agent.reported_state
     if state is not agent.state:
         failure = None
     if failure is not None:
@@ -78,13 +97,13 @@ def present(
         incarnation=agent.incarnation,
         state=state,
         processes=processes,
-        progress=told.progress,
-        checkpoint=told.checkpoint,
-        checkpoint_problem=told.checkpoint_problem,
-        remote_copy=told.remote_copy,
-        restore=told.restore,
+        progress=rank_reports.progress,
+        checkpoint=rank_reports.checkpoint,
+        checkpoint_problem=rank_reports.checkpoint_problem,
+        remote_copy=rank_reports.remote_copy,
+        restore=rank_reports.restore,
         failure=failure,
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
-        terminating=agent.ending is Ending.STOP,
+        terminating=agent.stop_reason is StopReason.STOP,
     )

@@ -1,89 +1,102 @@
-"""When a pod keeps ranks ahead of need, and when it lets go of them.
+"""Keeps spares: rank processes that are started in advance, so that a failed rank is replaced without a cold start.
 
-A spare is worth having only while there is memory for it. When a container runs out, the kernel ends all its processes at once (cgroup v2,
-since Kubernetes 1.28), whichever it would rather take first. So the spare is made when the ranks have what they train with, and ended before
-the limit is met.
+A spare is only useful while there is memory for it. When a container runs out of memory, the kernel kills all its
+processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Under a memory limit, a spare is
+therefore started only after the ranks have allocated their training state, and it is killed before the limit is
+reached.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.oom import OomKills
+from disttrain_runtime.agent.memory import MemoryMonitor
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.system import procfs
 
-SPARE_SECONDS = 2.0
-"""From the start of ranks until a spare is made behind them: it must not take the processor from what they do first."""
-LOOK_SECONDS = 0.2
-"""Between two looks at the memory, where it is limited."""
-ROOM, FULL = 0.8, 0.9
-"""Of the container's memory limit: a spare that could bring the ranks beyond the one is not made; beyond the other it is ended."""
+logger = logging.getLogger(__name__)
+SPARE_DELAY_SECONDS = 2.0
+"""The delay between starting the ranks and starting a spare, so that the spare does not slow down their startup."""
+POLL_SECONDS = 0.2
+"""The interval at which memory use is checked if the container has a limit."""
+START_THRESHOLD, KILL_THRESHOLD = 0.8, 0.9
+"""Fractions of the memory limit.
+
+No spare is started if it could exceed the first; spares are killed above the second.
+"""
 
 
-class Spares:
-    """Runs on the event loop. `is_over`: nobody will be replaced any more."""
+class SparePool:
+    """Starts and kills spares. Runs on the event loop.
+
+    Args:
+        supervisor: Owns the processes.
+        memory: Provides the container's memory use and limit.
+        spec: How to start a spare.
+        is_stopping: Returns True while the ranks are being stopped and need no replacement.
+    """
 
     def __init__(
-        self, supervisor: Supervisor, memory: OomKills, spec: RankSpec, is_over: Callable[[], bool], say: Callable[[str], None]
-    ) -> None:  # fmt: skip
+        self, supervisor: Supervisor, memory: MemoryMonitor, spec: RankSpec, is_stopping: Callable[[], bool]
+    ) -> None:
         self._supervisor, self._memory, self._spec = supervisor, memory, spec
-        self._is_over, self._say = is_over, say
+        self._is_stopping = is_stopping
         self._loop = asyncio.get_running_loop()
-        self._making: asyncio.TimerHandle | None = None
-        self._wanted = 0
-        self._guarding = False
-        self._in_the_way = False
-        """One had to be ended: the ranks need more at times than could be seen."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._target = 0
+        self._monitoring = False
+        self._disabled = False
+        """Set once a spare had to be killed: the ranks' peak memory use is higher than what was measured."""
 
-    def keep(self, count: int) -> None:
-        """Have so many, soon."""
-        self._wanted = count
-        self._later(SPARE_SECONDS, count)
+    def maintain(self, count: int) -> None:
+        """Set the number of spares, and start the missing ones after a short delay."""
+        self._target = count
+        self._schedule(SPARE_DELAY_SECONDS, count)
 
     def replenish(self) -> None:
         """Start the spares that could not be forked while the fork server was unavailable."""
-        self.keep(self._wanted)
+        self.maintain(self._target)
 
-    def _later(self, seconds: float, count: int) -> None:
-        if self._making is not None:
-            self._making.cancel()
-        self._making = self._loop.call_later(seconds, self._make, count)
+    def _schedule(self, seconds: float, count: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(seconds, self._start_missing, count)
 
-    def _make(self, count: int) -> None:
-        missing = count - self._supervisor.spares
-        if self._is_over() or self._in_the_way or missing <= 0:
+    def _start_missing(self, count: int) -> None:
+        missing = count - self._supervisor.spare_count
+        if self._is_stopping() or self._disabled or missing <= 0:
             return
         if (limit := self._memory.limit_bytes()) is not None:
             ranks = self._supervisor.ranks
             if not all(map(_has_trained, ranks)):
-                self._later(LOOK_SECONDS, count)
+                self._schedule(POLL_SECONDS, count)
                 return
-            largest = max((kernel.own_bytes(rank.pid) for rank in ranks), default=0)
-            if self._memory.held_bytes() + missing * largest > ROOM * limit:
-                self._say("no spare rank is kept: the container's memory limit leaves no room for one")
+            largest = max((procfs.read_anonymous_bytes(rank.pid) for rank in ranks), default=0)
+            if self._memory.unreclaimable_bytes() + missing * largest > START_THRESHOLD * limit:
+                logger.info("no spare rank is started: it would not fit within the container's memory limit")
                 return
-            if not self._guarding:
-                self._guarding = True
-                self._loop.call_later(LOOK_SECONDS, self._guard, limit)
+            if not self._monitoring:
+                self._monitoring = True
+                self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
         for _ in range(missing):
-            self._supervisor.keep_spare(self._spec)
+            self._supervisor.start_spare(self._spec)
 
-    def _guard(self, limit: int) -> None:
-        """As long as there is one. In a standby there is nobody else who could need the memory."""
-        self._guarding = self._supervisor.spares > 0
-        if self._guarding and self._supervisor.ranks and self._memory.held_bytes() > FULL * limit:
-            self._say("the spare rank is ended, and no other one is made: the ranks need the memory")
-            self._in_the_way, self._guarding = True, False
-            self._supervisor.dismiss()
-        elif self._guarding:
-            self._loop.call_later(LOOK_SECONDS, self._guard, limit)
+    def _check_memory(self, limit: int) -> None:
+        """Check memory use for as long as a spare exists. A standby has no ranks that could need the memory."""
+        self._monitoring = self._supervisor.spare_count > 0
+        if self._monitoring and self._supervisor.ranks and self._memory.unreclaimable_bytes() > KILL_THRESHOLD * limit:
+            logger.warning("killing the spare rank and starting no other: the container is close to its memory limit")
+            self._disabled, self._monitoring = True, False
+            self._supervisor.kill_spares()
+        elif self._monitoring:
+            self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
 
 
 def _has_trained(rank: RankProcess) -> bool:
-    """Two steps: then its gradients and the optimizer's state are there."""
-    beat = rank.board.beat()
-    return beat is not None and beat.timed > 0
+    """Return whether the rank has completed two steps, so that its gradients and optimizer state are allocated."""
+    heartbeat = rank.heartbeat_page.read()
+    return heartbeat is not None and heartbeat.timed > 0

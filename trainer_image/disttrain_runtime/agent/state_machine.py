@@ -1,10 +1,10 @@
-"""What the agent does next, as a function of what it knows. Pure: no clock, no process, no socket.
+"""The agent's state machine. It is pure: it uses no clock, process or socket.
 
-`decide(rules, agent, event, now)` returns the agent after an event and the actions that follow from it. Assignments
-are levels: one that is old, doubled or of another job changes nothing, and no incarnation is started twice.
+`App` passes every event to `transition` and performs the actions that it returns. Assignments are level-triggered: one
+that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
-Ranks of a task (`Rules.regroups`) outlive their group: they hold their state and are told their place in the next one.
-Ranks of a program that is not ours know nothing of that: they are ended, and started anew.
+What happens when a process group fails depends on `AgentConfig.can_reconfigure`. Ranks that recover in process keep
+running, with their state in memory, and are told their position in the next group. All other ranks are restarted.
 """
 
 from __future__ import annotations
@@ -25,391 +25,427 @@ from disttrain_contract.messages import (
 )
 
 ABANDON_SECONDS = 2.0
-"""From SIGTERM to SIGKILL for ranks whose group is broken, or whose state others hold: a checkpoint that is almost there may land."""
-UNDEAD_SECONDS = 30.0
-"""From SIGKILL until a failing rank, and with it the pod, is given up that is still there: the kernel waits for a disk or a GPU."""
+"""The time from SIGTERM to SIGKILL for ranks whose group has failed, or whose state other ranks also have.
+
+It lets a nearly finished checkpoint complete.
+"""
+UNKILLABLE_SECONDS = 30.0
+"""How long the pod waits after SIGKILL for a rank that is blocked in the kernel, on a disk or a GPU, before it exits.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
-    """What stays the same for the life of the pod."""
+class AgentConfig:
+    """The inputs of the state machine that are constant for the life of the pod."""
 
     job_uid: str
     worker_index: int
     stop_seconds: float
-    """From SIGTERM to SIGKILL for ranks that are told to stop: time to checkpoint."""
-    alone: bool = False
-    """No operator: nobody will ever send another incarnation."""
-    task: bool = False
-    """The ranks are ours, and can hold."""
+    """The time from SIGTERM to SIGKILL in an orderly stop, in which the ranks may save a checkpoint."""
+    standalone: bool = False
+    """There is no operator, so there will be no further incarnation."""
+    in_process_recovery: bool = False
+    """The ranks can leave a failed process group and join another without a restart."""
 
     @property
-    def regroups(self) -> bool:
-        """A broken group is no reason to end its ranks."""
-        return self.task and not self.alone
+    def can_reconfigure(self) -> bool:
+        """Whether the ranks keep running when their process group fails."""
+        return self.in_process_recovery and not self.standalone
 
 
-class Ending(Enum):
-    """Why live ranks are being stopped."""
+class StopReason(Enum):
+    """Why the running ranks are being stopped."""
 
     ABANDON = auto()
     """A newer incarnation exists, or will exist once a terminating pod is gone."""
     FAILURE = auto()
-    """A local rank failed, so its group is broken."""
+    """A local rank has failed, and with it the process group."""
     STOP = auto()
-    """The pod must go: SIGTERM, or the operator says so. Nothing undoes this."""
+    """The pod must exit, after SIGTERM or at the operator's request. This cannot be undone."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Agent:
-    """All that decisions depend on."""
+class AgentSnapshot:
+    """The complete state of the state machine. Times are readings of the event loop's clock, in seconds."""
 
     state: AgentState = AgentState.IDLE
     incarnation: int = 0
-    wanted: Assignment | None = None
-    """The newest assignment that was accepted."""
-    started: int = 0
-    """The newest incarnation whose ranks were started."""
+    assignment: Assignment | None = None
+    """The latest accepted assignment."""
+    started_incarnation: int = 0
+    """The latest incarnation whose ranks were started."""
     live: frozenset[int] = frozenset()
     """Local ranks that have a process."""
     failing: frozenset[int] = frozenset()
-    """Those of them that have said that they cannot go on: they end by themselves, and belong to no further group."""
-    ending: Ending | None = None
+    """Live ranks that have reported a failure. They exit by themselves and join no further group."""
+    stop_reason: StopReason | None = None
     graceful: bool = False
     """The ranks that are being stopped have been given the full grace period."""
     kill_at: float | None = None
     killed: bool = False
-    """Those whose time that was have been."""
+    """SIGKILL has been sent, because `kill_at` has passed."""
     connected: bool = True
-    """Whether an operator can be heard. Before the first stream there is nothing that could wait for one."""
+    """Whether the operator is connected. It starts as True, because nothing can fail before the first connection."""
     give_up_at: float | None = None
-    """When a pod that has failed stops waiting for a newer incarnation."""
+    """When a failed pod stops waiting for a newer incarnation."""
     failure: Failure | None = None
     failed_at: float = 0.0
-    spoken: frozenset[int] = frozenset()
-    """Local ranks that have said that something is wrong with their group, or with them."""
-    tell_at: float | None = None
-    """When the failure is told. Set while only victims have spoken and a rank beside them has not: it may be the one that
-    dies, and who is killed closes its connections a moment before anybody can see that it is dead."""
-    leaving: int | None = None
-    """The exit code, once it is decided."""
+    reported: frozenset[int] = frozenset()
+    """Local ranks that have reported their own failure or that of their group."""
+    report_failure_at: float | None = None
+    """When a delayed failure is reported to the operator.
+
+    It is set while the only known failure is a lost peer and another local rank has reported nothing. That rank may be
+    the root cause: a killed process closes its connections shortly before its death becomes visible.
+    """
+    exit_code: int | None = None
+    """The agent's exit code, once it has decided to exit."""
 
     @property
-    def told_state(self) -> AgentState:
-        """The state that the operator hears of."""
-        return self.state if self.tell_at is None else AgentState.RUNNING
+    def reported_state(self) -> AgentState:
+        """The state to report to the operator, which stays RUNNING while a failure is delayed."""
+        return self.state if self.report_failure_at is None else AgentState.RUNNING
 
-    def wake_at(self) -> float | None:
-        """When a `Tick` is due although nothing happens."""
-        return min((t for t in (self.kill_at, self.give_up_at, self.tell_at) if t is not None), default=None)
+    @property
+    def is_standby(self) -> bool:
+        """Whether the pod has no ranks, and its assignment neither makes it a member nor tells it to stop."""
+        assignment = self.assignment
+        if assignment is None or self.live:
+            return False
+        return assignment.membership is None and assignment.group_rank is None and assignment.stop is None
+
+    def next_deadline(self) -> float | None:
+        """Return the time at which the next `Tick` is due, or None if no timer is running."""
+        return min((t for t in (self.kill_at, self.give_up_at, self.report_failure_at) if t is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """The operator spoke."""
+    """The operator has sent an assignment."""
 
     assignment: Assignment
 
 
 @dataclass(frozen=True, slots=True)
 class RankFailed:
-    """A rank says that it failed; its process is still there."""
+    """A rank has reported a failure. Its process still exists."""
 
     local_rank: int
     failure: Failure
 
 
 @dataclass(frozen=True, slots=True)
-class RankHolds:
-    """A rank's group is broken. It waits for the next one."""
+class RankGroupAborted:
+    """A rank has left its failed process group and waits for the next one."""
 
     local_rank: int
     failure: Failure
 
 
 @dataclass(frozen=True, slots=True)
-class RankEnded:
-    """A rank's process is gone. `failure` is None when it ended well, or of nothing but our own signal."""
+class RankExited:
+    """A rank's process has exited. `failure` is None if it succeeded or only obeyed the agent's signal."""
 
     local_rank: int
     failure: Failure | None
 
 
 @dataclass(frozen=True, slots=True)
-class StreamChanged:
-    """The stream to the operator has come about, or has ended."""
+class ConnectionChanged:
+    """The connection to the operator has opened or closed."""
 
     connected: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Terminated:
-    """The agent got SIGTERM."""
+class SigtermReceived:
+    """The agent has received SIGTERM or SIGINT."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """A timer has expired."""
 
 
-Event = Assigned | RankFailed | RankHolds | RankEnded | StreamChanged | Terminated | Tick
+AgentEvent = Assigned | RankFailed | RankGroupAborted | RankExited | ConnectionChanged | SigtermReceived | Tick
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
-    """Bring the ranks of this membership about: tell those that live their new place, start the others."""
+class StartRanks:
+    """Join this group: send the running ranks their new positions, and start the missing ranks."""
 
     members: Membership
     group_rank: int
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
-    """Tell the live ranks that their group is over: its connections are cut at once, so that every peer notices."""
+class AbortGroup:
+    """Tell the running ranks to abort their group. They close its connections at once, so that every peer notices."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
-class Terminate:
-    """SIGTERM to every live rank, but not to one that is already ending by itself."""
+class TerminateRanks:
+    """Send SIGTERM to every rank except the local rank `skip`, which is already exiting."""
 
-    spare: int | None = None
+    skip: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
-    """SIGKILL to these local ranks, or to every live one."""
+class KillRanks:
+    """Send SIGKILL to the local ranks in `only`, or to all ranks if it is None."""
 
     only: frozenset[int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
-    """Report, write the termination message, exit."""
+class ExitAgent:
+    """Send the final report, write the termination message and exit."""
 
     code: int
 
 
 @dataclass(frozen=True, slots=True)
-class Break:
-    """Make a fault in this pod: the job has planned it."""
+class InjectFault:
+    """Inject the fault of a drill that `spec.drill` has scheduled."""
 
     drill: DrillRequest
 
 
-Action = Start | Hold | Terminate | Kill | Leave | Break
-Step = tuple[Agent, tuple[Action, ...]]
+AgentAction = StartRanks | AbortGroup | TerminateRanks | KillRanks | ExitAgent | InjectFault
+Transition = tuple[AgentSnapshot, tuple[AgentAction, ...]]
 
 
-def decide(rules: Rules, agent: Agent, event: Event, now: float) -> Step:
-    """The agent after the event, and what to do."""
-    if agent.leaving is not None:
+def transition(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now: float) -> Transition:
+    """Apply an event, and return the new state and the actions to perform, in order."""
+    if agent.exit_code is not None:
         return agent, ()
-    agent, actions = _decide(rules, agent, event, now)
-    return replace(agent, tell_at=_tell_at(agent, now), give_up_at=_give_up_at(rules, agent, now)), actions
+    agent, actions = _dispatch(config, agent, event, now)
+    report_at, give_up_at = _compute_report_time(agent, now), _compute_give_up_time(config, agent, now)
+    return replace(agent, report_failure_at=report_at, give_up_at=give_up_at), actions
 
 
-def _decide(rules: Rules, agent: Agent, event: Event, now: float) -> Step:
+def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now: float) -> Transition:
     match event:
         case Assigned(assignment):
-            return _assigned(rules, agent, assignment, now)
+            return _on_assignment(config, agent, assignment, now)
         case RankFailed(local_rank, failure):
-            return _failing(rules, _having_heard(agent, local_rank), local_rank, failure, now)
-        case RankHolds(local_rank, failure):
-            return _failed(rules, _having_heard(agent, local_rank), failure, now)
-        case RankEnded(local_rank, ended):
-            return _ended(rules, agent, local_rank, ended, now)
-        case StreamChanged(connected):
+            return _on_rank_failed(config, _mark_reported(agent, local_rank), local_rank, failure, now)
+        case RankGroupAborted(local_rank, failure):
+            return _record_failure(config, _mark_reported(agent, local_rank), failure, now)
+        case RankExited(local_rank, exit_failure):
+            return _on_rank_exited(config, agent, local_rank, exit_failure, now)
+        case ConnectionChanged(connected):
             return replace(agent, connected=connected), ()
-        case Terminated():
-            return _stop(rules, agent, now)
+        case SigtermReceived():
+            return _shut_down(config, agent, now)
         case Tick():
-            return _tick(rules, agent, now)
+            return _on_tick(config, agent, now)
 
 
-def _having_heard(agent: Agent, local_rank: int) -> Agent:
-    return replace(agent, spoken=agent.spoken | {local_rank})
+def _mark_reported(agent: AgentSnapshot, local_rank: int) -> AgentSnapshot:
+    return replace(agent, reported=agent.reported | {local_rank})
 
 
-def _tell_at(agent: Agent, now: float) -> float | None:
-    if agent.state is not AgentState.FAILED or not _is_victim(agent.failure) or agent.leaving is not None:
+def _compute_report_time(agent: AgentSnapshot, now: float) -> float | None:
+    if agent.state is not AgentState.FAILED or not _is_secondary(agent.failure) or agent.exit_code is not None:
         return None
     due = agent.failed_at + SECONDARY_FAILURE_DELAY_SECONDS
-    return due if agent.live - agent.spoken and now < due else None
+    return due if agent.live - agent.reported and now < due else None
 
 
-def _give_up_at(rules: Rules, agent: Agent, now: float) -> float | None:
-    """An operator that is away can call nobody: that time does not count. Nor does it call while a pod of the group still saves on its way out."""
-    waits = agent.state is AgentState.FAILED and agent.ending is None and agent.leaving is None
-    if not waits or not agent.connected:
+def _compute_give_up_time(config: AgentConfig, agent: AgentSnapshot, now: float) -> float | None:
+    """Return when a failed pod stops waiting for a new incarnation.
+
+    The timer runs only while the operator is connected. It includes the grace period, because the operator waits for
+    terminating pods of the group to finish saving.
+    """
+    is_waiting = agent.state is AgentState.FAILED and agent.stop_reason is None and agent.exit_code is None
+    if not is_waiting or not agent.connected:
         return None
-    return agent.give_up_at if agent.give_up_at is not None else now + REASSIGN_WAIT_SECONDS + rules.stop_seconds
+    return agent.give_up_at if agent.give_up_at is not None else now + REASSIGN_WAIT_SECONDS + config.stop_seconds
 
 
-def _is_victim(failure: Failure | None) -> bool:
+def _is_secondary(failure: Failure | None) -> bool:
+    """Return whether the failure is only the loss of a peer."""
     return failure is not None and failure.failure_class is FailureClass.NETWORK
 
 
-def started(agent: Agent, local_ranks: frozenset[int]) -> Agent:
-    """The agent once the ranks of a `Start` have processes."""
+def record_live_ranks(agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
+    """Record which local ranks have a process after a `StartRanks` action."""
     return replace(agent, live=local_ranks)
 
 
-def _assigned(rules: Rules, agent: Agent, new: Assignment, now: float) -> Step:
-    if new.job_uid != rules.job_uid or new == agent.wanted:
+def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, now: float) -> Transition:
+    if new.job_uid != config.job_uid or new == agent.assignment:
         return agent, ()
-    if agent.wanted is not None and new.incarnation < agent.wanted.incarnation:
+    if agent.assignment is not None and new.incarnation < agent.assignment.incarnation:
         return agent, ()
     if new.membership is not None and new.membership.incarnation != new.incarnation:
-        return agent, ()  # not made by one pass over one job
-    agent, told = replace(agent, wanted=new), agent.wanted
+        return agent, ()  # The assignment is inconsistent.
+    agent, previous = replace(agent, assignment=new), agent.assignment
     if new.stop is not None:
-        return _stop(rules, agent, now)
+        return _shut_down(config, agent, now)
     if new.stop_ranks and new.incarnation == agent.incarnation:
-        return _end_gracefully(rules, agent, Ending.ABANDON, now) if agent.live else (agent, ())
-    agent, actions = _pursue(rules, agent, now)
-    return agent, (*actions, *_planned(agent, new, told))
+        return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now) if agent.live else (agent, ())
+    agent, actions = _reconcile(config, agent, now)
+    return agent, (*actions, *_plan_drill(agent, new, previous))
 
 
-def _planned(agent: Agent, new: Assignment, told: Assignment | None) -> tuple[Action, ...]:
-    """A drill is for ranks that train in its incarnation, and happens once."""
-    drill, again = new.drill, told is not None and (told.incarnation, told.drill) == (new.incarnation, new.drill)
-    trains = agent.state is AgentState.RUNNING and agent.started == new.incarnation
-    return (Break(drill),) if drill is not None and trains and not again else ()
+def _plan_drill(agent: AgentSnapshot, new: Assignment, previous: Assignment | None) -> tuple[AgentAction, ...]:
+    """Return the action for the assignment's drill, once, and only while the ranks of its incarnation are running."""
+    drill = new.drill
+    is_repeated = previous is not None and (previous.incarnation, previous.drill) == (new.incarnation, drill)
+    is_training = agent.state is AgentState.RUNNING and agent.started_incarnation == new.incarnation
+    return (InjectFault(drill),) if drill is not None and is_training and not is_repeated else ()
 
 
-def _pursue(rules: Rules, agent: Agent, now: float) -> Step:
-    """Towards the wanted incarnation: end or hold what is older, then start what is there to start."""
-    wanted = agent.wanted
-    if wanted is None or agent.ending is Ending.STOP:
+def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
+    """Move toward the assigned incarnation: stop or abort an older group, then start the new one if possible."""
+    assignment = agent.assignment
+    if assignment is None or agent.stop_reason is StopReason.STOP:
         return agent, ()
-    members, position = wanted.membership, _position(rules, wanted)
-    hold: tuple[Action, ...] = ()
-    if wanted.incarnation > agent.incarnation:
-        # Also a standby from now on: what it holds would be old by the time that it has a place again.
-        left_out = position >= members.workers if members is not None else wanted.group_rank is None
-        if agent.live and (left_out or agent.ending is not None or not rules.regroups):
-            if wanted.planned and not rules.task:  # a command loses whatever it does not save now
-                return _end_gracefully(rules, agent, Ending.ABANDON, now)
-            return _end(agent, Ending.ABANDON, now + ABANDON_SECONDS)
-        hold = (Hold(wanted.incarnation),) if agent.live else ()
+    members, group_rank = assignment.membership, _get_group_rank(config, assignment)
+    abort: tuple[AgentAction, ...] = ()
+    if assignment.incarnation > agent.incarnation:
+        # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
+        is_excluded = group_rank >= members.workers if members is not None else assignment.group_rank is None
+        if agent.live and (is_excluded or agent.stop_reason is not None or not config.can_reconfigure):
+            if assignment.planned and not config.in_process_recovery:  # A command loses whatever it does not save now.
+                return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
+            return _stop_ranks(agent, StopReason.ABANDON, now + ABANDON_SECONDS)
+        abort = (AbortGroup(assignment.incarnation),) if agent.live else ()
         agent = replace(
-            agent, state=AgentState.IDLE, incarnation=wanted.incarnation, failure=None, spoken=frozenset(), ending=None
+            agent,
+            state=AgentState.IDLE,
+            incarnation=assignment.incarnation,
+            failure=None,
+            reported=frozenset(),
+            stop_reason=None,
         )
     if agent.failing:
-        return agent, hold  # their places are free when they are gone
-    if members is None or wanted.incarnation <= agent.started or position >= members.workers:
-        return agent, hold
-    return replace(agent, state=AgentState.RUNNING, started=wanted.incarnation), (*hold, Start(members, position))
+        return agent, abort  # The failing ranks must exit before they can be replaced.
+    if members is None or assignment.incarnation <= agent.started_incarnation or group_rank >= members.workers:
+        return agent, abort
+    agent = replace(agent, state=AgentState.RUNNING, started_incarnation=assignment.incarnation)
+    return agent, (*abort, StartRanks(members, group_rank))
 
 
-def _position(rules: Rules, wanted: Assignment) -> int:
-    return wanted.group_rank if wanted.group_rank is not None else rules.worker_index
+def _get_group_rank(config: AgentConfig, assignment: Assignment) -> int:
+    return assignment.group_rank if assignment.group_rank is not None else config.worker_index
 
 
-def _stop(rules: Rules, agent: Agent, now: float) -> Step:
+def _shut_down(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
     if agent.live:
-        return _end_gracefully(rules, agent, Ending.STOP, now)
-    return _leave(agent)
+        return _stop_ranks_gracefully(config, agent, StopReason.STOP, now)
+    return _exit(agent)
 
 
-def _end_gracefully(rules: Rules, agent: Agent, why: Ending, now: float) -> Step:
+def _stop_ranks_gracefully(config: AgentConfig, agent: AgentSnapshot, reason: StopReason, now: float) -> Transition:
     """Stop the ranks with the full grace period, which is granted once.
 
     A shorter deadline is extended: a rank often fails on a peer's exit just before the agent learns that the stop is
     orderly, and another rank of the pod may be saving.
     """
-    deadline = now + rules.stop_seconds
-    agent, actions = _end(agent, why, deadline)
+    deadline = now + config.stop_seconds
+    agent, actions = _stop_ranks(agent, reason, deadline)
     if not agent.graceful and not agent.killed:
         agent = replace(agent, graceful=True, kill_at=max(deadline, agent.kill_at or deadline))
     return agent, actions
 
 
-def _end(agent: Agent, why: Ending, kill_at: float, spare: int | None = None) -> Step:
-    """Ranks are signalled once: a second SIGTERM could cut short what the first one asked for."""
-    if agent.ending is None:
-        return replace(agent, ending=why, kill_at=kill_at, killed=False), (Terminate(spare),)
-    return (agent if agent.ending is Ending.STOP else replace(agent, ending=why)), ()
+def _stop_ranks(agent: AgentSnapshot, reason: StopReason, kill_at: float, skip: int | None = None) -> Transition:
+    """Start stopping the ranks. SIGTERM is sent only once, because a second one could interrupt a checkpoint."""
+    if agent.stop_reason is None:
+        return replace(agent, stop_reason=reason, kill_at=kill_at, killed=False), (TerminateRanks(skip),)
+    return (agent if agent.stop_reason is StopReason.STOP else replace(agent, stop_reason=reason)), ()
 
 
-def _failing(rules: Rules, agent: Agent, local_rank: int, failure: Failure, now: float) -> Step:
-    """It ends by itself, and is given the time for it once."""
-    if not rules.regroups:
-        return _failed(rules, agent, failure, now, spare=local_rank)
-    agent, actions = _failed(rules, agent, failure, now)
-    if agent.ending is None:
-        late = agent.killed and local_rank not in agent.failing  # it gets its own time, and its own signal
-        kill_at = now + ABANDON_SECONDS if late or agent.kill_at is None else agent.kill_at
-        failing, killed = agent.failing | {local_rank}, agent.killed and not late
+def _on_rank_failed(
+    config: AgentConfig, agent: AgentSnapshot, local_rank: int, failure: Failure, now: float
+) -> Transition:
+    """Handle a failure that a rank has reported, and set a deadline for that rank to exit by itself."""
+    if not config.can_reconfigure:
+        return _record_failure(config, agent, failure, now, skip=local_rank)
+    agent, actions = _record_failure(config, agent, failure, now)
+    if agent.stop_reason is None:
+        # A rank that fails after the SIGKILL to others gets a new deadline and its own SIGKILL.
+        is_late = agent.killed and local_rank not in agent.failing
+        kill_at = now + ABANDON_SECONDS if is_late or agent.kill_at is None else agent.kill_at
+        failing, killed = agent.failing | {local_rank}, agent.killed and not is_late
         agent = replace(agent, failing=failing, kill_at=kill_at, killed=killed)
     return agent, actions
 
 
-def _failed(rules: Rules, agent: Agent, failure: Failure, now: float, spare: int | None = None) -> Step:
-    if agent.ending is None and agent.state is AgentState.RUNNING:
+def _record_failure(
+    config: AgentConfig, agent: AgentSnapshot, failure: Failure, now: float, skip: int | None = None
+) -> Transition:
+    """Record a failure. The first one counts, unless it is secondary and the root cause follows."""
+    if agent.stop_reason is None and agent.state is AgentState.RUNNING:
         agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
-        if rules.regroups:
+        if config.can_reconfigure:
             return agent, ()
-        return _end(agent, Ending.FAILURE, now + ABANDON_SECONDS, spare)
-    still = agent.ending is Ending.FAILURE or (rules.regroups and agent.state is AgentState.FAILED)
-    if still and _is_victim(agent.failure) and not _is_victim(failure):
-        return replace(agent, failure=failure), ()  # the first one only noticed that this one was dying
+        return _stop_ranks(agent, StopReason.FAILURE, now + ABANDON_SECONDS, skip)
+    is_failed = agent.stop_reason is StopReason.FAILURE or (config.can_reconfigure and agent.state is AgentState.FAILED)
+    if is_failed and _is_secondary(agent.failure) and not _is_secondary(failure):
+        return replace(agent, failure=failure), ()
     return agent, ()
 
 
-def _ended(rules: Rules, agent: Agent, local_rank: int, failure: Failure | None, now: float) -> Step:
-    gone = frozenset({local_rank})
-    agent = replace(agent, live=agent.live - gone, failing=agent.failing - gone)
-    if not agent.failing and agent.ending is None:
+def _on_rank_exited(
+    config: AgentConfig, agent: AgentSnapshot, local_rank: int, failure: Failure | None, now: float
+) -> Transition:
+    exited = frozenset({local_rank})
+    agent = replace(agent, live=agent.live - exited, failing=agent.failing - exited)
+    if not agent.failing and agent.stop_reason is None:
         agent = replace(agent, kill_at=None, killed=False)
-    actions: tuple[Action, ...] = ()
+    actions: tuple[AgentAction, ...] = ()
     if failure is not None:
-        agent, actions = _failed(rules, agent, failure, now)
+        agent, actions = _record_failure(config, agent, failure, now)
     if agent.live:
-        agent, more = _pursue(rules, agent, now) if rules.regroups else (agent, ())
-        return agent, actions + more
-    agent, more = _all_gone(rules, agent, now)
-    return agent, tuple(a for a in actions if not isinstance(a, Terminate)) + more
+        agent, next_actions = _reconcile(config, agent, now) if config.can_reconfigure else (agent, ())
+        return agent, actions + next_actions
+    agent, next_actions = _on_all_ranks_exited(config, agent, now)
+    return agent, tuple(a for a in actions if not isinstance(a, TerminateRanks)) + next_actions
 
 
-def _all_gone(rules: Rules, agent: Agent, now: float) -> Step:
+def _on_all_ranks_exited(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
     agent = replace(agent, kill_at=None, killed=False, graceful=False)
-    match agent.ending:
+    match agent.stop_reason:
         case None if agent.state is AgentState.RUNNING:
-            return _leave(replace(agent, state=AgentState.FINISHED))
+            return _exit(replace(agent, state=AgentState.FINISHED))
         case None:
-            return _pursue(rules, agent, now)
-        case Ending.FAILURE if not rules.alone:
-            return replace(agent, ending=None), ()
-        case Ending.ABANDON:
+            return _reconcile(config, agent, now)
+        case StopReason.FAILURE if not config.standalone:
+            return replace(agent, stop_reason=None), ()
+        case StopReason.ABANDON:
             state = AgentState.IDLE if agent.state is AgentState.RUNNING else agent.state
-            return _pursue(rules, replace(agent, state=state, ending=None), now)
+            return _reconcile(config, replace(agent, state=state, stop_reason=None), now)
         case _:
-            return _leave(agent)
+            return _exit(agent)
 
 
-def _tick(rules: Rules, agent: Agent, now: float) -> Step:
+def _on_tick(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
     if agent.kill_at is not None and now >= agent.kill_at:
         if not agent.killed:
-            only = agent.failing if agent.ending is None else None
-            return replace(agent, kill_at=now + UNDEAD_SECONDS, killed=True), (Kill(only),)
-        if agent.ending is not None:
-            return _leave(replace(agent, live=frozenset()))
+            only = agent.failing if agent.stop_reason is None else None
+            return replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True), (KillRanks(only),)
+        if agent.stop_reason is not None:
+            return _exit(replace(agent, live=frozenset()))
         others = replace(agent, live=agent.live - agent.failing, failing=frozenset())
-        return _stop(rules, others, now)  # they may save
+        return _shut_down(config, others, now)  # The remaining ranks may still save.
     if agent.give_up_at is not None and now >= agent.give_up_at:
-        return _stop(rules, agent, now)
+        return _shut_down(config, agent, now)
     return agent, ()
 
 
-def _leave(agent: Agent) -> Step:
-    """A failure outlives a stop: the pod's last word is what went wrong."""
+def _exit(agent: AgentSnapshot) -> Transition:
+    """Choose the exit code. A failure takes precedence over a later stop."""
     if agent.state is AgentState.FINISHED:
         code = int(ExitCode.DONE)
     elif agent.failure is not None:
         code = agent.failure.exit_code
     else:
         agent, code = replace(agent, state=AgentState.STOPPED), int(ExitCode.STOPPED)
-    return replace(agent, leaving=code, kill_at=None), (Leave(code),)
+    return replace(agent, exit_code=code, kill_at=None), (ExitAgent(code),)

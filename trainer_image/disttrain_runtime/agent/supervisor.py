@@ -1,4 +1,7 @@
-"""All processes of the pod: start ranks, signal them, reap everything that ends, leave nothing behind."""
+"""Owns the pod's processes: starts and signals ranks and spares, reaps children, and cleans up orphans.
+
+The supervisor makes no decisions about the job. `App` and `RankStarter` tell it what to do.
+"""
 
 from __future__ import annotations
 
@@ -11,136 +14,140 @@ from pathlib import Path
 
 from disttrain_contract.messages import Reconfigure
 from disttrain_runtime.agent.execute import execute
-from disttrain_runtime.agent.forkserver.client import Warm
+from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.rank_process import Listener, RankProcess
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.agent.rank_process import RankListener, RankProcess
+from disttrain_runtime.system import process, procfs
 
 
 class Supervisor:
-    """Runs on the event loop of the main thread.
+    """Manages the agent's child processes. Runs on the event loop of the main thread.
 
-    With `init=True` it does what PID 1 must: adopt and reap orphans, and end those that outlive their rank. Without,
-    it touches only the ranks that it started itself, and there can be no warm parent, whose ranks are orphans.
+    Args:
+        listener: Receives the output and the messages of the ranks.
+        on_exit: Called with a rank and its exit status, which is negative for a signal, once the rank is reaped.
+        init: Whether to act as an init process, which adopts and reaps orphans and kills those that outlive their rank.
+            Otherwise only the ranks that this supervisor started are touched.
+        fork_server: Starts the ranks if given. It requires `init`, because forked ranks are adopted as orphans.
     """
 
     def __init__(
         self,
-        listener: Listener,
+        listener: RankListener,
         on_exit: Callable[[RankProcess, int], None],
         *,
         init: bool,
-        warm: Warm | None = None,
+        fork_server: ForkServerClient | None = None,
     ) -> None:
-        if warm is not None and not init:
-            raise ValueError("ranks of a warm parent can only be adopted by an init")
+        if fork_server is not None and not init:
+            raise ValueError("a fork server requires init=True, because its ranks are adopted as orphans")
         self._listener = listener
         self._on_exit = on_exit
         self._init = init
-        self._warm = warm
+        self._fork_server = fork_server
         self._loop = asyncio.get_running_loop()
         self._ranks: dict[int, RankProcess] = {}
         self._spares: dict[int, RankProcess] = {}
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
-            kernel.adopt_orphans()
+            process.become_subreaper()
         self._loop.add_signal_handler(signal.SIGCHLD, self.reap)
-        if warm is not None:
-            warm.start()
+        if fork_server is not None:
+            fork_server.start()
 
     def start(self, spec: RankSpec) -> None:
-        """Raises OSError or ValueError when the program cannot be executed."""
-        rank = RankProcess(spec, self._listener, self._loop, self._warm.launch if self._warm else execute)
+        """Start a rank. Raise OSError or ValueError if its program cannot be executed."""
+        rank = RankProcess(spec, self._listener, self._loop, self._fork_server.launch if self._fork_server else execute)
         self._ranks[rank.pid] = rank
 
-    def keep_spare(self, spec: RankSpec) -> None:
-        """Start a rank ahead of need. Does nothing when it cannot be forked: it would only do what a start does then."""
-        if self._warm is None or not self._warm.ready:
+    def start_spare(self, spec: RankSpec) -> None:
+        """Start a spare if the fork server is ready. Without the fork server, do nothing."""
+        if self._fork_server is None or not self._fork_server.ready:
             return
         with suppress(OSError, ValueError):
-            spare = RankProcess(spec, self._listener, self._loop, self._warm.launch)
-            kernel.prefer_for_oom(spare.pid)
+            spare = RankProcess(spec, self._listener, self._loop, self._fork_server.launch)
+            process.set_oom_preference(spare.pid)
             self._spares[spare.pid] = spare
 
     @property
     def ranks(self) -> tuple[RankProcess, ...]:
-        """Those that have a place and were not told to end."""
+        """The ranks that have not been told to stop. Spares are not included."""
         return tuple(rank for rank in self._ranks.values() if not rank.signalled)
 
     @property
-    def spares(self) -> int:
-        """Ranks that wait for a place."""
+    def spare_count(self) -> int:
+        """The number of spares."""
         return len(self._spares)
 
-    def adopt(self, spec: RankSpec, order: Reconfigure) -> bool:
-        """Give a spare a place, if there is one."""
+    def promote_spare(self, spec: RankSpec, message: Reconfigure) -> bool:
+        """Turn a spare into the rank that `spec` describes. Return False if there is no spare."""
         pid = next((pid for pid, spare in self._spares.items() if not spare.killed), None)
         if pid is None:
             return False
         spare = self._ranks[pid] = self._spares.pop(pid)
-        kernel.prefer_for_oom(pid, prefer=False)
+        process.set_oom_preference(pid, prefer=False)
         spare.spec = spec
-        spare.order(order)
+        spare.send_reconfigure(message)
         return True
 
-    def hold(self, order: Reconfigure) -> None:
-        """Tell every rank that its group is over."""
+    def broadcast(self, message: Reconfigure) -> None:
+        """Send the message to every rank."""
         for rank in self._ranks.values():
-            rank.order(order)
+            rank.send_reconfigure(message)
 
-    def move(self, spec: RankSpec, order: Reconfigure) -> None:
-        """Tell a live rank its place in another group."""
+    def reassign(self, spec: RankSpec, message: Reconfigure) -> None:
+        """Give the running rank with the local rank of `spec` its position in a new group."""
         for rank in self._ranks.values():
             if rank.spec.local_rank == spec.local_rank:
                 rank.spec = spec
-                rank.order(order)
+                rank.send_reconfigure(message)
 
-    def dismiss(self) -> None:
-        """No spare will be needed any more."""
+    def kill_spares(self) -> None:
+        """Kill all spares."""
         for spare in self._spares.values():
             spare.kill()
 
-    def terminate(self, spare: int | None = None) -> None:
-        """SIGTERM to every rank, except a local rank that is ending by itself."""
+    def terminate(self, skip: int | None = None) -> None:
+        """Send SIGTERM to every rank except the local rank `skip`."""
         for rank in self._ranks.values():
-            if rank.spec.local_rank != spare:
+            if rank.spec.local_rank != skip:
                 rank.terminate()
 
     def kill(self, only: frozenset[int] | None = None) -> None:
-        """SIGKILL to these local ranks, or to every rank, and to their groups."""
+        """Send SIGKILL to the process groups of the local ranks in `only`, or of all ranks if it is None."""
         for rank in self._ranks.values():
             if only is None or rank.spec.local_rank in only:
                 rank.kill()
-                if rank.outlived is not None:
-                    _kill(self._left_by(rank))
+                if rank.deferred_status is not None:
+                    _kill(self._find_orphans(rank))
 
     def pause(self) -> None:
-        """Leave the ranks' output in their pipes."""
+        """Stop reading the output of all ranks."""
         for rank in self._ranks.values():
             rank.pause()
 
     def resume(self) -> None:
-        """Read it again."""
+        """Resume reading the output of all ranks."""
         for rank in self._ranks.values():
             rank.resume()
 
     def reap(self) -> None:
-        """Collect everything that has ended. Called at SIGCHLD; harmless at any time."""
-        while (pid := self._ended()) is not None:
+        """Reap every child that has exited. This runs on SIGCHLD, and is safe to call at any time."""
+        while (pid := self._find_exited_child()) is not None:
             if spare := self._spares.pop(pid, None):
-                if self._bury(spare) == -signal.SIGKILL and not spare.signalled and self._warm is not None:
-                    self._warm.on_killed()
+                if self._reap_rank(spare) == -signal.SIGKILL and not spare.signalled and self._fork_server is not None:
+                    self._fork_server.on_killed()
                 continue
             rank = self._ranks.get(pid)
-            if rank is None or rank.outlived is not None:
+            if rank is None or rank.deferred_status is not None:
                 self._reap_other(pid)
-                self._see_off()
-            elif not self._is_outlived(rank):
+                self._finish_deferred_exits()
+            elif not self._hand_over_to_orphans(rank):
                 del self._ranks[pid]
-                self._ended_for_good(rank, self._bury(rank))
+                self._notify_exit(rank, self._reap_rank(rank))
 
-    def _is_outlived(self, rank: RankProcess) -> bool:
+    def _hand_over_to_orphans(self, rank: RankProcess) -> bool:
         """Hand the signal and the remaining time to the children of a wrapper that exited before them.
 
         A shell without a trap dies of SIGTERM and does not forward it. A shell with a trap exits by itself, often
@@ -148,86 +155,89 @@ class Supervisor:
         """
         if not self._init or not rank.signalled:
             return False
-        how = os.waitid(os.P_PID, rank.pid, os.WEXITED | os.WNOWAIT)
-        died_of_sigterm = how is not None and (how.si_code, how.si_status) == (os.CLD_KILLED, signal.SIGTERM)
-        left = self._left_by(rank)
-        if not left or not (self.wait_for_descendants or (died_of_sigterm and not rank.killed)):
+        result = os.waitid(os.P_PID, rank.pid, os.WEXITED | os.WNOWAIT)
+        died_of_sigterm = result is not None and (result.si_code, result.si_status) == (os.CLD_KILLED, signal.SIGTERM)
+        orphans = self._find_orphans(rank)
+        if not orphans or not (self.wait_for_descendants or (died_of_sigterm and not rank.killed)):
             return False
-        rank.outlived = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])  # its number stays its session's
-        _kill(left) if rank.killed else _pass_on(rank, left)
+        # The PID stays reserved as the session ID.
+        rank.deferred_status = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
+        _kill(orphans) if rank.killed else _forward_sigterm(rank, orphans)
         return True
 
-    def _see_off(self) -> None:
-        """Ranks whose last process has ended."""
+    def _finish_deferred_exits(self) -> None:
+        """Finish the exited ranks that have no orphans left, and signal the orphans of the others."""
         for pid, rank in list(self._ranks.items()):
-            if rank.outlived is None:
+            if rank.deferred_status is None:
                 continue
-            if left := self._left_by(rank):  # with each that ends its own children may come to us
-                _kill(left) if rank.killed else _pass_on(rank, left)
+            if orphans := self._find_orphans(rank):  # Each orphan that exits may leave orphans of its own.
+                _kill(orphans) if rank.killed else _forward_sigterm(rank, orphans)
             else:
                 del self._ranks[pid]
                 rank.close()
-                self._ended_for_good(rank, rank.outlived)
+                self._notify_exit(rank, rank.deferred_status)
 
-    def _left_by(self, rank: RankProcess) -> list[int]:
-        """Orphans of its sessions: they are ours now. What it runs with `timeout` or as a job has a process group of its own."""
-        found = []
-        for pid in self._children():
+    def _find_orphans(self, rank: RankProcess) -> list[int]:
+        """Return the adopted children in the rank's sessions.
+
+        Process groups are not enough to find them, because `timeout` and shell jobs create their own.
+        """
+        result = []
+        for pid in self._list_children():
             with suppress(ProcessLookupError):
                 if pid != rank.pid and os.getsid(pid) in rank.sessions:
-                    found.append(pid)
-        return found
+                    result.append(pid)
+        return result
 
-    def _ended_for_good(self, rank: RankProcess, status: int) -> None:
-        self._look_after_warm()
+    def _notify_exit(self, rank: RankProcess, status: int) -> None:
+        self._reap_fork_server()
         self._on_exit(rank, status)
 
-    def end_strays(self) -> None:
-        """SIGKILL to what ranks left behind outside their groups: it may hold GPU memory or ports. Only when no rank
-        is alive."""
+    def kill_orphans(self) -> None:
+        """Kill leftover orphans, which may hold GPU memory or ports. This does nothing while a rank exists."""
         if not self._init or self._ranks:
             return
-        ours = {*self._spares, self._warm.pid if self._warm is not None else None}
-        _kill([pid for pid in self._children() if pid not in ours])
+        known = {*self._spares, self._fork_server.pid if self._fork_server is not None else None}
+        _kill([pid for pid in self._list_children() if pid not in known])
 
     def close(self) -> None:
-        """No more signals to us."""
+        """Remove the SIGCHLD handler."""
         self._loop.remove_signal_handler(signal.SIGCHLD)
 
-    def _bury(self, rank: RankProcess) -> int:
-        """Its status, and nothing left of it."""
-        rank.kill_group()  # before reaping: its number is still its own
+    def _reap_rank(self, rank: RankProcess) -> int:
+        """Kill the process group of an exited rank, reap the rank and return its exit status."""
+        rank.kill_group()  # Before reaping, while the PID cannot be reused.
         status = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
         rank.close()
         return status
 
     def _reap_other(self, pid: int) -> None:
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        if self._warm is not None and pid == self._warm.pid:
-            self._warm.ended(status)
+        if self._fork_server is not None and pid == self._fork_server.pid:
+            self._fork_server.handle_exit(status)
 
-    def _look_after_warm(self) -> None:
-        """Before a rank is diagnosed: if the kernel took the warm parent, too, that must be known."""
-        pid = self._warm.pid if self._warm is not None else None
+    def _reap_fork_server(self) -> None:
+        """Reap an exited fork server before a rank is diagnosed, so that its OOM kill is not attributed to the rank."""
+        pid = self._fork_server.pid if self._fork_server is not None else None
         if pid is not None and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             self._reap_other(pid)
 
-    def _ended(self) -> int | None:
-        """A process that has ended and is not reaped yet."""
+    def _find_exited_child(self) -> int | None:
+        """Return the PID of a child that has exited, without reaping it."""
         options = os.WEXITED | os.WNOHANG | os.WNOWAIT
         try:
             if self._init:
-                found = os.waitid(os.P_ALL, 0, options)
-                return found.si_pid if found else None
+                result = os.waitid(os.P_ALL, 0, options)
+                return result.si_pid if result else None
             return next((pid for pid in self._ranks if os.waitid(os.P_PID, pid, options)), None)
         except ChildProcessError:
             return None
 
-    def _children(self) -> list[int]:
+    def _list_children(self) -> list[int]:
         try:
             tasks = Path("/proc/self/task").iterdir()
             return [int(pid) for task in tasks for pid in (task / "children").read_text().split()]
-        except OSError:  # a kernel without CONFIG_PROC_CHILDREN: the pid namespace ends them with us
+        except OSError:  # The kernel lacks CONFIG_PROC_CHILDREN. Orphans then die with the PID namespace.
             return []
 
 
@@ -237,12 +247,15 @@ def _kill(pids: list[int]) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _pass_on(rank: RankProcess, pids: list[int]) -> None:
-    """SIGTERM, once to each; first to those that have a use for it: who prints into a pipe loses its save when the other end dies."""
-    catching = {pid for pid in pids if kernel.catches(pid, signal.SIGTERM)}
+def _forward_sigterm(rank: RankProcess, pids: list[int]) -> None:
+    """Send SIGTERM to each orphan once, starting with those that have a handler.
+
+    A process that prints into a pipe would fail while saving if the reader were terminated first.
+    """
+    catching = {pid for pid in pids if procfs.has_signal_handler(pid, signal.SIGTERM)}
     # A process that has removed its handler is already reacting to a forwarded SIGTERM, and another would kill it.
     reacting = rank.with_handler.intersection(pids) - catching
-    for pid in (catching if catching or reacting else set(pids)) - rank.told:
-        rank.told.add(pid)
+    for pid in (catching if catching or reacting else set(pids)) - rank.signalled_orphans:
+        rank.signalled_orphans.add(pid)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)

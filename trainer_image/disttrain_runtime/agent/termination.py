@@ -1,4 +1,7 @@
-"""The agent's last words: what the kubelet puts into the pod's status even if no operator was listening."""
+"""Writes the agent's final report as the container's termination message.
+
+The kubelet copies the message into the pod's status, so the operator learns the outcome even if it was not connected.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ from disttrain_contract.messages import AgentState, Failure, Report, encode_with
 from disttrain_contract.paths import TERMINATION_LOG_BYTES
 
 
-def write_last_words(report: Report, where: PurePosixPath) -> None:
-    """Best effort: the kubelet makes the file; where there is none, nobody wants to know."""
+def write_termination_message(report: Report, path: PurePosixPath) -> None:
+    """Write the report to the file that the kubelet has created. Errors, including a missing file, are ignored."""
     data = encode_within(report, TERMINATION_LOG_BYTES).encode()
     try:
-        fd = os.open(where, os.O_WRONLY | os.O_TRUNC)  # never creates it
+        fd = os.open(path, os.O_WRONLY | os.O_TRUNC)  # Without O_CREAT: outside a pod, there is no reader.
     except OSError:
         return
     try:
@@ -27,20 +30,21 @@ def write_last_words(report: Report, where: PurePosixPath) -> None:
         os.close(fd)
 
 
-def misconfigured(error: Exception) -> Report:
-    """The pod was not given what an agent needs: nothing that a restart could mend."""
-    needed = "contain what docs/install.md names" if isinstance(error, ImportError) else "be of the operator's version"
-    message = f"the worker pod is misconfigured: {error}; the trainer image must {needed}"
-    return _broken(ExitCode.USER_ERROR, FailureClass.ENTRYPOINT, message, "")
+def build_misconfiguration_report(error: Exception) -> Report:
+    """Build the report for a pod whose environment or image is unusable, which a restart cannot fix."""
+    is_import_error = isinstance(error, ImportError)
+    fix = "contain the packages listed in docs/install.md" if is_import_error else "match the operator's version"
+    message = f"the worker pod is misconfigured: {error}; the trainer image must {fix}"
+    return _build_failed_report(ExitCode.USER_ERROR, FailureClass.ENTRYPOINT, message, "")
 
 
-def defect(error: BaseException, incarnation: int) -> Report:
-    """The agent itself failed."""
-    message = f"the agent failed, a defect of disttrain: {type(error).__name__}: {error}"
+def build_internal_error_report(error: BaseException, incarnation: int) -> Report:
+    """Build the report for an unexpected exception in the agent."""
+    message = f"the agent failed because of a bug in disttrain: {type(error).__name__}: {error}"
     text = "".join(traceback.format_exception(error))
-    return _broken(ExitCode.AGENT_ERROR, FailureClass.CODE, message, text, incarnation)
+    return _build_failed_report(ExitCode.AGENT_ERROR, FailureClass.CODE, message, text, incarnation)
 
 
-def _broken(code: ExitCode, kind: FailureClass, message: str, trace: str, incarnation: int = 0) -> Report:
+def _build_failed_report(code: ExitCode, kind: FailureClass, message: str, trace: str, incarnation: int = 0) -> Report:
     failure = Failure(rank=0, local_rank=0, exit_code=int(code), failure_class=kind, message=message, traceback=trace)
     return Report(incarnation=incarnation, state=AgentState.FAILED, failure=failure)

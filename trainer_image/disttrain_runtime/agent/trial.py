@@ -1,12 +1,16 @@
-"""Try a job's program on this machine, without Kubernetes: `python -m disttrain_runtime.agent.trial -- python train.py`.
+"""Runs a job's program on this machine, without Kubernetes.
 
-The same agent, alone: the same ranks, environment, logs, diagnosis and exit code as in a pod of a one-worker job.
+    python -m disttrain_runtime.agent.trial -- python train.py
+
+This is the real agent without an operator, so the ranks, environment, logs, diagnosis and exit code are the same as in
+the pod of a one-worker job.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import sys
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,9 +23,9 @@ DEFAULT_CHECKPOINT_STEPS = 100
 
 
 def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
-    """What the operator would give to the only worker of such a job."""
+    """Parse the command line and return the environment that the operator would give the job's only worker."""
     parser = argparse.ArgumentParser(prog="python -m disttrain_runtime.agent.trial", description=__doc__)
-    parser.add_argument("--entrypoint", metavar="MODULE:BUILD", help="a task; what follows -- are its arguments")
+    parser.add_argument("--entrypoint", metavar="MODULE:BUILD", help="the task to run; its arguments follow --")
     parser.add_argument("--processes", type=int, metavar="N", help="default: one for each GPU, else one")
     parser.add_argument(
         "--volume", type=Path, metavar="DIR", help="keep checkpoints and logs in DIR/trial (default: save nothing)"
@@ -34,10 +38,10 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--resume", choices=[p.value for p in ResumePolicy], help="as spec.checkpoint.resume")
-    parser.add_argument("words", nargs="*", metavar="-- COMMAND", help="a program, or the arguments of a task")
+    parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="a program, or the arguments of a task")
     options = parser.parse_args(arguments)
-    if options.entrypoint is None and not options.words:
-        parser.error("say what to run: a command after --, or --entrypoint")
+    if options.entrypoint is None and not options.command:
+        parser.error("nothing to run: pass a command after --, or use --entrypoint")
     if options.resume is not None and (options.entrypoint is None or options.volume is None):
         parser.error("--resume needs --entrypoint and --volume")
     every_steps = options.every_steps
@@ -47,8 +51,8 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
         every_steps = DEFAULT_CHECKPOINT_STEPS
     run = RunConfig(
         entrypoint=options.entrypoint,
-        command=() if options.entrypoint else tuple(options.words),
-        args=tuple(options.words) if options.entrypoint else (),
+        command=() if options.entrypoint else tuple(options.command),
+        args=tuple(options.command) if options.entrypoint else (),
         processes_per_worker=options.processes,
         seed=options.seed,
         checkpoint=CheckpointConfig(every_steps=every_steps, resume=options.resume or ResumePolicy.IF_UNCHANGED),
@@ -71,9 +75,7 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
 
 
 def main() -> None:
-    """Never returns."""
-    import sys
-
+    """Run the agent and exit the process."""
     environment = dict(os.environ) | build_trial_environment(sys.argv[1:])
     os._exit(run_agent(environment, PodPaths()))
 

@@ -1,12 +1,25 @@
-"""Signs of life: a page of memory that a rank writes in passing and its agent looks at.
+"""The heartbeat: a page of shared memory in which a rank records its step and phase, and which its agent reads.
 
-No message, no thread: a thread of its own would go on beating while the one that trains hangs. The page is a file in
-the agent's memory, which the rank opens by name, so it needs no place among inherited descriptors. Standard library
-only: the agent reads what is written here.
+The training thread writes the page itself, because a separate thread would keep beating while training hangs. The agent
+creates the page as an in-memory file (`HeartbeatPage`), and the rank opens it by path (`Heartbeat`). The file contains,
+in this order:
+
+- the current step and phase, and the durations of recent steps, for hang detection;
+- a liveness lock, which the rank holds until it dies;
+- after the page, the stack that the rank dumps when it receives `STACK_SIGNAL`.
+
+The liveness lock is a robust mutex; see pthread_mutexattr_setrobust(3) and futex(2). A parent receives SIGCHLD only
+after the kernel has freed the child's memory, which takes 15 to 40 ms with torch loaded, over 100 ms with a large
+model, and seconds with a GPU. Robust mutexes are released before that (`exit_mm_release` in the kernel's `do_exit`), so
+the agent learns of the death within a fraction of a millisecond.
+
+The agent imports this module, so it must not import torch.
 """
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import faulthandler
 import mmap
 import os
@@ -16,54 +29,72 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from threading import Thread
 
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery import liveness as death_notice
+from disttrain_runtime.system import syscalls
 
 PAGE = 4096
-RING = 500
-"""Durations that are kept, the newest: enough for a 99th percentile that one outlier does not move."""
-_NOW = struct.Struct("=qqd")
-"""Finished steps, phase, when that began."""
-_pack_now = _NOW.pack_into
+RING_SIZE = 500
+"""The number of recent step durations that are stored: enough that one outlier does not move the 99th percentile."""
+_POSITION = struct.Struct("=qqd")
+"""The number of completed steps, the phase, and the time at which the phase began."""
+_pack_position = _POSITION.pack_into
 _LOADING, _FORWARD = Phase.LOADING, Phase.FORWARD
-_REST = struct.Struct("=qq")
-"""Steps that were timed; 1 when a signal makes the rank write its stacks."""
+_COUNTERS = struct.Struct("=qq")
+"""The number of timed steps, and 1 if the rank dumps its stack on `STACK_SIGNAL`."""
 _DURATION = struct.Struct("=d")
-_RING_AT = _NOW.size + _REST.size
-LOCK_AT = _RING_AT + RING * _DURATION.size
-"""Held by a rank for as long as it lives (see death_notice)."""
+_RING_OFFSET = _POSITION.size + _COUNTERS.size
+_LOCK_OFFSET = _RING_OFFSET + RING_SIZE * _DURATION.size
+_MUTEX_BYTES = 48
+"""The size of a `pthread_mutex_t` is 40 bytes on x86 and 48 on ARM."""
+_PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
+_libc = ctypes.CDLL(None)
+
+MAX_STACK_BYTES = 256 * 1024
+"""The most that is read of a stack dump, which is enough for hundreds of threads."""
 STACK_SIGNAL = signal.SIGUSR1
 LAST_STACK_SIGNAL = signal.SIGUSR2
-"""Ends the process, as it does by default, but behind its stack."""
+"""Makes the rank dump its stack and then die of the signal's default action."""
 
-_PARTS = {Phase.COORDINATING, Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
-_TIMED = tuple(phase in _PARTS for phase in Phase)
-"""By phase: is it a part of every step? What happens only now and then has limits of its own."""
-_OWN = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase in Phase)
-"""By phase: is it a part of every step in which nobody else is waited for?"""
+_STEP_PHASES = {Phase.COORDINATING, Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
+_IS_TIMED = tuple(phase in _STEP_PHASES for phase in Phase)
+"""Indexed by phase: whether it is part of every step. Occasional phases have their own time limits."""
+_IS_LOCAL = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase in Phase)
+"""Indexed by phase: whether it is part of every step and never waits for other ranks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatRecord:
-    """What the page says."""
+    """The content of a heartbeat page at one moment."""
 
     step: int
     phase: Phase
     since: float
-    """CLOCK_MONOTONIC, which all processes of a machine share."""
+    """When the phase began, on CLOCK_MONOTONIC, which all processes of a machine share."""
     timed: int = 0
+    """The number of steps that have been timed."""
     durations: tuple[float, ...] = field(default=(), compare=False)
-    """Seconds of the newest timed steps, in no order."""
+    """The durations of the most recent timed steps in seconds, in no particular order."""
 
 
 class Heartbeat:
-    """The rank's end. `enter` costs half a microsecond; a step enters six phases."""
+    """The rank's side of the page. `enter` takes half a microsecond, and a step calls it six times.
+
+    Args:
+        page: The memory to write to. The default is a private buffer that is never read.
+        clock: Returns the time in seconds.
+        armed: Whether this process dumps its stack on `STACK_SIGNAL`.
+    """
 
     def __init__(
-        self, page: mmap.mmap | bytearray | None = None, clock: Callable[[], float] = time.monotonic, *, armed: bool = False
-    ) -> None:  # fmt: skip
+        self,
+        page: mmap.mmap | bytearray | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        armed: bool = False,
+    ) -> None:
         self._page = page if page is not None else bytearray(PAGE)
         self._clock, self._armed = clock, armed
         self._timed = 0
@@ -71,114 +102,190 @@ class Heartbeat:
 
     @classmethod
     def from_env(cls, env: Mapping[str, str]) -> Heartbeat:
-        """On the agent's page; on one that nobody reads if there is no agent."""
-        page = _page_of(env)
+        """Attach to the agent's page, or to a private buffer if there is no agent."""
+        page = _attach_page(env)
         return cls(page, armed=True) if page is not None else cls()
 
     @property
     def phase(self) -> Phase:
-        """In which part of a step the rank is."""
+        """The current phase."""
         return self._phase
 
     @property
     def at(self) -> tuple[int, Phase, float]:
-        """Another one whenever the rank has moved."""
+        """The step, the phase and its start time. The value changes whenever the rank makes progress."""
         return self.step, self._phase, self._since
 
     def begin(self) -> None:
-        """A new group. Its first step is not timed: it compiles, allocates, connects. What is known of others stays."""
+        """Reset the step and the phase for a new process group. The recorded durations are preserved.
+
+        The group's first step is not timed, because it compiles, allocates memory and opens connections.
+        """
         self.step, self._phase, self._since = 0, Phase.STARTING, self._clock()
-        self._begun, self._spent = 0, 0.0
-        self._own, self._own_steps, self._ran_alone = 0.0, 0, False
-        _REST.pack_into(self._page, _NOW.size, self._timed, self._armed)
-        _NOW.pack_into(self._page, 0, 0, Phase.STARTING, self._since)
+        self._steps_begun, self._step_seconds = 0, 0.0
+        self._local_seconds, self._local_steps, self._had_local_forward = 0.0, 0, False
+        _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._armed)
+        _POSITION.pack_into(self._page, 0, 0, Phase.STARTING, self._since)
 
     def enter(self, phase: Phase, step: int | None = None) -> None:
-        """From now on this; `step` steps are finished."""
+        """Record the start of a phase and, if given, the number of completed steps. LOADING starts a new step."""
         now = self._clock()
-        if _TIMED[self._phase]:
-            self._spent += now - self._since
-            if _OWN[self._phase]:
-                self._own += now - self._since
-                self._ran_alone = self._ran_alone or self._phase is _FORWARD
+        if _IS_TIMED[self._phase]:
+            self._step_seconds += now - self._since
+            if _IS_LOCAL[self._phase]:
+                self._local_seconds += now - self._since
+                self._had_local_forward = self._had_local_forward or self._phase is _FORWARD
         if step is not None:
             self.step = step
         if phase is _LOADING:
             self._next_step()
         self._phase, self._since = phase, now
-        _pack_now(self._page, 0, self.step, phase, now)
+        _pack_position(self._page, 0, self.step, phase, now)
 
     def pop_mean_compute_seconds(self) -> float:
-        """The mean time per step since the last call in which this rank waited for nobody. 0 where it waits in its forward passes, too: what is
-        left of a step then says little about who is slow."""
-        mean = self._own / self._own_steps if self._own_steps and self._ran_alone else 0.0
-        self._own, self._own_steps, self._ran_alone = 0.0, 0, False
+        """Return the mean time per step since the last call that this rank spent without waiting for other ranks.
+
+        The result is 0 if the forward pass also communicates, because the rest of a step cannot identify a straggler.
+        """
+        mean = self._local_seconds / self._local_steps if self._local_steps and self._had_local_forward else 0.0
+        self._local_seconds, self._local_steps, self._had_local_forward = 0.0, 0, False
         return mean
 
     def _next_step(self) -> None:
-        """Write down how long the last one took, if there was one."""
-        if self._begun > 1:
-            _DURATION.pack_into(self._page, _RING_AT + self._timed % RING * _DURATION.size, self._spent)
+        """Record the duration of the previous step, unless it was the first of its group."""
+        if self._steps_begun > 1:
+            _DURATION.pack_into(self._page, _RING_OFFSET + self._timed % RING_SIZE * _DURATION.size, self._step_seconds)
             self._timed += 1
-            _REST.pack_into(self._page, _NOW.size, self._timed, self._armed)
-        self._own_steps += self._begun > 0
-        self._begun += 1
-        self._spent = 0.0
+            _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._armed)
+        self._local_steps += self._steps_begun > 0
+        self._steps_begun += 1
+        self._step_seconds = 0.0
 
 
-def write_stacks(env: Mapping[str, str]) -> None:
-    """For a program that knows nothing of us: it keeps no page, but can be asked for its stack."""
-    if (page := _page_of(env)) is not None:
-        _REST.pack_into(page, _NOW.size, 0, True)
+class HeartbeatPage:
+    """The agent's side of the page. It is created before the rank starts and closed after the rank is reaped."""
+
+    def __init__(self) -> None:
+        self._last: HeartbeatRecord | None = None
+        self._fd = syscalls.memfd_create("rank")
+        try:
+            os.ftruncate(self._fd, PAGE)
+            self._page = mmap.mmap(self._fd, PAGE)
+            _init_liveness_lock(self._page)
+        except OSError:
+            os.close(self._fd)
+            raise
+
+    @property
+    def path(self) -> str:
+        """The path at which the rank, which runs as the same user in the same pod, opens the page at startup."""
+        return f"/proc/{os.getpid()}/fd/{self._fd}"
+
+    @property
+    def can_dump_stack(self) -> bool:
+        """Whether the rank dumps its stack on `STACK_SIGNAL`."""
+        return not self._page.closed and bool(_COUNTERS.unpack_from(self._page, _POSITION.size)[1])
+
+    def read(self) -> HeartbeatRecord | None:
+        """Return the latest heartbeat, even after `close`. It is None for a script, or while the rank is importing."""
+        return self._last if self._page.closed else read_heartbeat(self._page)
+
+    def watch_for_exit(self, on_exit: Callable[[], None]) -> None:
+        """Call `on_exit` on a new thread as soon as the rank starts to exit.
+
+        The rank must have written a heartbeat, because it does not hold the liveness lock before that.
+        """
+        page = mmap.mmap(self._fd, PAGE)  # A separate mapping, which stays valid after `close`.
+
+        def wait() -> None:
+            lock = _get_liveness_lock(page)
+            if _libc.pthread_mutex_lock(lock) == errno.EOWNERDEAD:
+                on_exit()
+            _libc.pthread_mutex_unlock(lock)
+
+        Thread(target=wait, name="liveness-lock", daemon=True).start()
+
+    def read_stacks(self) -> str:
+        """Return what the rank has dumped since `clear_stacks`, or "" after `close`."""
+        return "" if self._page.closed else os.pread(self._fd, MAX_STACK_BYTES, PAGE).decode(errors="replace")
+
+    def clear_stacks(self) -> None:
+        """Discard the previous stack dump."""
+        os.ftruncate(self._fd, PAGE)
+
+    def close(self) -> None:
+        """Release the page and remember its last heartbeat."""
+        self._last = self.read()
+        self._page.close()
+        os.close(self._fd)
 
 
-def _page_of(env: Mapping[str, str]) -> mmap.mmap | None:
-    """The agent's. From now on this process writes its stack there when it gets a signal, and its death is known at once."""
+def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
+    """Parse a page. Return None if it was never written or its content is invalid."""
+    step, phase, since = _POSITION.unpack_from(page, 0)
+    timed, _ = _COUNTERS.unpack_from(page, _POSITION.size)
+    if since <= 0 or timed < 0 or phase not in set(Phase):
+        return None
+    durations = struct.unpack_from(f"={min(timed, RING_SIZE)}d", page, _RING_OFFSET)
+    return HeartbeatRecord(step=step, phase=Phase(phase), since=since, timed=timed, durations=durations)
+
+
+def enable_stack_dumps(env: Mapping[str, str]) -> None:
+    """Let the agent request the stack of a process that writes no heartbeat, such as a user's script."""
+    if (page := _attach_page(env)) is not None:
+        _COUNTERS.pack_into(page, _POSITION.size, 0, True)
+
+
+def _attach_page(env: Mapping[str, str]) -> mmap.mmap | None:
+    """Map the agent's page, take the liveness lock and install the stack dump handlers. Call on the main thread."""
     path = env.get(HEARTBEAT_FILE)
     if path is None:
         return None
     try:
         fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         page = mmap.mmap(fd, PAGE)
-    except (OSError, ValueError):  # a convenience of the agent's, never a reason not to train
+    except (OSError, ValueError):  # Training works without a heartbeat.
         return None
-    death_notice.promise(page, LOCK_AT)
-    # Written by the C handler, also while some thread holds the interpreter's lock for ever. Of the main thread only: it would read
-    # the others while they run, and a healthy process died of that (python/cpython#116008).
+    # Never unmap the page: the kernel looks for the lock there when the process exits.
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(page))
+    # Do not block. If the lock is taken, this process is a child of the rank and is not being watched.
+    _libc.pthread_mutex_trylock(_get_liveness_lock(page))
+    # faulthandler works even while another thread holds the GIL. It dumps only the main thread, because reading the
+    # stacks of running threads can crash a healthy process (python/cpython#116008).
     faulthandler.register(STACK_SIGNAL, file=fd, all_threads=False)
     signal.signal(LAST_STACK_SIGNAL, signal.SIG_DFL)
     faulthandler.register(LAST_STACK_SIGNAL, file=fd, all_threads=False, chain=True)
     return page
 
 
-def writes_stacks(page: mmap.mmap | bytearray) -> bool:
-    """Whether who has this page does that when it gets the signal."""
-    return bool(_REST.unpack_from(page, _NOW.size)[1])
+def _init_liveness_lock(page: mmap.mmap) -> None:
+    attributes = ctypes.create_string_buffer(_MUTEX_BYTES)
+    _libc.pthread_mutexattr_init(attributes)
+    _libc.pthread_mutexattr_setpshared(attributes, _PTHREAD_PROCESS_SHARED)
+    _libc.pthread_mutexattr_setrobust(attributes, _PTHREAD_MUTEX_ROBUST)
+    _libc.pthread_mutex_init(_get_liveness_lock(page), attributes)
 
 
-def read(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
-    """The agent's end. None: nothing was ever written, or by somebody else."""
-    step, phase, since = _NOW.unpack_from(page, 0)
-    timed, _ = _REST.unpack_from(page, _NOW.size)
-    if since <= 0 or timed < 0 or phase not in set(Phase):
-        return None
-    durations = struct.unpack_from(f"={min(timed, RING)}d", page, _RING_AT)
-    return HeartbeatRecord(step=step, phase=Phase(phase), since=since, timed=timed, durations=durations)
+def _get_liveness_lock(page: mmap.mmap) -> ctypes.Array[ctypes.c_char]:
+    return (ctypes.c_char * _MUTEX_BYTES).from_buffer(page, _LOCK_OFFSET)
 
 
-def track_compilation(pulse: Heartbeat) -> None:
-    """torch compiles anew for shapes that it has not seen, such as the last batch of an epoch. That takes minutes, and is no hang."""
+def track_compilation(heartbeat: Heartbeat) -> None:
+    """Put the rank in the STARTING phase while torch.compile runs, so that compilation is not taken for a hang.
+
+    torch recompiles for each new shape, such as that of an epoch's last batch, which can take minutes.
+    """
     compiler = sys.modules.get("torch._dynamo.callback")
     if compiler is None:
         return
-    before: list[Phase] = []
+    previous_phases: list[Phase] = []
 
     def begin(_: object) -> None:
-        before.append(pulse.phase)
-        pulse.enter(Phase.STARTING)
+        previous_phases.append(heartbeat.phase)
+        heartbeat.enter(Phase.STARTING)
 
     def end(_: object) -> None:
-        pulse.enter(before.pop() if before else Phase.FORWARD)
+        heartbeat.enter(previous_phases.pop() if previous_phases else Phase.FORWARD)
 
     compiler.callback_handler.register_start_callback(begin)
     compiler.callback_handler.register_end_callback(end)

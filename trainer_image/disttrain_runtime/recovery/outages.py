@@ -1,8 +1,10 @@
-"""Was it the program, or something that it needs? A store that is away raises inside the program, too, but is no proof of a bug.
+"""Distinguishes failures of external dependencies from bugs in the training program.
 
-An exception is judged by its last line, `Type: message`. That is all that is left of a script's, and all that torch's loaders keep of
-one that was raised in a worker of theirs. In doubt it was not the program: a bug that is tried again costs minutes, an outage that is
-taken for a bug costs the job.
+An unreachable data store raises an exception inside the program, just as a bug does. The rank (`errors`) and the agent
+(`agent.diagnosis`) both classify such an exception by its last line, `Type: message`. That line is all that remains of
+a script's exception, and all that torch's DataLoader preserves of one raised in a worker.
+
+Doubtful cases count as external: retrying a bug wastes minutes, whereas mistaking an outage for a bug ends the job.
 """
 
 from __future__ import annotations
@@ -13,52 +15,71 @@ from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
 
-_NUMBER = re.compile(r"\[Errno (-?\d+)\]")
-_DISK = frozenset({errno.EIO, errno.ENOSPC, errno.EROFS, errno.EDQUOT, errno.ESTALE})
-_MISTAKES = frozenset(
+_ERRNO = re.compile(r"\[Errno (-?\d+)\]")
+_DISK_ERRNOS = frozenset({errno.EIO, errno.ENOSPC, errno.EROFS, errno.EDQUOT, errno.ESTALE})
+_PROGRAM_ERRNOS = frozenset(
     {
         errno.EPERM, errno.ENOENT, errno.EBADF, errno.EACCES, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.EINVAL,
         errno.ENAMETOOLONG, errno.ENOSYS, errno.ENOTEMPTY,
     }
 )  # fmt: skip
-"""What was asked for makes no sense, and will not the next time. Any other number says that something did not work or answer."""
+"""Errors that mean an invalid request, which would fail again. Any other errno means that a dependency failed."""
 
-_TYPES = re.compile(
+_CONNECTION_ERROR_TYPES = re.compile(
     r"^(?!tarfile\.|shutil\.)[\w.]*(Connect\w*Error|(Timeout|Disconnected|IncompleteRead)(Error)?"
     r"|(BrokenPipe|ChunkedEncoding|ClientPayload|Protocol|Read|SSL|MaxRetry|ResponseStreaming)Error)(:|$)"
 )
-"""As Python, requests, urllib3, botocore, aiohttp and httpx name what happens to a connection. A damaged archive is a ReadError, too."""
-_WORDS = re.compile(
+"""Connection errors of Python, requests, urllib3, botocore, aiohttp and httpx.
+
+Corrupt archives also raise ReadError.
+"""
+_OUTAGE_PHRASES = re.compile(
     r"timed out|(could not|couldn't|cannot|failed to) connect"
     r"|too many requests|internal server error|bad gateway|service unavailable|gateway time"
     r"|occurred \((429|5\d\d|SlowDown|ServiceUnavailable|InternalError|RequestTimeout|Throttling\w*)\)",
     re.IGNORECASE,
 )
-"""The phrases of HTTP 429 and 5xx and the codes of S3, whichever library passes them on. A number in brackets alone may be a tensor's size."""
+"""HTTP 429 and 5xx phrases and S3 error codes. A bare number in parentheses is not enough: it may be a tensor size."""
 
 
-_PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")
+_READ_ONLY_PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")
 
 
 def is_read_only_mount_error(last_line: str, mounts: Path = Path("/proc/self/mountinfo")) -> bool:
-    """Whether the program has tried to write where it may not: into its image, or on a volume that was mounted so. A file system that has
-    failed is read-only for all; its mount is not."""
-    found = _PATH.search(last_line)
-    if found is None:
+    """Return whether the exception is a write to the image or to a volume that is mounted read-only on purpose.
+
+    A file system that has turned read-only after a fault raises the same error, but its mount options still say `rw`.
+    """
+    match = _READ_ONLY_PATH.search(last_line)
+    if match is None:
         return False
-    place, options, deepest = Path(found[1]).absolute(), "", -1
+    path, options, deepest = Path(match[1]).absolute(), "", -1
     for line in mounts.read_text().splitlines():
-        _, _, _, _, point, how, *_ = line.split(" ")
-        if len(Path(point).parts) >= deepest and place.is_relative_to(point):  # a later one lies above an earlier one
-            options, deepest = how, len(Path(point).parts)
+        _, _, _, _, mount_point, mount_options, *_ = line.split(" ")
+        if len(Path(mount_point).parts) >= deepest and path.is_relative_to(
+            mount_point
+        ):  # A later mount hides an earlier one.
+            options, deepest = mount_options, len(Path(mount_point).parts)
     return "ro" in options.split(",")
 
 
 def classify_external_error(last_line: str) -> FailureClass | None:
-    """`Storage` for a disk or a mount, `Outage` for anything else that the program needs, None for its own fault."""
+    """Classify an exception by its last line.
+
+    Returns:
+        `STORAGE` for a disk or mount error, `OUTAGE` for any other dependency, or None for an error of the program.
+    """
     if is_read_only_mount_error(last_line):
         return None
-    if found := _NUMBER.search(last_line):
-        number = int(found[1])
-        return FailureClass.STORAGE if number in _DISK else None if number in _MISTAKES else FailureClass.OUTAGE
-    return FailureClass.OUTAGE if _TYPES.search(last_line) or _WORDS.search(last_line) else None
+    if match := _ERRNO.search(last_line):
+        number = int(match[1])
+        return (
+            FailureClass.STORAGE
+            if number in _DISK_ERRNOS
+            else None
+            if number in _PROGRAM_ERRNOS
+            else FailureClass.OUTAGE
+        )
+    return (
+        FailureClass.OUTAGE if _CONNECTION_ERROR_TYPES.search(last_line) or _OUTAGE_PHRASES.search(last_line) else None
+    )

@@ -1,7 +1,7 @@
-"""A thread that writes small things to a volume, so that training does not wait for a disk that is slow, or hangs.
+"""Runs small writes on a background thread, so that training does not block on a slow or hung volume.
 
-What is handed over is done in order. Whoever must know that it is done waits, but not for ever: a disk that has not answered
-for `WAIT_TIMEOUT_SECONDS` is waited for no longer, by anybody, until it has answered.
+Metrics and checkpoint code submit writes, which run in order. `wait` is bounded: once the oldest pending write is
+`WAIT_TIMEOUT_SECONDS` old, every call returns at once until that write completes.
 """
 
 from __future__ import annotations
@@ -12,46 +12,51 @@ from collections import deque
 from collections.abc import Callable
 
 WAIT_TIMEOUT_SECONDS = 2.0
-"""For the oldest thing that is not done. A disk that works needs milliseconds; who waits says that it saves, which
-may take minutes before it counts as a hang."""
-MOST = 10_000
-"""Things that wait: hours of lines. What comes then is lost."""
+"""Measured from the submission of the oldest pending write. A healthy disk needs milliseconds.
+
+A caller that waits should be in the SAVING phase, in which hang detection allows minutes.
+"""
+MAX_PENDING = 10_000
+"""The queue limit, which corresponds to hours of metric lines. Further writes are rejected."""
 
 
 class BackgroundWriter:
-    """The thread begins with the first thing to do: a rank that writes nothing has none."""
+    """A queue of writes and the thread that runs them. The thread starts at the first `submit`."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._changed = threading.Condition()
-        self._waiting: deque[tuple[float, Callable[[], None]]] = deque()
-        """Since when, and what. The first one is under way."""
+        self._pending: deque[tuple[float, Callable[[], None]]] = deque()
+        """The submission time and the function of each write. The first entry is in progress."""
         self._error: BaseException | None = None
-        self._begun = False
+        self._thread_started = False
 
     def submit(self, write: Callable[[], None]) -> bool:
-        """Hand over. False: too much waits already. Raises what a write has raised; what was handed over behind that is dropped."""
+        """Queue a write and return True, or return False if the queue is full.
+
+        If an earlier write has failed, this raises its exception. The writes that were queued after it are dropped.
+        """
         with self._changed:
             self.raise_pending_error()
-            if len(self._waiting) >= MOST:
+            if len(self._pending) >= MAX_PENDING:
                 return False
-            self._waiting.append((self._clock(), write))
+            self._pending.append((self._clock(), write))
             self._changed.notify_all()
-            if not self._begun:
-                self._begun = True
-                threading.Thread(target=self._run, name="scribe", daemon=True).start()
+            if not self._thread_started:
+                self._thread_started = True
+                threading.Thread(target=self._run, name="background-writer", daemon=True).start()
         return True
 
     def wait(self) -> bool:
-        """Until all is done, or the disk has had its time. Gives whether all is done. Raises what a write has raised."""
+        """Wait for all pending writes, and return False on a timeout. Raise the exception of a failed write."""
         with self._changed:
-            while self._waiting and (left := self._waiting[0][0] + WAIT_TIMEOUT_SECONDS - self._clock()) > 0:
-                self._changed.wait(left)
+            while self._pending and (remaining := self._pending[0][0] + WAIT_TIMEOUT_SECONDS - self._clock()) > 0:
+                self._changed.wait(remaining)
             self.raise_pending_error()
-            return not self._waiting
+            return not self._pending
 
     def raise_pending_error(self) -> None:
-        """Raise what a write has raised, once."""
+        """Raise the exception of a failed write, if there is one. Each exception is raised only once."""
         with self._changed:
             error, self._error = self._error, None
         if error is not None:
@@ -60,17 +65,17 @@ class BackgroundWriter:
     def _run(self) -> None:
         while True:
             with self._changed:
-                while not self._waiting:
+                while not self._pending:
                     self._changed.wait()
-                _, write = self._waiting[0]
+                _, write = self._pending[0]
             error: BaseException | None = None
             try:
                 write()
-            except BaseException as caught:  # raised where the next thing is handed over
+            except BaseException as caught:  # Raised again on the submitting thread.
                 error = caught
             with self._changed:
-                self._waiting.popleft()
+                self._pending.popleft()
                 if error is not None:
                     self._error = error
-                    self._waiting.clear()
+                    self._pending.clear()
                 self._changed.notify_all()

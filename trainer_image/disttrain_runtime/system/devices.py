@@ -1,4 +1,4 @@
-"""How many GPUs this container sees, without torch."""
+"""Counts the GPUs of this container without importing torch, so that the agent can use it too."""
 
 from __future__ import annotations
 
@@ -7,30 +7,32 @@ from collections.abc import Mapping
 from pathlib import Path
 
 _DEVICE = re.compile(r"nvidia\d+$")
-_ALL = frozenset({"", "all", "none", "void"})
+_NO_RESTRICTION = frozenset({"", "all", "none", "void"})
 
 
 def count_visible_gpus(environment: Mapping[str, str], dev: Path = Path("/dev")) -> int:
-    """GPUs that a rank could use: device nodes, narrowed by the variables that CUDA and the container runtime obey."""
+    """Count the NVIDIA device nodes, limited by `CUDA_VISIBLE_DEVICES` or else `NVIDIA_VISIBLE_DEVICES`."""
     try:
         nodes = sum(1 for entry in dev.iterdir() if _DEVICE.match(entry.name))
     except OSError:
         nodes = 0
-    chosen = environment.get("CUDA_VISIBLE_DEVICES")
-    if chosen is not None:
-        return min(nodes, _listed(chosen))
-    runtime = environment.get("NVIDIA_VISIBLE_DEVICES", "all")
-    if runtime in _ALL or runtime.startswith("/"):  # a path: the device plugin passes devices as volume mounts
+    cuda_devices = environment.get("CUDA_VISIBLE_DEVICES")
+    if cuda_devices is not None:
+        return min(nodes, _count_listed(cuda_devices))
+    runtime_devices = environment.get("NVIDIA_VISIBLE_DEVICES", "all")
+    if runtime_devices in _NO_RESTRICTION or runtime_devices.startswith(
+        "/"
+    ):  # A path means that the device plugin uses volume mounts.
         return nodes
-    return min(nodes, _listed(runtime))
+    return min(nodes, _count_listed(runtime_devices))
 
 
-def processes_per_worker(configured: int | None, gpus: int) -> int:
-    """What the job says; else one process for each GPU; else one."""
+def resolve_processes_per_worker(configured: int | None, gpus: int) -> int:
+    """Return the configured number of ranks per pod. The default is one per GPU, or one without a GPU."""
     return configured if configured is not None else max(1, gpus)
 
 
-def _listed(text: str) -> int:
-    """CUDA ignores everything after the first -1."""
+def _count_listed(text: str) -> int:
+    """Count the entries of a device list. CUDA ignores everything after the first -1."""
     names = [name.strip() for name in text.split(",")] if text.strip() else []
     return names.index("-1") if "-1" in names else len(names)

@@ -1,7 +1,8 @@
-"""gloo's threads wait for their turn when they wake, and do not push aside the thread that runs (docs/decisions/0029).
+"""Keeps gloo's threads from preempting the training thread when they wake up (docs/decisions/0029).
 
-Its event loop only tries the lock of a connection, and tries again at once. Woken by the answer to a message, it takes the core from the very thread
-that sent it and still holds that lock, and spins until its time is up: milliseconds. With a free core nothing changes, for it is given that one.
+gloo's event loop spins on a connection's lock. When a reply wakes it, it can take the core from the thread that sent
+the request and still holds that lock, and then it spins for its whole time slice of several milliseconds. Process
+groups are therefore created inside `batch_scheduled_threads`. With an idle core this makes no difference.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from contextlib import contextmanager, suppress
 
 @contextmanager
 def batch_scheduled_threads() -> Iterator[None]:
-    """Threads that this one starts inside are SCHED_BATCH: the same share of the processor, but no preemption at waking; see sched(7).
+    """Start threads under SCHED_BATCH, which gives the same CPU share but no preemption on wakeup; see sched(7).
 
-    It takes no privilege. A policy that somebody has chosen stays, and a sandbox that refuses costs only speed.
+    This needs no privilege. A non-default policy is left unchanged, and a refusal by a sandbox is ignored.
     """
     changed = False
     with suppress(OSError):

@@ -1,7 +1,8 @@
-"""No recovery waits for a name server, which may have been on the very node that is gone.
+"""Disables the reverse DNS lookups of torch's TCPStore, so that a recovery never waits for a name server.
 
-torch's store asks for the name behind each address that it connects to or accepts, for its log, and waits for the answer: 5 s for one lost packet.
-It has no switch for that, but gives up for good once a lookup has failed (pytorch/pytorch#159007). So one is made to fail, at once and ahead.
+For its log, TCPStore looks up the host name of every peer and blocks on the answer. One lost packet costs 5 s, and the
+name server may have been on the node that just failed. There is no option to turn this off, but torch stops for good
+after one failed lookup (pytorch/pytorch#159007). Each rank therefore provokes such a failure at startup.
 """
 
 from __future__ import annotations
@@ -16,41 +17,46 @@ from datetime import timedelta
 
 from torch._C._distributed_c10d import TCPStore
 
-_NAMELESS = "127.0.0.254"
-"""This machine, by an address that /etc/hosts does not know."""
-_PATIENCE = timedelta(seconds=1)
+_UNNAMED_ADDRESS = "127.0.0.254"
+"""A loopback address that is not in /etc/hosts."""
+_STORE_TIMEOUT = timedelta(seconds=1)
 
 
-class _Resolver(ctypes.Structure):
-    """How `struct __res_state` begins, see resolver(3). Each thread has its own."""
+class _ResolverState(ctypes.Structure):
+    """The first fields of `struct __res_state`, which is thread-local; see resolver(3)."""
 
     _fields_ = (("retrans", ctypes.c_int), ("retry", ctypes.c_int))
 
 
 def disable_reverse_lookups() -> None:
-    """Those of torch's stores in this process; the task's own lookups stay as they are. Call it before anybody else may write to stderr."""
-    thread = threading.Thread(target=_fail_once, name="reverse-lookups")
-    with suppress(RuntimeError, OSError), _unheard():  # without it a recovery may be slower, no more
+    """Disable reverse lookups for all TCPStores of this process. Other DNS lookups are unaffected.
+
+    This redirects stderr for a moment, so call it before other threads may write there.
+    """
+    thread = threading.Thread(target=_provoke_failed_lookup, name="reverse-lookups")
+    with suppress(RuntimeError, OSError), _suppress_stderr():  # A failure only makes recovery slower.
         thread.start()
         thread.join()
 
 
-def _fail_once() -> None:
-    with suppress(AttributeError, RuntimeError, OSError):  # not glibc, or no loopback
+def _provoke_failed_lookup() -> None:
+    with suppress(AttributeError, RuntimeError, OSError):  # The C library is not glibc, or there is no loopback.
         libc = ctypes.CDLL(None)
         libc.__res_init()
-        libc.__res_state.restype = ctypes.POINTER(_Resolver)
+        libc.__res_state.restype = ctypes.POINTER(_ResolverState)
         libc.__res_state().contents.retry = 0
-        with socket.create_server((_NAMELESS, 0)) as server:
+        with socket.create_server((_UNNAMED_ADDRESS, 0)) as server:
             port, fd = server.getsockname()[1], server.detach()
-        TCPStore(_NAMELESS, port, is_master=True, timeout=_PATIENCE, wait_for_workers=False, master_listen_fd=fd)
+        TCPStore(
+            _UNNAMED_ADDRESS, port, is_master=True, timeout=_STORE_TIMEOUT, wait_for_workers=False, master_listen_fd=fd
+        )
 
 
 @contextmanager
-def _unheard() -> Iterator[None]:
-    """torch warns of that failure, and people would look for its cause."""
-    with open(os.devnull, "wb") as nowhere, open(os.dup(2), "wb") as stderr:  # noqa: PTH123
-        os.dup2(nowhere.fileno(), 2)
+def _suppress_stderr() -> Iterator[None]:
+    """Hide torch's warning about the failed lookup, which would mislead users."""
+    with open(os.devnull, "wb") as devnull, open(os.dup(2), "wb") as stderr:  # noqa: PTH123
+        os.dup2(devnull.fileno(), 2)
         try:
             yield
         finally:

@@ -1,4 +1,4 @@
-"""When it is time for the next checkpoint, the next report. Pure: the clock's reading is an argument."""
+"""Decides when a periodic action, such as a checkpoint or a progress report, is due. The caller passes the time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class StepTime:
-    """The last time something was done."""
+    """The step and the clock reading, in seconds, at which an action last ran."""
 
     step: int
     at: float
@@ -15,15 +15,21 @@ class StepTime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeriodicSchedule:
-    """Every so many steps, or every so many seconds, or never."""
+    """An interval in steps or in seconds. `every_steps` takes precedence; with neither, the action is never due."""
 
     every_steps: int | None = None
     every_seconds: float | None = None
 
     def is_due(self, last: StepTime, step: int, now: float, min_interval: float = 0.0) -> bool:
-        """Has a multiple of `every_steps`, or `every_seconds`, gone by since? What was put off stays due.
+        """Return whether a multiple of `every_steps`, or `every_seconds`, has passed since the action last ran.
 
-        `min_interval`: seconds that must lie between two times when it goes by the clock.
+        A postponed action stays due. An action is never due twice for the same step.
+
+        Args:
+            last: When the action last ran.
+            step: The last completed step.
+            now: The current time in seconds.
+            min_interval: A lower bound on `every_seconds`. It does not affect `every_steps`.
         """
         if step <= last.step:
             return False
@@ -32,5 +38,5 @@ class PeriodicSchedule:
         return self.every_seconds is not None and now - last.at >= max(self.every_seconds, min_interval)
 
     def steps_until(self, step: int) -> int | None:
-        """Steps from this one to the next multiple of `every_steps`. None: it goes by something else."""
+        """Return the number of steps to the next multiple of `every_steps`, or None if that is not set."""
         return self.every_steps - step % self.every_steps if self.every_steps is not None else None

@@ -1,4 +1,4 @@
-# `helm test`: is the operator ready, does the stream answer with our certificate, is the API served?
+# `helm test` checks that the operator is ready, the stream uses the chart's certificate, and the API is served.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +13,7 @@ metadata:
 spec:
   restartPolicy: Never
   activeDeadlineSeconds: 120
-  # An account without any rights: the test only asks what every account may ask.
+  # The test needs only the API discovery that every account is allowed.
   serviceAccountName: {{ include "disttrain.testAccountName" . }}
   automountServiceAccountToken: true
   {{- with .Values.imagePullSecrets }}

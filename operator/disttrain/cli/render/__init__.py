@@ -1,1 +1,1 @@
-"""Text that the CLI prints."""
+"""Functions that turn jobs and their status into the text that the CLI prints."""

@@ -1,4 +1,7 @@
-"""A job in words: what it makes, runs, saves, survives and how it ends. Pure; the operator's own planner and manifests answer."""
+"""The sections of `disttrain explain`.
+
+The text is derived from the operator's planner (through `disttrain.cli.preview`) and from its manifest builders.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 from disttrain.cli import preview
-from disttrain.cli.render import units as words
+from disttrain.cli.render import formatting
 from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy, RunConfig
 from disttrain_contract.failures import FailureClass
@@ -18,199 +21,238 @@ from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateServic
 from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
 from disttrain_operator.manifests import pod, run
 
-CLEAN = {
-    CleanPodPolicy.RUNNING: "then pods that still run are removed; finished ones stay and keep their logs",
-    CleanPodPolicy.ALL: "then all pods are removed, and their logs with them (the volume keeps a copy)",
-    CleanPodPolicy.NONE: "then no pod is removed",
+CLEANUP_TEXT = {
+    CleanPodPolicy.RUNNING: "running pods are then deleted, and terminated pods are kept for their logs",
+    CleanPodPolicy.ALL: "all pods are then deleted with their logs (the volume keeps a copy)",
+    CleanPodPolicy.NONE: "no pods are deleted",
 }
-VERDICTS = {
-    RuleAction.FAIL: "the job fails at once",
-    RuleAction.RESTART_GROUP: "the group restarts, and the failure is charged to the budget",
-    RuleAction.IGNORE: "the group restarts, and nothing is charged",
+ACTION_TEXT = {
+    RuleAction.FAIL: "the job fails immediately",
+    RuleAction.RESTART_GROUP: "the group restarts, and the failure counts against the budget",
+    RuleAction.IGNORE: "the group restarts, and the failure does not count against the budget",
 }
 
 
-def makes(job: Job) -> Iterator[str]:
-    """The children, as the planner asks for them."""
+def describe_objects(job: Job) -> Iterator[str]:
+    """Describe the Kubernetes objects that the operator creates for the job."""
     actions = preview.first_actions(job)
     for action in actions:
         match action:
             case CreateService():
-                yield f"Service {job.name}, headless: the workers' DNS names"
+                yield f"Service {job.name}, headless, for the workers' DNS names"
             case CreateClaim(claim):
                 kind = claim.storage_class or "the cluster's default StorageClass"
-                yield f"PersistentVolumeClaim {claim.name}: {claim.size}, {', '.join(claim.access_modes)}, {kind}; it stays when the job is deleted"
+                yield (
+                    f"PersistentVolumeClaim {claim.name}: {claim.size}, {', '.join(claim.access_modes)}, {kind}; "
+                    "kept when the job is deleted"
+                )
             case _:
                 pass
     indices = [action.index for action in actions if isinstance(action, CreatePod)]
     if indices:
-        yield _pods(job, indices)
+        yield _describe_pods(job, indices)
     if job.spec.suspend:
-        yield "nothing yet: spec.suspend is true; disttrain resume starts it"
+        yield "nothing yet, because spec.suspend is true; start it with disttrain resume"
     if job.spec.claim is not None and job.spec.claim.size is None:
-        yield f"no claim: {job.spec.claim.name} must be there already, writable; without it the job waits"
+        yield f"no claim: {job.spec.claim.name} must already exist and be writable; until then the job waits"
 
 
-def _pods(job: Job, indices: list[int]) -> str:
+def _describe_pods(job: Job, indices: list[int]) -> str:
     first, last = f"{job.name}-{indices[0]}", f"{job.name}-{indices[-1]}"
     names = first if first == last else f"{first} … {last}"
     spec = pod.build_pod(job, 0, 1, pod.AgentEndpoint(url=""))["spec"]
     (container,) = spec["containers"]
-    spare = f" ({words.plural(job.spec.standby, 'standby')} among them)" if job.spec.standby else ""
+    standbys = f" (including {formatting.pluralize(job.spec.standby, 'standby')})" if job.spec.standby else ""
     return (
-        f"{words.plural(len(indices), 'pod')} {names}{spare}: {container['image']}, {_resources(container)}, "
-        f"/dev/shm {pod.shared_memory_size(job)}, {run.grace_seconds(job)} s to save and end"
+        f"{formatting.pluralize(len(indices), 'pod')} {names}{standbys}: {container['image']}, "
+        f"{_describe_resources(container)}, "
+        f"/dev/shm {pod.shared_memory_size(job)}, {run.grace_seconds(job)} s grace period"
     )
 
 
-def _resources(container: Mapping[str, Any]) -> str:
-    wanted = container.get("resources") or {}
-    found = wanted.get("limits") or wanted.get("requests") or {}
-    return ", ".join(f"{name} {amount}" for name, amount in found.items()) or "no resources asked for"
+def _describe_resources(container: Mapping[str, Any]) -> str:
+    resources = container.get("resources") or {}
+    amounts = resources.get("limits") or resources.get("requests") or {}
+    return ", ".join(f"{name} {amount}" for name, amount in amounts.items()) or "no resource requests"
 
 
-def runs(job: Job, program: str, processes: int) -> Iterator[str]:
-    """What the ranks do."""
+def describe_program(job: Job, program: str, processes: int) -> Iterator[str]:
+    """Describe the program, the number of ranks and the strategy."""
     workers, auto = job.spec.workers, job.spec.processes is None
     counted = " (auto: one per GPU, or one without GPU)" if auto else ""
-    each = words.plural(processes, "process", "processes")
+    each = formatting.pluralize(processes, "process", "processes")
     yield f"{program}"
-    yield f"{words.plural(workers, 'worker')} × {each} = {words.plural(workers * processes, 'rank')}{counted}"
+    yield (
+        f"{formatting.pluralize(workers, 'worker')} × {each} = "
+        f"{formatting.pluralize(workers * processes, 'rank')}{counted}"
+    )
     config = run.build_run_config(job)
     if config.entrypoint:
-        yield "disttrain's training loop: DDP, a sampler that survives failures, checkpoints, evaluation, progress"
-        yield f"strategy: {_axes(config.strategy)}; NCCL with GPUs, gloo without"
+        yield "disttrain's training loop: DDP, a resumable sampler, checkpoints, evaluation, progress"
+        yield f"strategy: {_describe_strategy(config.strategy)}; NCCL with GPUs, gloo without"
     else:
-        yield f"as by torchrun --nnodes {workers} --nproc-per-node {processes}: RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR, MASTER_PORT are set"
+        yield (
+            f"like torchrun --nnodes {workers} --nproc-per-node {processes}: RANK, WORLD_SIZE, LOCAL_RANK, "
+            "MASTER_ADDR, MASTER_PORT are set"
+        )
 
 
-def _axes(strategy: StrategyConfig) -> str:
-    """How the model and the work are spread."""
-    split = strategy.parallelism
+def _describe_strategy(strategy: StrategyConfig) -> str:
+    """Describe the parallelism and the synchronization method."""
+    parallelism = strategy.parallelism
     if strategy.is_replicated:
-        return f"data parallel, {_synchronised(strategy)}"
-    axes = [f"{split.stages} stages ({split.schedule})"] if split.stages > 1 else []
-    axes += [f"{split.tensor} ranks share each layer"] if split.tensor > 1 else []
-    axes += [f"parameters sharded ({split.shard})"] if split.shard != NONE else []
-    alone = strategy.synchronization.method != ALL_REDUCE
+        return f"data parallel, {_describe_synchronization(strategy)}"
+    axes = [f"{parallelism.stages} stages ({parallelism.schedule})"] if parallelism.stages > 1 else []
+    axes += [f"tensor parallel ({parallelism.tensor} ranks)"] if parallelism.tensor > 1 else []
+    axes += [f"parameters sharded ({parallelism.shard})"] if parallelism.shard != NONE else []
+    is_local_method = strategy.synchronization.method != ALL_REDUCE
     return " × ".join(["data parallel", *axes]) + (
-        f", {_synchronised(strategy)}" if alone else _compressed(strategy.compression)
+        f", {_describe_synchronization(strategy)}" if is_local_method else _describe_compression(strategy.compression)
     )
 
 
-def _synchronised(strategy: StrategyConfig) -> str:
+def _describe_synchronization(strategy: StrategyConfig) -> str:
     how = strategy.synchronization
     if how.method == "parameterServer":
-        spread = f"on {words.plural(how.servers, 'rank')}" if how.servers else "on all ranks"
-        spread += ", rounded up to whole replicas" if how.servers and not strategy.is_replicated else ""
-        age = f"up to {words.plural(how.max_staleness, 'step')} old" if how.max_staleness else "at every step"
-        return f"parameterServer {spread}, {age}{_compressed(strategy.compression)}"
+        servers = f"on {formatting.pluralize(how.servers, 'rank')}" if how.servers else "on all ranks"
+        servers += ", rounded up to whole replicas" if how.servers and not strategy.is_replicated else ""
+        age = f"up to {formatting.pluralize(how.max_staleness, 'step')} old" if how.max_staleness else "at every step"
+        return f"parameterServer {servers}, {age}{_describe_compression(strategy.compression)}"
     if how.method != ALL_REDUCE:
-        often = f"every {words.plural(how.every_steps, 'step')}" if how.every_steps else "as often as is its default"
-        return f"{how.method}: replicas train alone and exchange parameters {often}{_compressed(strategy.compression, 'changes')}"
+        interval = (
+            f"every {formatting.pluralize(how.every_steps, 'step')}" if how.every_steps else "at the default interval"
+        )
+        return (
+            f"{how.method}: replicas train independently and exchange parameters "
+            f"{interval}{_describe_compression(strategy.compression, 'deltas')}"
+        )
     buckets = f", in buckets of {how.bucket_megabytes} MB" if how.bucket_megabytes else ""
-    graph = ", the graph taken as static" if how.static_graph else ""
-    return f"{how.method} at every step{_compressed(strategy.compression)}{buckets}{graph}"
+    graph = ", with a static graph" if how.static_graph else ""
+    return f"{how.method} at every step{_describe_compression(strategy.compression)}{buckets}{graph}"
 
 
-def _compressed(compression: Compression, what: str = "gradients") -> str:
+def _describe_compression(compression: Compression, subject: str = "gradients") -> str:
     feedback = " with error feedback" if compression.error_feedback else ""
-    return f", {what} by {compression.method}{feedback}" if compression.method != NONE else ""
+    return f", {subject} compressed with {compression.method}{feedback}" if compression.method != NONE else ""
 
 
-def saves(job: Job) -> Iterator[str]:
-    """Cadence, place, retention."""
+def describe_checkpoints(job: Job) -> Iterator[str]:
+    """Describe the interval, location and retention of checkpoints, and the resume policy."""
     if job.spec.claim is None:
-        yield _saves_nothing(job)
+        yield _describe_no_volume(job)
         return
     config = run.build_run_config(job)
-    checkpoint, place = config.checkpoint, paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
-    every = f"{checkpoint.every_steps} steps" if checkpoint.every_steps else words.length(checkpoint.every_seconds or 0)
+    checkpoint, job_dir = config.checkpoint, paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
+    every = (
+        formatting.pluralize(checkpoint.every_steps, "step")
+        if checkpoint.every_steps
+        else formatting.format_duration(checkpoint.every_seconds or 0)
+    )
     if config.entrypoint:
-        how = "in the background" if checkpoint.asynchronous else "while training waits"
-        yield f"every {every}, {how}, to {place}/{paths.CHECKPOINTS}; the newest {checkpoint.keep} stay"
-        yield _describe_resume(checkpoint.resume, f"{place}/{paths.PREVIOUS_RUNS}")
+        how = "in the background" if checkpoint.asynchronous else "blocking training"
+        yield f"every {every}, {how}, to {job_dir}/{paths.CHECKPOINTS}; keeps the newest {checkpoint.keep}"
+        yield _describe_resume(checkpoint.resume, f"{job_dir}/{paths.PREVIOUS_RUNS}")
     else:
-        yield f"whatever the command saves itself; DISTTRAIN_JOB_DIR={place} is on the volume and outlives pods"
+        yield (
+            f"whatever the command saves itself; DISTTRAIN_JOB_DIR={job_dir} is on the volume and persists across pods"
+        )
 
 
 def _describe_resume(policy: str, archive: str) -> str:
     if policy == ResumePolicy.NEVER:
-        return f"resume: Never; it starts from step 0 and moves the checkpoints of an earlier job of this name to {archive}"
+        return (
+            "resume: Never; it starts from step 0 and moves the checkpoints of an earlier job of this name to "
+            f"{archive}"
+        )
     resumes = f"resume: {policy}; it continues from the checkpoints of an earlier job of this name"
     if policy == ResumePolicy.ALWAYS:
         return f"{resumes}, even if the run has changed"
     return f"{resumes}, but fails if entrypoint, args, image or env differ"
 
 
-def _saves_nothing(job: Job) -> str:
+def _describe_no_volume(job: Job) -> str:
     if _is_task(job):
-        return (
-            "nothing: there is no spec.checkpoint, so a failure that no rank survives starts training again from step 0"
-        )
+        return "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from step 0"
     return "nothing on a volume: there is no spec.checkpoint, so what the command writes in its pods is lost with them"
 
 
-def survives(job: Job, processes: int) -> Iterator[str]:
-    """Failures, as the planner decides them."""
+def describe_recovery(job: Job, processes: int) -> Iterator[str]:
+    """Describe the planner's response to each kind of failure."""
     ranks = job.spec.workers * processes
-    yield f"a pod or its node is lost: {_answer(job, preview.after_pod_loss(job), survivors=ranks - processes)}"
+    yield (
+        f"a pod or its node is lost: {_describe_outcome(job, preview.after_pod_loss(job), survivors=ranks - processes)}"
+    )
     if job.spec.min_workers is not None:
         size = group.workers_per_replica(job, processes)
-        yield _shrinks(job, -(-job.spec.min_workers // size) * size)
-    end = preview.failures_until_the_end(job)
+        yield _describe_shrinking(job, -(-job.spec.min_workers // size) * size)
+    end = preview.count_failures_until_failed(job)
     code = preview.after_failure(job, FailureClass.CODE)
-    budget = f"; failure {end} ends the job (spec.recovery.budget.failures: {job.spec.max_failures})"
-    yield f"the program fails: {_answer(job, code, survivors=ranks - 1)}{budget if end and not code.ends else ''}"
+    budget = f"; failure {end} fails the job (spec.recovery.budget.failures: {job.spec.max_failures})"
+    yield (
+        "the program fails: "
+        f"{_describe_outcome(job, code, survivors=ranks - 1)}{budget if end and not code.ends else ''}"
+    )
     if _is_task(job) and ranks > 1:
-        yield f"no rank is left: training goes on from {_saved(job)}"
-    yield f"the program cannot be started or imported: {_answer(job, preview.after_failure(job, FailureClass.ENTRYPOINT, 64), survivors=0)}"
+        yield f"all ranks are lost: training resumes from {_describe_fallback(job)}"
+    yield (
+        "the program cannot be started or imported: "
+        f"{_describe_outcome(job, preview.after_failure(job, FailureClass.ENTRYPOINT, 64), survivors=0)}"
+    )
     if job.spec.drills:
         plan = ", ".join(f"{d.fault} of rank {d.rank} after step {d.at_step}" for d in job.spec.drills)
-        yield f"what it does to itself (spec.drill): {plan}; refused where the chart's allowDrills is not true"
+        yield f"planned drills (spec.drill): {plan}; requires the chart value allowDrills"
     for rule in job.spec.rules:
         when = f"exit code {', '.join(map(str, sorted(rule.exit_codes)))}" if rule.exit_codes else str(rule.reason)
-        yield f"rule: {when}: {VERDICTS[rule.action]}"
+        yield f"rule: {when}: {ACTION_TEXT[rule.action]}"
 
 
-def _shrinks(job: Job, least: int) -> str:
-    alone = preview.after_pod_loss(replace(job, spec=replace(job.spec, standby=0)))
-    if alone.workers == job.spec.workers:
-        return f"spec.elastic: nothing to give, fewer than {job.spec.workers} workers are not allowed"
+def _describe_shrinking(job: Job, min_workers: int) -> str:
+    outcome = preview.after_pod_loss(replace(job, spec=replace(job.spec, standby=0)))
+    remaining = formatting.pluralize(outcome.workers, "worker")
+    if outcome.workers == job.spec.workers:
+        return f"spec.elastic: the group cannot shrink, because it needs at least {remaining}"
     batch = (
-        "the global batch and the order of samples stay the same"
+        "the global batch and the sample order stay the same"
         if _is_task(job)
-        else "the command must cope with another WORLD_SIZE"
+        else "the command must handle a different WORLD_SIZE"
     )
-    return f"without a standby the group goes on with {alone.workers} workers, down to {least}, and grows when the pods are back; {batch}"
+    return (
+        f"without a standby, the group continues with {remaining} (at least {min_workers}) "
+        f"and grows when the pods are replaced; {batch}"
+    )
 
 
-def _answer(job: Job, outcome: preview.Outcome, *, survivors: int) -> str:
+def _describe_outcome(job: Job, outcome: preview.Outcome, *, survivors: int) -> str:
     if outcome.ends:
-        return "the job fails at once"
-    first = "a standby takes its place, " if outcome.promotes else ""
-    return f"{first}{_state(job, survivors)}; next incarnation, {'charged' if outcome.charged else 'not charged'}"
+        return "the job fails immediately"
+    standby = "a standby replaces it, " if outcome.promotes else ""
+    counts = "counts" if outcome.charged else "does not count"
+    return f"{standby}{_describe_state_source(job, survivors)}; {counts} against the budget"
 
 
-def _state(job: Job, survivors: int) -> str:
-    """A task's ranks hold their state when their group breaks (decision 0009); a program that is not ours cannot."""
+def _describe_state_source(job: Job, survivors: int) -> str:
+    """Describe where the state comes from. Only the ranks of a task outlive their group (decision 0009)."""
     if not _is_task(job):
-        return "all ranks are started anew, and the command goes on from what it has saved itself"
+        return "all ranks restart, and the command resumes from its own checkpoints"
     if survivors < 1:
-        return f"no rank is left, so training goes on from {_saved(job)}"
+        return f"no rank survives, so training resumes from {_describe_fallback(job)}"
     config = run.build_run_config(job)
     if not config.strategy.is_replicated:
-        copies = "" if config.buddy_every_steps == 0 else f", else from copies in memory ({_copied(config)})"
-        return f"the other ranks keep their processes; training goes on where replicas hold what is lost{copies}, else from {_saved(job)}"
-    return "the other ranks keep their processes and hand on their state, no finished step is lost"
+        copies = (
+            "" if config.buddy_every_steps == 0 else f", else from in-memory copies ({_describe_copy_interval(config)})"
+        )
+        return (
+            f"the other ranks keep running; lost shards come from replicas{copies}, else from {_describe_fallback(job)}"
+        )
+    return "the other ranks keep running and transfer their state, so no completed step is lost"
 
 
-def _copied(config: RunConfig) -> str:
+def _describe_copy_interval(config: RunConfig) -> str:
     every = config.buddy_every_steps
-    return f"every {words.plural(every, 'step')}" if every else "as often as they cost less than 3 % of the time"
+    return f"every {formatting.pluralize(every, 'step')}" if every else "as often as possible within 3 % of the time"
 
 
-def _saved(job: Job) -> str:
+def _describe_fallback(job: Job) -> str:
     return "the newest checkpoint" if job.spec.claim is not None else "step 0"
 
 
@@ -218,14 +260,14 @@ def _is_task(job: Job) -> bool:
     return run.build_run_config(job).entrypoint is not None
 
 
-def ends(job: Job) -> Iterator[str]:
-    """When it is over, and what is left."""
+def describe_completion(job: Job) -> Iterator[str]:
+    """Describe how the job finishes, its deadlines and its cleanup."""
     spec = job.spec
-    yield f"succeeded when all workers end with 0; {CLEAN[spec.clean_pod_policy]}"
-    for limit, what in (
-        (spec.startup_deadline, "failed when it has never run within"),
-        (spec.active_deadline, "failed when it has been active for"),
-        (spec.ttl, "the job is deleted after its end by"),
+    yield f"succeeds when all workers exit with code 0; {CLEANUP_TEXT[spec.clean_pod_policy]}"
+    for limit, subject in (
+        (spec.startup_deadline, "fails if it is not running within"),
+        (spec.active_deadline, "fails after being active for"),
+        (spec.ttl, "once finished, the job is deleted after"),
     ):
         if limit is not None:
-            yield f"{what} {words.length(limit / timedelta(seconds=1))}"
+            yield f"{subject} {formatting.format_duration(limit / timedelta(seconds=1))}"

@@ -1,11 +1,11 @@
-"""Colours. Never the only carrier of meaning: every coloured word also says it."""
+"""The CLI's colors. Color never carries meaning alone: the colored text states it too."""
 
 from __future__ import annotations
 
 TONES = {"good": "green", "bad": "yellow", "": ""}
 STATES = {
-    "Succeeded": "green", "Running": "cyan", "Failed": "red", "Restarting": "yellow", "Suspended": "magenta", "Suspending": "magenta",
-    "Pending": "dim", "Starting": "dim", "Deleting": "dim",
+    "Succeeded": "green", "Running": "cyan", "Failed": "red", "Restarting": "yellow", "Suspended": "magenta",
+    "Suspending": "magenta", "Pending": "dim", "Starting": "dim", "Deleting": "dim",
 }  # fmt: skip
 RANKS = (
     "cyan",
@@ -22,10 +22,10 @@ RANKS = (
 
 
 def state_style(state: str) -> str:
-    """Of the one word; what is not listed is an obstacle."""
+    """Return the style of a job state. States that are not listed indicate a problem."""
     return STATES.get(state, "yellow")
 
 
 def rank_style(rank: int | None) -> str:
-    """Each rank has its own colour, the same in every run."""
+    """Return the color of a rank, which is the same in every run."""
     return RANKS[rank % len(RANKS)] if rank is not None else "dim"

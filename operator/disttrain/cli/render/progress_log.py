@@ -1,4 +1,4 @@
-"""From updates to lines: what happened, once each, in words. Pure."""
+"""Turn a job's condition changes and events into the log lines that `FollowView` prints, without duplicates."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ ORDER = (
     "WorkersReady",
     "Running",
 )
-"""When several conditions say the same sentence, the first of these says it."""
+"""If several conditions have the same message, it is printed for the one that comes first here."""
 QUIET = frozenset({"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied"})
-"""Reasons that only say that things take their course; the progress line shows them."""
+"""Routine reasons that get no line of their own, because the progress line covers them."""
 BAD = frozenset(
     {
         ("Failed", "True"),
@@ -43,14 +43,14 @@ BAD = frozenset(
     }
 )
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RestoreVerified", "True")})
-REMEMBERED = 64
-SAME = 200
-"""Events are cut shorter than conditions: sentences are compared by their beginning."""
+MAX_RECENT = 64
+PREFIX_LENGTH = 200
+"""Messages are compared by a prefix of this length, because events are truncated more than conditions."""
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
-    """One line. `tone` is good, bad or empty."""
+class LogEntry:
+    """One line of output. `tone` is "good", "bad" or empty."""
 
     time: datetime | None
     reason: str
@@ -58,51 +58,51 @@ class Said:
     tone: str = ""
 
 
-class Narrator:
-    """Remembers what it has said."""
+class ProgressLog:
+    """Converts updates to log entries, remembering recent messages in order to skip repeats."""
 
     def __init__(self) -> None:
-        self._said: deque[str] = deque(maxlen=REMEMBERED)
+        self._recent: deque[str] = deque(maxlen=MAX_RECENT)
         self._conditions: dict[str, tuple[str, str, str]] = {}
 
-    def lines(self, update: Update) -> list[Said]:
-        """What this update adds."""
+    def lines(self, update: Update) -> list[LogEntry]:
+        """Return the new entries for an update."""
         match update:
             case JobUpdated(job):
                 return [line for line in self._changes(job) if self._is_new(line.message)]
             case EventOccurred(event):
-                return [_of_event(event)] if self._is_new(event.message) and event.reason not in QUIET else []
+                return [_from_event(event)] if self._is_new(event.message) and event.reason not in QUIET else []
             case JobDeleted(job):
-                return [Said(None, "Deleted", f"job {job.name} was deleted; its checkpoints stay", "bad")]
+                return [LogEntry(None, "Deleted", f"job {job.name} was deleted; its checkpoints are kept", "bad")]
             case Tick():
                 return []
 
-    def _changes(self, job: Job) -> Iterator[Said]:
-        found = {c.type: c for c in job.status.conditions or ()}
-        for kind in sorted(found, key=lambda k: ORDER.index(k) if k in ORDER else len(ORDER)):
-            condition = found[kind]
-            now = (condition.status, condition.reason, condition.message)
-            if self._conditions.get(kind) == now:
+    def _changes(self, job: Job) -> Iterator[LogEntry]:
+        conditions = {c.type: c for c in job.status.conditions or ()}
+        for kind in sorted(conditions, key=lambda k: ORDER.index(k) if k in ORDER else len(ORDER)):
+            condition = conditions[kind]
+            current = (condition.status, condition.reason, condition.message)
+            if self._conditions.get(kind) == current:
                 continue
-            self._conditions[kind] = now
+            self._conditions[kind] = current
             if condition.reason not in QUIET and condition.message:
-                yield _of_condition(condition)
+                yield _from_condition(condition)
 
     def _is_new(self, message: str) -> bool:
-        if message[:SAME] in self._said:
+        if message[:PREFIX_LENGTH] in self._recent:
             return False
-        self._said.append(message[:SAME])
+        self._recent.append(message[:PREFIX_LENGTH])
         return True
 
 
-def _of_condition(condition: Condition) -> Said:
-    what = (condition.type, condition.status)
-    tone = "bad" if what in BAD else "good" if what in GOOD else ""
+def _from_condition(condition: Condition) -> LogEntry:
+    key = (condition.type, condition.status)
+    tone = "bad" if key in BAD else "good" if key in GOOD else ""
     if condition.type == "WorkersReady" and condition.status == "False":
-        tone = "bad"  # an obstacle: waiting as such is quiet
-    return Said(parse_time(condition.last_transition_time), condition.reason, condition.message, tone)
+        tone = "bad"  # The routine waiting reasons are in QUIET, so this is a real problem.
+    return LogEntry(parse_time(condition.last_transition_time), condition.reason, condition.message, tone)
 
 
-def _of_event(event: Event) -> Said:
+def _from_event(event: Event) -> LogEntry:
     message = f"{event.about.partition('/')[2]}: {event.message}" if event.about.startswith("Pod/") else event.message
-    return Said(event.time, event.reason, message, "bad" if event.warning else "")
+    return LogEntry(event.time, event.reason, message, "bad" if event.warning else "")

@@ -1,4 +1,4 @@
-"""A fire drill: break something, watch the job recover, say how long it took."""
+"""Run a drill: wait until the job is ready, inject the fault, watch the recovery and record the result."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from disttrain.sdk import errors
-from disttrain.sdk.drill.faults import Faults, Made
-from disttrain.sdk.drill.state import Course, DrillOptions, Moment, obstacle, readiness
+from disttrain.sdk.drill.faults import FaultInjector, InjectedFault
+from disttrain.sdk.drill.state import DrillOptions, DrillState, JobObservation, find_obstacle, is_ready
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain_contract.drill import Fault
 
@@ -19,92 +19,100 @@ if TYPE_CHECKING:
     from disttrain.sdk.job import Job
 
 TICK = 0.25
-"""Between looks while nothing is told: how exact a time-out and the Lease's change are seen."""
+"""Polling interval in seconds. It limits the precision of the timeout and of detecting a new Lease holder."""
 
 
-class Drill:
-    """One order, carried out on one job. `say` hears what is waited for."""
+class DrillRunner:
+    """Runs one drill, with its repetitions, on one job. `on_progress` receives progress messages for the user."""
 
-    def __init__(self, client: Client, faults: Faults, order: DrillOptions, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, client: Client, faults: FaultInjector, options: DrillOptions, on_progress: Callable[[str], None]
+    ) -> None:
         self._client = client
         self._faults = faults
-        self._order = order
-        self._say = say
+        self._options = options
+        self._on_progress = on_progress
         self._job: Job | None = None
-        """As it was last seen."""
+        """The most recently observed state of the job."""
 
     def run(self, name: str) -> Iterator[DrillResult]:
-        """A result for each repetition; ends early with the first that the job did not recover from."""
-        beyond = -1
+        """Yield one result per repetition, stopping after the first from which the job does not recover."""
+        previous_step = -1
         with closing(self._client.watch(name, tick=TICK)) as updates:
-            for _ in range(self._order.repeat):
-                self._wait_until_ready(updates, beyond)
-                result, beyond = self._once(updates, name)
+            for _ in range(self._options.repeat):
+                self._wait_until_ready(updates, previous_step)
+                result, previous_step = self._run_once(updates, name)
                 yield result
                 if not result.recovered:
                     return
 
-    def _wait_until_ready(self, updates: Generator[Update], beyond: int) -> None:
-        order, told = self._order, False
+    def _wait_until_ready(self, updates: Generator[Update], previous_step: int) -> None:
+        options, reported = self._options, False
         for update in updates:
-            job = self._seen(update)
-            if problem := obstacle(order, job):
+            job = self._track_job(update)
+            if problem := find_obstacle(options, job):
                 raise errors.BadInput(problem)
-            if readiness(order, job, beyond):
+            if is_ready(options, job, previous_step):
                 return
-            if not told:
-                self._say(f"waiting until the job runs and has finished step {max(order.at_step, beyond + 1)}")
-                told = True
+            if not reported:
+                self._on_progress(
+                    f"waiting until the job is running and has completed step {max(options.at_step, previous_step + 1)}"
+                )
+                reported = True
 
-    def _once(self, updates: Generator[Update], name: str) -> tuple[DrillResult, int]:
-        order, client = self._order, self._client
+    def _run_once(self, updates: Generator[Update], name: str) -> tuple[DrillResult, int]:
+        options, client = self._options, self._client
         job = client.get(name)
-        claim = client.claim(job) if order.fault is Fault.FILL_DISK else None
+        claim = client.claim(job) if options.fault is Fault.FILL_DISK else None
         try:
-            made = self._faults.make(order, job, client.workers(job), claim)
+            injected = self._faults.inject(options, job, client.workers(job), claim)
         except BaseException:
-            self._faults.withdraw()
+            self._faults.clear_marker()
             raise
         try:
-            self._say(f"{order.fault}: {made.where} at step {made.step or Moment(job, 0.0).step}")
+            self._on_progress(
+                f"{options.fault}: {injected.where} at step {injected.step or JobObservation(job, 0.0).step}"
+            )
             try:
-                result, step = self._watch(updates, Course(order.fault, Moment(job, made.at, made.leader)), made)
+                result, step = self._watch(
+                    updates, DrillState(options.fault, JobObservation(job, injected.at, injected.leader)), injected
+                )
             finally:
-                made.undo()
+                injected.undo()
             self._record(job, result)
             return result, step
         finally:
-            self._faults.withdraw()
+            self._faults.clear_marker()
 
     def _record(self, job: Job, result: DrillResult) -> None:
-        """What was measured outlives whatever is wrong with the job now."""
+        """Store the result on the job. A failure to do so must not lose the measurement."""
         try:
             self._faults.record(job, result)
         except errors.DisttrainError as problem:
-            self._say(f"status does not tell of this drill: {problem}")
+            self._on_progress(f"the result could not be recorded in the job's status: {problem}")
 
-    def _watch(self, updates: Generator[Update], course: Course, made: Made) -> tuple[DrillResult, int]:
-        last = course.before
+    def _watch(self, updates: Generator[Update], state: DrillState, injected: InjectedFault) -> tuple[DrillResult, int]:
+        last = state.before
         for update in updates:
-            last = Moment(self._seen(update), time.monotonic(), self._leader(course))
-            course = course.after(last)
-            if course.mended is not None or last.job.finished or last.at - made.at > self._order.timeout:
+            last = JobObservation(self._track_job(update), time.monotonic(), self._poll_leader(state))
+            state = state.after(last)
+            if state.recovered is not None or last.job.finished or last.at - injected.at > self._options.timeout:
                 break
-        result = course.result(made.where, last)
-        return result if made.step is None else result.model_copy(update={"step": made.step}), last.step
+        result = state.result(injected.where, last)
+        return result if injected.step is None else result.model_copy(update={"step": injected.step}), last.step
 
-    def _leader(self, course: Course) -> str | None:
-        """Looked up as long as it matters."""
-        if course.fault is not Fault.KILL_OPERATOR or course.detected is not None:
+    def _poll_leader(self, state: DrillState) -> str | None:
+        """Return the operator's Lease holder while a kill-operator drill is waiting for a new one, and otherwise None."""
+        if state.fault is not Fault.KILL_OPERATOR or state.detected is not None:
             return None
         try:
-            return self._faults.leader(self._order.operator_namespace)
+            return self._faults.leader(self._options.operator_namespace)
         except errors.Unreachable:
             return None
 
-    def _seen(self, update: Update) -> Job:
+    def _track_job(self, update: Update) -> Job:
         if isinstance(update, JobDeleted):
-            raise errors.NotFound(f"job {update.job.name!r} was deleted meanwhile", status=404)
+            raise errors.NotFound(f"job {update.job.name!r} was deleted during the drill", status=404)
         if isinstance(update, JobUpdated):
             self._job = update.job
         assert self._job is not None, "a watch begins with the job"

@@ -1,4 +1,7 @@
-"""How a drill goes: what is seen after its fault, and when it is over. Pure: the job as it changes and the clock are given."""
+"""The logic of a drill: when a fault can be injected, when it counts as detected, and when the job has recovered.
+
+This module does no I/O. `DrillRunner` passes it observations of the job, each with a timestamp.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,18 @@ from disttrain.sdk.job import Job, Worker
 from disttrain_contract.drill import RANK_FAULTS, Fault
 
 POD_FAULTS = frozenset({Fault.KILL_POD, Fault.EVICT, Fault.FILL_DISK, Fault.PARTITION})
-"""Faults that hit a worker or are made from inside one."""
+"""Faults that target a worker pod or are injected from inside one."""
 
-AHEAD_SECONDS = 12.0
-"""Who waits beside a rank goes there so long before its step: the status is written every five seconds, and a program has to start."""
+LEAD_SECONDS = 12.0
+"""How long before the target step the injector is started for a rank fault.
+
+The status can be five seconds old, and the injector needs time to start.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillOptions:
-    """What to break, and how often."""
+    """The fault to inject, its target and its timing."""
 
     fault: Fault
     rank: int | None = None
@@ -28,125 +34,139 @@ class DrillOptions:
     at_step: int = 0
     repeat: int = 1
     timeout: float = 300.0
-    """Seconds from each fault to its recovery."""
+    """Seconds allowed for each recovery."""
     seconds: float = 10.0
-    """How long a disk stays full."""
+    """How long the disk stays full, for fill-disk."""
     operator_namespace: str = "disttrain-system"
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """The job as it was seen, and when, by a clock that only goes forward."""
+class JobObservation:
+    """The state of the job at time `at` on a monotonic clock."""
 
     job: Job
     at: float
     leader: str | None = None
-    """Who holds the operator's Lease; None: not looked."""
+    """The holder of the operator's Lease, or None if it was not checked."""
 
     @property
     def step(self) -> int:
-        """Finished steps."""
-        seen = self.job.status.progress
-        return seen.step if seen is not None else 0
+        """The number of completed steps."""
+        value = self.job.status.progress
+        return value.step if value is not None else 0
 
     @property
     def recoveries(self) -> int:
-        """Failures so far."""
-        seen = self.job.status.recovery
-        return seen.count if seen is not None else 0
+        """The number of recoveries so far."""
+        value = self.job.status.recovery
+        return value.count if value is not None else 0
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
-    """A drill under way."""
+class DrillState:
+    """The progress of one drill: the observations at injection, at detection and at recovery."""
 
     fault: Fault
-    before: Moment
-    """The fault was made then."""
-    detected: Moment | None = None
-    mended: Moment | None = None
+    before: JobObservation
+    """The observation at the time of injection."""
+    detected: JobObservation | None = None
+    recovered: JobObservation | None = None
 
-    def after(self, now: Moment) -> Course:
-        """With what is seen now."""
-        course = self
-        if course.detected is None and _is_detected(self.fault, self.before, now):
-            course = replace(course, detected=now)
-        if course.detected is not None and course.mended is None and _is_mended(self.fault, course.detected, now):
-            course = replace(course, mended=now)
-        return course
+    def after(self, now: JobObservation) -> DrillState:
+        """Return the state after a new observation."""
+        state = self
+        if state.detected is None and _is_detected(self.fault, self.before, now):
+            state = replace(state, detected=now)
+        if state.detected is not None and state.recovered is None and _is_recovered(self.fault, state.detected, now):
+            state = replace(state, recovered=now)
+        return state
 
-    def result(self, where: str, last: Moment) -> DrillResult:
-        """What to tell. `last`: the newest that was seen. Times are by the clock of this machine; only how long a recovery took
-        is the operator's word."""
-        known = {"fault": self.fault, "where": where, "step": self.before.step, "recovered": self.mended is not None}
-        return DrillResult.model_validate(known | self._measured(last.job))
+    def result(self, where: str, last: JobObservation) -> DrillResult:
+        """Summarize the drill. Times come from the local clock, except for a restart, which the operator measures.
 
-    def _measured(self, job: Job) -> dict[str, Any]:
+        Args:
+            where: A description of the target.
+            last: The most recent observation.
+        """
+        known = {"fault": self.fault, "where": where, "step": self.before.step, "recovered": self.recovered is not None}
+        return DrillResult.model_validate(known | self._measurements(last.job))
+
+    def _measurements(self, job: Job) -> dict[str, Any]:
         if self.detected is None:
-            return {"cause": _unnoticed(job)}
-        seen = {"detect_seconds": _between(self.before, self.detected)}
+            return {"cause": _describe_undetected(job)}
+        value = {"detect_seconds": _elapsed(self.before, self.detected)}
         if self.fault is not Fault.FILL_DISK and self.fault is not Fault.KILL_OPERATOR:
-            return seen | _recovery(job)
-        seconds = _between(self.detected, self.mended) if self.mended is not None else None
-        return seen | {"recover_seconds": seconds} | _described(self.fault, self.detected)
+            return value | _recovery_fields(job)
+        seconds = _elapsed(self.detected, self.recovered) if self.recovered is not None else None
+        return value | {"recover_seconds": seconds} | _describe_without_restart(self.fault, self.detected)
 
 
-def readiness(order: DrillOptions, job: Job, beyond: int) -> bool:
-    """Whether the fault can be made now: the job trains, its step is reached or near, and there were new ones since the last drill."""
-    now = Moment(job, 0.0)
-    near = now.step >= order.at_step or (
-        order.fault in RANK_FAULTS and _seconds_to(order.at_step, now) <= AHEAD_SECONDS
+def is_ready(options: DrillOptions, job: Job, previous_step: int) -> bool:
+    """Return whether the fault can be injected now.
+
+    The job must be running, be at or near the target step, and have advanced past `previous_step`, the step at which
+    the previous repetition ended.
+    """
+    now = JobObservation(job, 0.0)
+    near = now.step >= options.at_step or (
+        options.fault in RANK_FAULTS and _seconds_to(options.at_step, now) <= LEAD_SECONDS
     )
     return (
         job.is_condition_true("Running")
         and not job.is_condition_true("Restarting")
         and near
-        and (now.step > beyond or not tells_steps(job))
+        and (now.step > previous_step or not reports_steps(job))
     )
 
 
-def tells_steps(job: Job) -> bool:
-    """A command reports none."""
+def reports_steps(job: Job) -> bool:
+    """Return whether the job reports its steps. Command jobs normally do not."""
     return not job.spec.get("command") or job.status.progress is not None
 
 
-def obstacle(order: DrillOptions, job: Job) -> str:
-    """Why this drill would say nothing about this job; empty: go on."""
+def find_obstacle(options: DrillOptions, job: Job) -> str:
+    """Return the reason why this drill cannot run on this job, or an empty string if it can."""
     total = job.status.progress.total_steps if job.status.progress is not None else None
     if job.finished or job.deleting:
-        return f"job {job.name} is {job.state.lower()}: nothing runs that could be hit"
+        return f"job {job.name} is {job.state.lower()}, and a drill needs a running job"
     if job.suspended:
-        return f"job {job.name} is suspended: resume it first"
-    if total is not None and order.at_step >= total:
-        return f"job {job.name} has only {total} steps: --at-step {order.at_step} is never followed by a new one"
-    if not tells_steps(job) and (order.at_step or order.fault in (Fault.FILL_DISK, Fault.KILL_OPERATOR)):
-        return f"job {job.name} runs a command, which reports no steps: nobody could tell when, or whether it goes on; break a rank or a pod, now"
-    if order.fault is Fault.FILL_DISK:
-        return _disk_obstacle(job)
+        return f"job {job.name} is suspended; resume it first"
+    if total is not None and options.at_step >= total:
+        return (
+            f"job {job.name} has only {total} steps, so none follows --at-step {options.at_step}; "
+            "choose an earlier step"
+        )
+    if not reports_steps(job) and (options.at_step or options.fault in (Fault.FILL_DISK, Fault.KILL_OPERATOR)):
+        return f"job {job.name} runs a command, which reports no steps; use a rank or pod fault without --at-step"
+    if options.fault is Fault.FILL_DISK:
+        return _find_disk_obstacle(job)
     return ""
 
 
-def candidates(order: DrillOptions, job: Job, workers: Sequence[Worker]) -> list[Worker]:
-    """The pods to look in, the likeliest first: by the seats, which may have changed since."""
+def candidate_workers(options: DrillOptions, job: Job, workers: Sequence[Worker]) -> list[Worker]:
+    """Return the running pods that may host the target, the most likely first.
+
+    The order is only a guess, because the members may have changed since the status was written.
+    """
     live = [w for w in workers if w.started and not w.ended and "deletionTimestamp" not in w.raw["metadata"]]
-    if order.worker is not None:
-        return [w for w in live if w.index == order.worker]
+    if options.worker is not None:
+        return [w for w in live if w.index == options.worker]
     members = job.members
-    place = order.rank // job.processes if order.rank is not None else -1
-    likely = members[place] if place < len(members) else -1
-    # Who has no seat in the group is a standby: looked at last.
+    group_rank = options.rank // job.processes if options.rank is not None else -1
+    likely = members[group_rank] if group_rank < len(members) else -1
+    # Standbys are tried last.
     return sorted(live, key=lambda w: (w.index != likely, w.index not in members, -w.index))
 
 
-def _seconds_to(step: int, now: Moment) -> float:
-    """At the present speed; infinite as long as nobody knows it."""
-    seen = now.job.status.progress
-    if seen is None or seen.eta_seconds is None or not seen.total_steps or seen.total_steps <= seen.step:
+def _seconds_to(step: int, now: JobObservation) -> float:
+    """Estimate the time until `step` at the current speed. Return infinity if the speed is unknown."""
+    value = now.job.status.progress
+    if value is None or value.eta_seconds is None or not value.total_steps or value.total_steps <= value.step:
         return inf
-    return seen.eta_seconds * (step - seen.step) / (seen.total_steps - seen.step)
+    return value.eta_seconds * (step - value.step) / (value.total_steps - value.step)
 
 
-def _is_detected(fault: Fault, before: Moment, now: Moment) -> bool:
+def _is_detected(fault: Fault, before: JobObservation, now: JobObservation) -> bool:
     match fault:
         case Fault.FILL_DISK:
             condition = now.job.condition("Checkpointed")
@@ -157,8 +177,8 @@ def _is_detected(fault: Fault, before: Moment, now: Moment) -> bool:
             return now.recoveries > before.recoveries
 
 
-def _is_mended(fault: Fault, detected: Moment, now: Moment) -> bool:
-    if now.job.succeeded:  # it cannot make more new steps than that
+def _is_recovered(fault: Fault, detected: JobObservation, now: JobObservation) -> bool:
+    if now.job.succeeded:  # A finished job makes no further steps.
         return True
     match fault:
         case Fault.FILL_DISK:
@@ -170,20 +190,20 @@ def _is_mended(fault: Fault, detected: Moment, now: Moment) -> bool:
             return last is not None and last.recover_seconds is not None
 
 
-def _between(first: Moment, then: Moment) -> float:
+def _elapsed(first: JobObservation, then: JobObservation) -> float:
     return round(max(0.0, then.at - first.at), 3)
 
 
-def _described(fault: Fault, detected: Moment) -> dict[str, Any]:
-    """A fault that costs no recovery, as it was noticed."""
+def _describe_without_restart(fault: Fault, detected: JobObservation) -> dict[str, Any]:
+    """Return the class and cause for a fault that does not restart the group."""
     if fault is Fault.KILL_OPERATOR:
-        return {"cause": f"{detected.leader} leads now"}
+        return {"cause": f"{detected.leader} is the new leader"}
     condition = detected.job.condition("Checkpointed")
     assert condition is not None, "it was detected by this"
     return {"failure_class": condition.reason, "cause": condition.message}
 
 
-def _recovery(job: Job) -> dict[str, Any]:
+def _recovery_fields(job: Job) -> dict[str, Any]:
     last = job.status.recovery.last if job.status.recovery is not None else None
     if last is None:
         return {}
@@ -197,16 +217,16 @@ def _recovery(job: Job) -> dict[str, Any]:
     }
 
 
-def _unnoticed(job: Job) -> str:
+def _describe_undetected(job: Job) -> str:
     if job.failed and (failed := job.condition("Failed")) is not None:
         return failed.message
-    return "the job ended before anybody noticed" if job.finished else "nobody noticed"
+    return "the job finished before the fault was detected" if job.finished else "the fault was not detected"
 
 
-def _disk_obstacle(job: Job) -> str:
+def _find_disk_obstacle(job: Job) -> str:
     condition = job.condition("Checkpointed")
     if not (job.spec.get("checkpoint") or {}).get("volume"):
-        return f"job {job.name} keeps no checkpoints: there is no disk to fill"
+        return f"job {job.name} has no checkpoint volume, so there is no disk to fill"
     if condition is not None and condition.status == "False":
-        return f"job {job.name} cannot write checkpoints already ({condition.reason}): mend that first"
+        return f"job {job.name} is already failing to write checkpoints ({condition.reason}); fix that first"
     return ""

@@ -1,7 +1,7 @@
-"""Look for good hyperparameters: trials are DistTrainJobs, Optuna says what to try next and what to give up."""
+"""Hyperparameter search. Each trial is a DistTrainJob, and Optuna chooses the parameters and prunes trials."""
 
 from disttrain.sdk.tune.search import Search, read
-from disttrain.sdk.tune.trials import Standing, Trials
+from disttrain.sdk.tune.trials import TrialRecord, Trials
 from disttrain.sdk.tune.tuner import Tuner
 
-__all__ = ["Search", "Standing", "Trials", "Tuner", "read"]
+__all__ = ["Search", "TrialRecord", "Trials", "Tuner", "read"]

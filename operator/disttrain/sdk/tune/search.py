@@ -1,4 +1,4 @@
-"""The file of `disttrain tune`: what to look for, and where."""
+"""The search file of `disttrain tune`: its schema, its validation and the job manifest of each trial."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from disttrain_contract import labels
 from disttrain_contract.env import ResumePolicy
 
 STUDY = f"{labels.GROUP}/study"
-"""Label: which search a job belongs to."""
+"""Label with the name of the search that a job belongs to."""
 TRIAL = f"{labels.GROUP}/trial"
-"""Label: which trial of it a job is."""
+"""Label with the job's trial number."""
 STUDY_ID = f"{labels.GROUP}/study-id"
-"""Annotation: two searches of the same name are told apart by it."""
+"""Annotation that distinguishes two searches with the same name."""
 
 Value = int | float | str | bool
 Argument = Annotated[str, Field(pattern=r"^[A-Za-z][\w-]*$", max_length=64)]
 
 
 class Range(ApiModel):
-    """Numbers between two bounds, both of them possible. Whole numbers when both bounds are."""
+    """A numeric parameter with inclusive bounds. It is an integer if the bounds and the step are."""
 
     low: int | float
     high: int | float
@@ -36,104 +36,104 @@ class Range(ApiModel):
     log: bool = False
 
     @model_validator(mode="after")
-    def _sense(self) -> Range:
+    def _check_bounds(self) -> Range:
         if self.low >= self.high:
             raise ValueError("low must be less than high")
         if self.log and self.low <= 0:
             raise ValueError("on a logarithmic scale low must be greater than 0")
         if self.log and self.step is not None:
-            raise ValueError("log and step exclude each other")
+            raise ValueError("log and step cannot be combined")
         return self
 
     @property
-    def whole(self) -> bool:
-        """Only whole numbers."""
+    def is_integer(self) -> bool:
         return isinstance(self.low, int) and isinstance(self.high, int) and isinstance(self.step, int | None)
 
 
 class Choices(ApiModel):
-    """One of several values."""
+    """A categorical parameter."""
 
     choices: list[Value] = Field(min_length=1)
 
 
 class Prune(ApiModel):
-    """Give up a trial that is worse than the median of the others at the same step."""
+    """Stops trials that are worse than the median of the completed trials at the same step."""
 
-    startup_trials: int = Field(4, ge=0, description="Not before so many have ended.")
-    warmup_steps: int = Field(0, ge=0, description="Not before this step.")
+    startup_trials: int = Field(4, ge=0, description="Trials that must complete before pruning starts.")
+    warmup_steps: int = Field(0, ge=0, description="The first step at which a trial may be pruned.")
 
 
 class Search(ApiModel):
-    """One search."""
+    """A hyperparameter search, as described by a search file."""
 
     name: Annotated[str, Field(pattern=r"^[a-z]([-a-z0-9]*[a-z0-9])?$", max_length=44)]
-    """Trials are jobs of this name and a number."""
+    """The jobs of the trials are named NAME-NUMBER."""
     metric: Annotated[str, Field(min_length=1, max_length=64)]
     mode: Literal["min", "max"]
     trials: int = Field(ge=1, le=100_000)
     parallel: int = Field(1, ge=1, le=1000)
     seed: int = Field(0, ge=0)
     parameters: dict[Argument, Range | Choices] = Field(min_length=1)
-    """They become arguments of the job: `--name=value`."""
+    """Each parameter is appended to the job's arguments as `--name=value`."""
     prune: Prune | None = None
     job: dict[str, Any]
-    """What all trials have alike."""
+    """The job manifest from which all trials are derived."""
 
     @field_validator("job")
     @classmethod
-    def _can_be_tried(cls, job: dict[str, Any]) -> dict[str, Any]:
+    def _check_job(cls, job: dict[str, Any]) -> dict[str, Any]:
         spec = job.get("spec") or {}
         if not isinstance(spec, dict):
             raise ValueError("spec must be a map, as in a job file")
         if spec.get("ttlSecondsAfterFinished") is not None:
             raise ValueError(
-                "spec.ttlSecondsAfterFinished deletes a trial with its result, perhaps before the tuner has seen it: leave it out"
+                "spec.ttlSecondsAfterFinished could delete a trial before the tuner reads its result; remove the field"
             )
         if spec.get("command"):
-            raise ValueError(
-                "a search compares a metric, and of a job with a command nobody knows any: write it as a task (spec.entrypoint)"
-            )
+            raise ValueError("a search compares metrics, but a command job reports none; use a task (spec.entrypoint)")
         if isinstance(spec.get("checkpoint"), dict) and spec["checkpoint"].get("resume") == ResumePolicy.ALWAYS:
             raise ValueError(
-                "with spec.checkpoint.resume: Always a trial could report the result of an earlier search's trial: remove the field"
+                "with spec.checkpoint.resume: Always a trial could report the result of an earlier search's "
+                "trial: remove the field"
             )
         if (spec.get("strategy") or {}).get("privacy") is not None:
             raise ValueError(
-                "spec.strategy.privacy bounds what one job tells about its records; all trials of a search, those given up too, "
-                "tell more together, and no status adds that up: search without it on data that may be known, then train once with it"
+                "spec.strategy.privacy bounds the privacy loss of one job, but the losses of all trials, "
+                "including pruned ones, "
+                "add up and are not accounted for; search on public data without it, then train once with it"
             )
         return job
 
     @model_validator(mode="after")
-    def _same_sense(self) -> Search:
-        """The best evaluation of a job is by the job's own mode."""
+    def _check_modes_match(self) -> Search:
+        """Reject opposite modes, because the job selects its best evaluation by its own mode."""
         evaluation = (self.job.get("spec") or {}).get("evaluation") or {}
         if (
             isinstance(evaluation, dict)
             and evaluation.get("metric") == self.metric
-            and (own := evaluation.get("mode") or "min") != self.mode
+            and (job_mode := evaluation.get("mode") or "min") != self.mode
         ):
             raise ValueError(
-                f"mode is {self.mode}, but spec.evaluation.mode of the job is {own}, by which it keeps its best {self.metric}: make them alike"
+                f"mode is {self.mode}, but spec.evaluation.mode of the job is {job_mode}, "
+                f"which selects its best {self.metric}; use the same mode in both"
             )
         return self
 
     @property
     def every_steps(self) -> int | None:
-        """How often a trial is evaluated while it trains."""
+        """The job's evaluation interval in steps, or None if it is evaluated only at the end."""
         evaluation = (self.job.get("spec") or {}).get("evaluation") or {}
-        found = evaluation.get("everySteps")
-        return found if isinstance(found, int) and found > 0 else None
+        result = evaluation.get("everySteps")
+        return result if isinstance(result, int) and result > 0 else None
 
     def job_name(self, number: int) -> str:
-        """Of one trial: the same whoever asks, so that none is started twice."""
+        """Return the name of a trial's job. It is deterministic, so a trial cannot be started twice."""
         return f"{self.name}-{number}"
 
     def manifest(self, number: int, parameters: Mapping[str, Value], study_id: str) -> dict[str, Any]:
-        """The job of one trial."""
+        """Return the job manifest of one trial."""
         spec, metadata = dict(self.job.get("spec") or {}), dict(self.job.get("metadata") or {})
-        arguments = [f"--{name}={_text(value)}" for name, value in parameters.items()]
+        arguments = [f"--{name}={_format_argument(value)}" for name, value in parameters.items()]
         metadata["name"] = self.job_name(number)
         metadata["labels"] = {**(metadata.get("labels") or {}), STUDY: self.name, TRIAL: str(number)}
         metadata["annotations"] = {**(metadata.get("annotations") or {}), STUDY_ID: study_id}
@@ -145,7 +145,11 @@ class Search(ApiModel):
 
 
 def read(path: str | Path) -> Search:
-    """Raises BadInput with every mistake. `job` is a job, or the path of a job file beside this one."""
+    """Read and validate a search file. Its `job` is a manifest, or a path relative to the search file.
+
+    Raises:
+        BadInput: If the file cannot be read or is invalid.
+    """
     from disttrain.sdk import manifest
 
     try:
@@ -153,33 +157,37 @@ def read(path: str | Path) -> Search:
     except (OSError, yaml.YAMLError) as error:
         raise BadInput(f"{path} cannot be read: {error}") from error
     if not isinstance(raw, dict):
-        raise BadInput(f"{path} is not a search: it must have name, metric, mode, trials, parameters and job")
+        raise BadInput(f"{path} is not a search file: it must contain name, metric, mode, trials, parameters and job")
     if isinstance(raw.get("job"), str):
         raw = raw | {"job": manifest.read(str(Path(path).parent / raw["job"]))}
     try:
-        found = Search.model_validate(raw)
+        result = Search.model_validate(raw)
     except ValidationError as error:
-        raise BadInput(f"{path}: " + "; ".join(map(_sentence, error.errors()))) from None
-    tried = found.manifest(0, {}, "") if _has_words(found.job) else found.job | {"metadata": {"name": found.name}}
-    if wrong := check({"apiVersion": labels.API_VERSION, "kind": labels.KIND, **tried}):
-        raise BadInput(f"{path}: the job would be refused: " + "; ".join(f"{e.field}: {e.message}" for e in wrong))
-    if found.prune is not None and found.every_steps is None:
+        raise BadInput(f"{path}: " + "; ".join(map(_describe_error, error.errors()))) from None
+    sample_job = (
+        result.manifest(0, {}, "") if _has_args_list(result.job) else result.job | {"metadata": {"name": result.name}}
+    )
+    if field_errors := check({"apiVersion": labels.API_VERSION, "kind": labels.KIND, **sample_job}):
         raise BadInput(
-            f"{path}: prune looks at evaluations while a trial trains, and there are none",
+            f"{path}: the job would be rejected: " + "; ".join(f"{e.field}: {e.message}" for e in field_errors)
+        )
+    if result.prune is not None and result.every_steps is None:
+        raise BadInput(
+            f"{path}: prune needs evaluations during training, but the job has none",
             hint="set spec.evaluation.everySteps in the job",
         )
-    return found
+    return result
 
 
-def _has_words(job: Mapping[str, Any]) -> bool:
-    """Whether arguments can be added to its own."""
+def _has_args_list(job: Mapping[str, Any]) -> bool:
+    """Return whether `spec.args` is a list or is absent, so that parameters can be appended."""
     return isinstance((job.get("spec") or {}).get("args") or [], list)
 
 
-def _text(value: Value) -> str:
+def _format_argument(value: Value) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _sentence(error: Mapping[str, Any]) -> str:
-    place = ".".join(str(part) for part in error["loc"] if part not in ("Range", "Choices"))
-    return f"{place}: {error['msg']}"
+def _describe_error(error: Mapping[str, Any]) -> str:
+    location = ".".join(str(part) for part in error["loc"] if part not in ("Range", "Choices"))
+    return f"{location}: {error['msg']}"

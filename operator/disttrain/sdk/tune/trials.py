@@ -1,4 +1,4 @@
-"""What Optuna remembers: trials, their parameters, and how they went. A file, so that a search outlives its tuner."""
+"""The trials of a search, stored as an Optuna study in a journal file so that a restarted tuner can continue."""
 
 from __future__ import annotations
 
@@ -23,29 +23,28 @@ from disttrain.sdk.tune.search import Choices, Range, Search, Value
 SUBMITTED = "submitted"
 REASON = "reason"
 ID = "id"
-PLACE = "place"
-MEASURE = "measure"
+LOCATION = "place"
+OBJECTIVE = "measure"
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """One trial."""
+class TrialRecord:
+    """The recorded state of one trial."""
 
     number: int
     state: str
-    """running, complete, pruned or failed."""
+    """One of running, complete, pruned and failed."""
     parameters: Mapping[str, Value]
     value: float | None = None
     step: int | None = None
-    """The newest evaluation that was seen, by its step."""
+    """The step of the latest recorded evaluation."""
     submitted: bool = False
     reason: str = ""
-    """Why it failed."""
-    seen: Mapping[int, float] = field(default_factory=dict)
+    """The reason for a failure."""
+    values_by_step: Mapping[int, float] = field(default_factory=dict)
 
     @property
     def running(self) -> bool:
-        """Not ended."""
         return self.state == "running"
 
 
@@ -59,7 +58,7 @@ _STATES = {
 
 
 class Trials:
-    """An Optuna study in a file, opened by one tuner at a time."""
+    """An Optuna study in a file. A lock ensures that only one tuner has it open."""
 
     def __init__(self, path: Path, search: Search) -> None:
         optuna.logging.set_verbosity(optuna.logging.WARNING)
@@ -74,9 +73,9 @@ class Trials:
                 load_if_exists=True,
             )
             done = len(self._study.get_trials(deepcopy=False))
-            # Its own numbers for every life of the tuner: else it would propose again what it proposed at the start.
+            # Vary the seed on each start. Otherwise a restarted tuner would repeat its first proposals.
             self._study.sampler = TPESampler(seed=search.seed + done, constant_liar=True)
-        self._require_same_measure()
+        self._check_same_objective()
         prune = search.prune
         self._study.pruner = (
             optuna.pruners.MedianPruner(n_startup_trials=prune.startup_trials, n_warmup_steps=prune.warmup_steps)
@@ -86,59 +85,64 @@ class Trials:
         if ID not in self._study.user_attrs:
             self._study.set_user_attr(ID, uuid4().hex)
         self.id: str = self._study.user_attrs[ID]
-        """Of this very search."""
+        """A unique ID that distinguishes this search from others with the same name."""
 
-    def _require_same_measure(self) -> None:
-        """Optuna keeps the direction that it was given first, and values of two metrics cannot be compared."""
-        measure = f"{self._search.metric} {self._search.mode}"
-        if (before := self._study.user_attrs.setdefault(MEASURE, measure)) != measure:
+    def _check_same_objective(self) -> None:
+        """Reject a changed metric or mode.
+
+        Optuna keeps its initial direction, and different metrics are not comparable.
+        """
+        objective = f"{self._search.metric} {self._search.mode}"
+        if (before := self._study.user_attrs.setdefault(OBJECTIVE, objective)) != objective:
             self.close()
             raise BadInput(
-                f"the trials so far were measured by {before}, and the search says {measure}",
+                f"the existing trials optimize {before}, but the search specifies {objective}",
                 hint="give the search another name",
             )
-        self._study.set_user_attr(MEASURE, measure)
+        self._study.set_user_attr(OBJECTIVE, objective)
 
     @property
-    def place(self) -> str | None:
-        """Where its jobs are, for people."""
-        return self._study.user_attrs.get(PLACE)
+    def location(self) -> str | None:
+        """The namespace and API server in which the trials' jobs run."""
+        return self._study.user_attrs.get(LOCATION)
 
-    def found(self, place: str) -> None:
-        """They are there."""
-        if place != self.place:
-            self._study.set_user_attr(PLACE, place)
+    def set_location(self, location: str) -> None:
+        """Record where the trials' jobs run."""
+        if location != self.location:
+            self._study.set_user_attr(LOCATION, location)
 
     def close(self) -> None:
-        """Let another tuner in."""
+        """Release the lock."""
         os.close(self._lock)
 
-    def all(self) -> Sequence[Standing]:
-        """By number."""
-        return [_standing(trial) for trial in self._study.get_trials(deepcopy=False)]
+    def all(self) -> Sequence[TrialRecord]:
+        """Return all trials, ordered by number."""
+        return [_to_record(trial) for trial in self._study.get_trials(deepcopy=False)]
 
-    def ask(self) -> Standing:
-        """A new trial."""
-        space = {name: _distribution(wanted) for name, wanted in self._search.parameters.items()}
+    def ask(self) -> TrialRecord:
+        """Create a trial with newly sampled parameters. Raises BadInput if a parameter changed incompatibly."""
+        space = {name: _distribution(parameter) for name, parameter in self._search.parameters.items()}
         try:
             trial = self._study.ask(space)
-        except ValueError as error:  # the half-made trial stays behind
+        except ValueError as error:  # Optuna has already created the trial.
             self.fail(len(self._study.get_trials(deepcopy=False)) - 1, "the search was changed")
             raise BadInput(
-                f"a parameter of search {self._search.name!r} has changed its kind or its choices since the first trials ({error}): "
-                f"undo that, or give the search another name"
+                f"a parameter of search {self._search.name!r} has changed its type or its choices since the first "
+                f"trials ({error}): "
+                f"revert the change, or give the search another name"
             ) from error
-        return _standing(self._frozen(trial.number))
+        return _to_record(self._frozen(trial.number))
 
-    def submitted(self, number: int) -> None:
-        """Its job is there."""
+    def mark_submitted(self, number: int) -> None:
+        """Record that the trial's job has been submitted."""
         self._trial(number).set_user_attr(SUBMITTED, True)
 
-    def saw(self, number: int, step: int, value: float) -> bool:
-        """An evaluation at this step. True: give the trial up.
+    def report_metric(self, number: int, step: int, value: float) -> bool:
+        """Record the metric observed at `step`, and return whether the trial should be pruned.
 
-        Trials are compared at the same steps. Those that went by between two looks count with what was known then: after a night without a tuner
-        the value of the morning would else stand at every step, and no later trial could reach it.
+        Trials are compared at multiples of the evaluation interval. Evaluations that were missed between two polls get
+        the previous value. With the new value, a long pause of the tuner would credit early steps with a late result,
+        and all later trials would be pruned.
         """
         every = self._search.every_steps
         if every is None or step < every:
@@ -153,20 +157,20 @@ class Trials:
         return trial.should_prune()
 
     def complete(self, number: int, value: float) -> None:
-        """It has come to its end."""
+        """Record the final value of a trial."""
         self._study.tell(number, value)
 
     def prune(self, number: int) -> None:
-        """It is given up."""
+        """Record that a trial was pruned."""
         self._study.tell(number, state=TrialState.PRUNED)
 
     def fail(self, number: int, reason: str) -> None:
-        """It gives no value."""
+        """Record that a trial failed without a value."""
         self._trial(number).set_user_attr(REASON, reason)
         self._study.tell(number, state=TrialState.FAIL)
 
-    def best(self) -> Standing | None:
-        """The best of those that have come to their end."""
+    def best(self) -> TrialRecord | None:
+        """Return the best completed trial, if there is one."""
         done = [t for t in self.all() if t.state == "complete" and t.value is not None]
         sign = -1 if self._search.mode == "max" else 1
         return min(done, key=lambda t: (sign * (t.value or 0.0), t.number), default=None)
@@ -175,12 +179,12 @@ class Trials:
         return optuna.Trial(self._study, self._frozen(number)._trial_id)
 
     def _frozen(self, number: int) -> FrozenTrial:
-        found: FrozenTrial = self._study.get_trials(deepcopy=False)[number]
-        return found
+        trial: FrozenTrial = self._study.get_trials(deepcopy=False)[number]
+        return trial
 
 
-def _standing(trial: FrozenTrial) -> Standing:
-    return Standing(
+def _to_record(trial: FrozenTrial) -> TrialRecord:
+    return TrialRecord(
         number=trial.number,
         state=_STATES[trial.state],
         parameters=trial.params,
@@ -188,24 +192,26 @@ def _standing(trial: FrozenTrial) -> Standing:
         step=max(trial.intermediate_values, default=None),
         submitted=bool(trial.user_attrs.get(SUBMITTED)),
         reason=str(trial.user_attrs.get(REASON, "")),
-        seen=dict(trial.intermediate_values),
+        values_by_step=dict(trial.intermediate_values),
     )
 
 
-def _distribution(wanted: Range | Choices) -> BaseDistribution:
-    if isinstance(wanted, Choices):
-        return CategoricalDistribution(wanted.choices)
-    if wanted.whole:
-        return IntDistribution(int(wanted.low), int(wanted.high), log=wanted.log, step=int(wanted.step or 1))
-    return FloatDistribution(float(wanted.low), float(wanted.high), log=wanted.log, step=wanted.step)
+def _distribution(parameter: Range | Choices) -> BaseDistribution:
+    if isinstance(parameter, Choices):
+        return CategoricalDistribution(parameter.choices)
+    if parameter.is_integer:
+        return IntDistribution(
+            int(parameter.low), int(parameter.high), log=parameter.log, step=int(parameter.step or 1)
+        )
+    return FloatDistribution(float(parameter.low), float(parameter.high), log=parameter.log, step=parameter.step)
 
 
 def _lock(path: Path) -> int:
-    """Of the tuner. PATH.lock is what Optuna holds while it writes."""
+    """Lock PATH.tuner and return the file descriptor. PATH.lock is taken, as Optuna uses it for its own writes."""
     fd = os.open(f"{path}.tuner", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(fd)
-        raise BadInput(f"another tuner is at work on {path}", hint="end it, or give --study another file") from None
+        raise BadInput(f"another tuner is using {path}", hint="stop it, or choose another file with --study") from None
     return fd

@@ -1,7 +1,7 @@
-"""The tuner: trials as they should be, jobs as they are, one pass after the other.
+"""The tuner's control loop, which reconciles the trials of a search with the jobs in the cluster.
 
-Every pass looks at everything, so it does not matter when the last tuner died: a trial without its job gets it, a job
-whose trial has been given up goes away, and what ended meanwhile is counted.
+Each pass examines all trials, so the tuner can be stopped and restarted at any point. A trial without a job is
+submitted, the job of a pruned trial is deleted, and results that arrived in the meantime are recorded.
 """
 
 from __future__ import annotations
@@ -13,42 +13,42 @@ from disttrain.sdk import errors
 from disttrain.sdk.client import Client
 from disttrain.sdk.job import Job
 from disttrain.sdk.tune.search import STUDY, STUDY_ID, TRIAL, Search
-from disttrain.sdk.tune.trials import Standing, Trials
+from disttrain.sdk.tune.trials import TrialRecord, Trials
 
 POLL_SECONDS = 2.0
-"""Progress in a job's status is written every five seconds at most."""
-LONGEST_WAIT = 60.0
-"""Seconds between attempts while the API server cannot answer: they double up to here."""
+"""The polling interval. Progress in a job's status changes at most every five seconds."""
+MAX_BACKOFF_SECONDS = 60.0
+"""Upper limit of the exponential backoff while the API server is unavailable."""
 
 
-_ON_ITS_WAY = ("WaitingForWorkers", "Shrunk")
-"""Why workers of a job that starts may be missing."""
+_STARTUP_REASONS = ("WaitingForWorkers", "Shrunk")
+"""Reasons for WorkersReady=False that are normal while a job starts."""
 
 
 class Tuner:
-    """One life of it."""
+    """Runs a search by submitting, monitoring and pruning its trials."""
 
     def __init__(
         self, client: Client, search: Search, trials: Trials, sleep: Callable[[float], object] = time.sleep
     ) -> None:
-        own = (search.job.get("metadata") or {}).get("namespace")
-        if own is not None and own != client.namespace:
+        namespace = (search.job.get("metadata") or {}).get("namespace")
+        if namespace is not None and namespace != client.namespace:
             raise errors.BadInput(
-                f"the job is for namespace {own}, and trials would be looked for in {client.namespace}",
-                hint="leave one of them out",
+                f"the job is for namespace {namespace}, but the tuner uses namespace {client.namespace}",
+                hint="specify the namespace only once",
             )
         self._client, self._search, self._trials, self._sleep = client, search, trials, sleep
-        self._told: set[tuple[int, str]] = set()
-        """Trials that do not start, and why, as far as it was said."""
+        self._reported_problems: set[tuple[int, str]] = set()
+        """The (trial number, reason) pairs of the startup problems that were already reported."""
 
     def run(self, poll: float = POLL_SECONDS) -> Iterator[str]:
-        """To the end of the search; gives a sentence for everything that happens."""
+        """Run the search to completion, yielding a message for each event. `poll` is in seconds."""
         wait = poll
         while True:
             try:
-                yield from self.look()
+                yield from self.reconcile()
             except (errors.Unreachable, errors.Busy) as error:
-                wait = min(2 * wait, LONGEST_WAIT)
+                wait = min(2 * wait, MAX_BACKOFF_SECONDS)
                 hint = f" ({error.hint})" if error.hint else ""
                 yield f"{error}{hint}; trying again in {wait:.0f} s"
             else:
@@ -59,130 +59,137 @@ class Tuner:
 
     @property
     def done(self) -> bool:
-        """All trials have ended."""
-        standings = self._trials.all()
-        return len(standings) >= self._search.trials and not any(t.running for t in standings)
+        """Whether all trials have finished."""
+        records = self._trials.all()
+        return len(records) >= self._search.trials and not any(t.running for t in records)
 
-    def look(self) -> Iterator[str]:
-        """One pass."""
-        jobs = self._jobs()
-        self._require_same_place(jobs)
+    def reconcile(self) -> Iterator[str]:
+        """Run one pass, yielding a message for each event."""
+        jobs = self._list_jobs()
+        self._check_same_location(jobs)
         for trial in self._trials.all():
             job = jobs.get(trial.number)
             if trial.running:
-                yield from self._tend(trial, job)
+                yield from self._reconcile_trial(trial, job)
             elif trial.state == "pruned" and job is not None and not job.deleting:
                 self._client.delete(job.name)
-        standings = self._trials.all()
-        free = self._search.parallel - sum(t.running for t in standings)
-        for _ in range(min(free, self._search.trials - len(standings))):
+        records = self._trials.all()
+        free = self._search.parallel - sum(t.running for t in records)
+        for _ in range(min(free, self._search.trials - len(records))):
             yield self._start(self._trials.ask())
 
-    def _tend(self, trial: Standing, job: Job | None) -> Iterator[str]:
+    def _reconcile_trial(self, trial: TrialRecord, job: Job | None) -> Iterator[str]:
         name = self._search.job_name(trial.number)
         if job is None and not trial.submitted and trial.parameters.keys() < self._search.parameters.keys():
-            yield self._failed(trial, "the tuner ended while its parameters were chosen")
+            yield self._fail(trial, "the tuner stopped while sampling its parameters")
         elif job is None and not trial.submitted:
             yield self._start(trial)
         elif job is None:
-            yield self._failed(trial, f"job {name} was deleted")
-        elif job.succeeded:  # also when somebody deletes it: its result is still there
-            yield self._ended(trial, job)
+            yield self._fail(trial, f"job {name} was deleted")
+        elif job.succeeded:  # The result is valid even if the job is being deleted.
+            yield self._complete(trial, job)
         elif job.failed:
             condition = job.condition("Failed")
-            yield self._failed(trial, condition.message if condition is not None else "the job failed")
+            yield self._fail(trial, condition.message if condition is not None else "the job failed")
         elif job.deleting:
-            yield self._failed(trial, f"job {name} was deleted")
+            yield self._fail(trial, f"job {name} was deleted")
         else:
-            yield from self._watched(trial, job)
+            yield from self._monitor(trial, job)
 
-    def _start(self, trial: Standing) -> str:
-        """Also for a trial whose tuner died before its job was there."""
+    def _start(self, trial: TrialRecord) -> str:
+        """Submit the job of a new trial, or of one that an earlier tuner created but did not submit."""
         name = self._search.job_name(trial.number)
-        self._require_ours(name)
+        self._check_name_available(name)
         self._client.submit(self._search.manifest(trial.number, trial.parameters, self._trials.id))
-        self._trials.submitted(trial.number)
-        return f"trial {trial.number}: {_parameters(trial)}, job {name}"
+        self._trials.mark_submitted(trial.number)
+        return f"trial {trial.number}: {_format_parameters(trial)}, job {name}"
 
-    def _watched(self, trial: Standing, job: Job) -> Iterator[str]:
-        at, ready = job.status.progress, job.condition("WorkersReady")
+    def _monitor(self, trial: TrialRecord, job: Job) -> Iterator[str]:
+        progress, ready = job.status.progress, job.condition("WorkersReady")
         if (admitted := job.condition("Admitted")) is not None and admitted.status == "False":
             ready = admitted
-        waits = at is None and ready is not None and ready.status == "False" and ready.reason not in _ON_ITS_WAY
-        if waits and ready is not None and (trial.number, ready.reason) not in self._told:
-            self._told.add((trial.number, ready.reason))
+        is_blocked = (
+            progress is None and ready is not None and ready.status == "False" and ready.reason not in _STARTUP_REASONS
+        )
+        if is_blocked and ready is not None and (trial.number, ready.reason) not in self._reported_problems:
+            self._reported_problems.add((trial.number, ready.reason))
             yield f"trial {trial.number} has not started: {ready.message}"
-        value = (at.metrics or {}).get(self._search.metric) if at is not None else None
-        if at is None or value is None or not self._trials.saw(trial.number, at.step, value):
+        value = (progress.metrics or {}).get(self._search.metric) if progress is not None else None
+        if progress is None or value is None or not self._trials.report_metric(trial.number, progress.step, value):
             return
         self._trials.prune(trial.number)
-        self._client.delete(job.name)  # should this be lost, the next pass does it
-        yield f"trial {trial.number}: given up at step {at.step}, {self._search.metric} {value:.6g}"
+        self._client.delete(job.name)  # If this fails, the next pass deletes the job.
+        yield f"trial {trial.number}: pruned at step {progress.step}, {self._search.metric} {value:.6g}"
 
-    def _ended(self, trial: Standing, job: Job) -> str:
-        value = final(job, self._search.metric)
+    def _complete(self, trial: TrialRecord, job: Job) -> str:
+        value = final_value(job, self._search.metric)
         if value is None:
-            return self._failed(trial, f"job {job.name} has no metric {self._search.metric} in its status")
+            return self._fail(trial, f"job {job.name} has no metric {self._search.metric} in its status")
         self._trials.complete(trial.number, value)
         best = self._trials.best()
         note = ", the best so far" if best is not None and best.number == trial.number else ""
         return f"trial {trial.number}: {self._search.metric} {value:.6g}{note}"
 
-    def _failed(self, trial: Standing, reason: str) -> str:
+    def _fail(self, trial: TrialRecord, reason: str) -> str:
         self._trials.fail(trial.number, reason)
         return f"trial {trial.number}: failed: {reason}"
 
-    def _jobs(self) -> Mapping[int, Job]:
-        """Of this search, by trial."""
-        found: dict[int, Job] = {}
+    def _list_jobs(self) -> Mapping[int, Job]:
+        """Return the jobs of this search by trial number."""
+        jobs: dict[int, Job] = {}
         for job in self._client.list():
             labels = job.raw["metadata"].get("labels") or {}
             number = str(labels.get(TRIAL, ""))
-            ours = labels.get(STUDY) == self._search.name and number.isdigit() and self._is_ours(job)
-            if ours and job.name == self._search.job_name(int(number)):  # and no copy of it, which has its labels, too
-                found[int(number)] = job
-        return found
+            is_trial = labels.get(STUDY) == self._search.name and number.isdigit() and self._belongs_to_search(job)
+            if is_trial and job.name == self._search.job_name(
+                int(number)
+            ):  # A copy of a trial's job has the same labels.
+                jobs[int(number)] = job
+        return jobs
 
-    def _require_same_place(self, jobs: Mapping[int, Job]) -> None:
-        """Elsewhere all its jobs look as if they were deleted. An API server may have got another address: then they are there."""
-        going = [t.number for t in self._trials.all() if t.running and t.submitted]
-        here, before = self._client.place, self._trials.place
-        if before not in (None, here) and going and not any(number in jobs for number in going):
+    def _check_same_location(self, jobs: Mapping[int, Job]) -> None:
+        """Refuse to continue in another namespace or cluster, where all running jobs would appear deleted.
+
+        A changed location is accepted if the jobs are found there, because an API server's address can change.
+        """
+        running = [t.number for t in self._trials.all() if t.running and t.submitted]
+        here, before = self._client.location, self._trials.location
+        if before not in (None, here) and running and not any(number in jobs for number in running):
             raise errors.BadInput(
-                f"{len(going)} trials of this search run in {before}, and this is {here}",
-                hint="go on there (-n, --context, --kubeconfig), or give --study another file",
+                f"this search has running trials in {before}, but the tuner is using {here}",
+                hint="continue there (-n, --context, --kubeconfig), or choose another file with --study",
             )
-        self._trials.found(here)
+        self._trials.set_location(here)
 
-    def _is_ours(self, job: Job) -> bool:
+    def _belongs_to_search(self, job: Job) -> bool:
         return (job.raw["metadata"].get("annotations") or {}).get(STUDY_ID) == self._trials.id
 
-    def _require_ours(self, name: str) -> None:
-        """Submitting changes a job that is there already; that must be none of somebody else's."""
+    def _check_name_available(self, name: str) -> None:
+        """Refuse to submit if an unrelated job has this name, because submitting would modify it."""
         try:
             job = self._client.get(name)
         except errors.NotFound:
             return
-        if not self._is_ours(job):
+        if not self._belongs_to_search(job):
             raise errors.BadInput(
-                f"job {name} is there already and belongs to no trial of this search",
-                hint="give the search another name, or name the study file it belongs to with --study, or delete the job",
+                f"job {name} already exists and is not a trial of this search",
+                hint="rename the search, pass the job's study file with --study, or delete the job",
             )
 
 
-def final(job: Job, metric: str) -> float | None:
-    """What a job has reached: its best evaluation if its own measure is the same one (that checkpoint is kept), else its last."""
-    at = job.status.progress
-    if at is None:
+def final_value(job: Job, metric: str) -> float | None:
+    """Return a job's best value of `metric` if the job tracks the best of that metric, and otherwise its last."""
+    progress = job.status.progress
+    if progress is None:
         return None
-    if at.best is not None and at.best.metric == metric:
-        return at.best.value
-    return (at.metrics or {}).get(metric)
+    if progress.best is not None and progress.best.metric == metric:
+        return progress.best.value
+    return (progress.metrics or {}).get(metric)
 
 
-def _parameters(trial: Standing) -> str:
-    return " ".join(f"{name}={_short(value)}" for name, value in trial.parameters.items())
+def _format_parameters(trial: TrialRecord) -> str:
+    return " ".join(f"{name}={_format_value(value)}" for name, value in trial.parameters.items())
 
 
-def _short(value: object) -> str:
+def _format_value(value: object) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)

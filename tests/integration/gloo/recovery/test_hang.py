@@ -105,7 +105,7 @@ SHARED = StrategyConfig(parallelism=Parallelism(tensor=2))
 @pytest.mark.more
 async def test_who_waits_in_its_forward_pass_for_a_rank_whose_storage_is_slow_is_left_alone(start: StartAgent) -> None:
     agent = start("--fault=late", "--steps=60", processes=2, strategy=SHARED)
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=90)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
     assert await agent.wait_for_exit() == 0, agent.output
 
 
@@ -153,7 +153,7 @@ async def test_a_rank_that_is_stopped_for_a_moment_goes_on(start: StartAgent) ->
     os.kill(rank, signal.SIGSTOP)
     time.sleep(0.7)
     os.kill(rank, signal.SIGCONT)
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=90)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
     assert await agent.wait_for_exit() == 0, agent.output
 
 
@@ -170,7 +170,7 @@ async def test_after_a_hang_the_group_goes_on_from_the_memory_of_those_who_waite
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
     assert (report.restore.source, report.restore.step) == ("survivor", 30)
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 
 
@@ -189,7 +189,7 @@ async def test_where_the_ranks_of_other_pods_waited_for_the_one_that_hangs_is_ke
     await until(lambda: "[agent] rank 0: waited for other ranks after step 30" in agents["a"].output, "its stacks")
     await until(lambda: "---- rank 0\n" in stacks(tmp_path), "the same on the volume")
     assert "---- rank 1\n" in stacks(tmp_path) and "_engine_run_backward" in stacks(tmp_path)
-    await until(lambda: all("leaving: " in a.output for a in agents.values()), "the end", seconds=60)
+    await until(lambda: all("exiting: " in a.output for a in agents.values()), "the end", seconds=60)
 
 
 @pytest.mark.more
@@ -208,7 +208,7 @@ async def test_a_group_whose_culprit_cannot_be_told_is_ended_by_the_operator_and
     assert report is not None and report.failure is not None
     assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
     rig.hub.assign(UID, assignment(3))
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 
 
@@ -228,5 +228,5 @@ async def test_ranks_that_wait_for_each_other_are_shown_where_they_stood_and_go_
     assert text.count("---- rank ") == 3 and text.count("in recv\n") == 1, (
         "the one that asks, and the two that exchange"
     )
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output

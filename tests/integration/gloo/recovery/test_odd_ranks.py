@@ -34,7 +34,7 @@ async def test_a_rank_that_ends_well_too_early_is_no_success_and_starts_again_wi
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
     assert (report.restore.source, report.restore.step) == ("survivor", 30), "nothing is lost"
-    await until(lambda: "leaving: " in agent.output, "the end", seconds=60)
+    await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 
 

@@ -1,4 +1,4 @@
-"""Signs of life: what a rank writes, its agent reads."""
+"""Tests the heartbeat page, as the rank writes it and the agent reads it."""
 
 from __future__ import annotations
 
@@ -6,110 +6,113 @@ import pytest
 
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.watchdog.heartbeat_page import Board
-from disttrain_runtime.recovery.heartbeat import PAGE, RING, Heartbeat, read
+from disttrain_runtime.recovery.heartbeat import PAGE, RING_SIZE, Heartbeat, HeartbeatPage, read_heartbeat
 
 STEP = (Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING)
 
 
-class Life:
-    """A rank that trains by a clock of ours."""
+class SimulatedRank:
+    """A rank that trains on a simulated clock."""
 
     def __init__(self) -> None:
         self.now = 100.0
         self.page = bytearray(PAGE)
-        self.pulse = Heartbeat(self.page, lambda: self.now)
-        self.pulse.enter(Phase.LOADING, 500)
+        self.heartbeat = Heartbeat(self.page, lambda: self.now)
+        self.heartbeat.enter(Phase.LOADING, 500)
 
     def step(self, seconds: float, evaluation: float = 0.0) -> None:
-        done = self.pulse.step + 1
+        done = self.heartbeat.step + 1
         for phase in STEP:
-            self.pulse.enter(phase)
+            self.heartbeat.enter(phase)
             self.now += seconds / len(STEP)
-        self.pulse.enter(Phase.COORDINATING, done)
+        self.heartbeat.enter(Phase.COORDINATING, done)
         if evaluation:
-            self.pulse.enter(Phase.EVALUATING)
+            self.heartbeat.enter(Phase.EVALUATING)
             self.now += evaluation
-        self.pulse.enter(Phase.LOADING)
+        self.heartbeat.enter(Phase.LOADING)
 
 
-def test_the_agent_reads_step_phase_and_since_when() -> None:
-    life = Life()
-    life.step(0.5)
-    life.now = 107.0
-    life.pulse.enter(Phase.FORWARD)
-    beat = read(life.page)
-    assert beat is not None and (beat.step, beat.phase, beat.since) == (501, Phase.FORWARD, 107.0)
+def test_records_step_phase_and_start_time() -> None:
+    rank = SimulatedRank()
+    rank.step(0.5)
+    rank.now = 107.0
+    rank.heartbeat.enter(Phase.FORWARD)
+    record = read_heartbeat(rank.page)
+    assert record is not None and (record.step, record.phase, record.since) == (501, Phase.FORWARD, 107.0)
 
 
-def test_steps_are_timed_but_not_the_first_and_not_what_happens_now_and_then() -> None:
-    life = Life()
-    life.step(60.0)
-    life.step(0.5)
-    life.step(0.7, evaluation=30.0)
-    beat = read(life.page)
-    assert beat is not None and beat.timed == 2
-    assert beat.durations == pytest.approx((0.5, 0.7))
+def test_first_step_and_evaluation_are_not_timed() -> None:
+    rank = SimulatedRank()
+    rank.step(60.0)
+    rank.step(0.5)
+    rank.step(0.7, evaluation=30.0)
+    record = read_heartbeat(rank.page)
+    assert record is not None and record.timed == 2
+    assert record.durations == pytest.approx((0.5, 0.7))
 
 
-def test_the_newest_durations_are_kept() -> None:
-    life = Life()
-    for i in range(RING + 11):
-        life.step(1.0 + i)
-    beat = read(life.page)
-    assert beat is not None and beat.timed == RING + 10 and len(beat.durations) == RING
-    assert max(beat.durations) == pytest.approx(RING + 11) and min(beat.durations) == pytest.approx(12.0)
+def test_only_recent_durations_are_kept() -> None:
+    rank = SimulatedRank()
+    for i in range(RING_SIZE + 11):
+        rank.step(1.0 + i)
+    record = read_heartbeat(rank.page)
+    assert record is not None and record.timed == RING_SIZE + 10 and len(record.durations) == RING_SIZE
+    assert max(record.durations) == pytest.approx(RING_SIZE + 11) and min(record.durations) == pytest.approx(12.0)
 
 
-def test_in_a_new_group_the_first_step_is_not_timed_but_the_old_ones_are_remembered() -> None:
-    life = Life()
+def test_new_group_keeps_durations() -> None:
+    rank = SimulatedRank()
     for _ in range(30):
-        life.step(1.0)
-    life.pulse.begin()
-    beat = read(life.page)
-    assert beat is not None and (beat.step, beat.phase, beat.timed) == (0, Phase.STARTING, 29)
-    life.pulse.enter(Phase.LOADING, 530)
-    life.step(60.0)
-    life.step(2.0)
-    beat = read(life.page)
-    assert beat is not None and beat.timed == 30 and max(beat.durations) == pytest.approx(2.0)
+        rank.step(1.0)
+    rank.heartbeat.begin()
+    record = read_heartbeat(rank.page)
+    assert record is not None and (record.step, record.phase, record.timed) == (0, Phase.STARTING, 29)
+    rank.heartbeat.enter(Phase.LOADING, 530)
+    rank.step(60.0)
+    rank.step(2.0)
+    record = read_heartbeat(rank.page)
+    assert record is not None and record.timed == 30 and max(record.durations) == pytest.approx(2.0)
 
 
-def test_own_time_is_what_is_spent_without_waiting_for_others() -> None:
-    life = Life()
+def test_compute_time_excludes_waiting() -> None:
+    rank = SimulatedRank()
     for _ in range(10):
-        life.step(4.0)  # one second in each phase; two of them are its own
-    assert life.pulse.pop_mean_compute_seconds() == pytest.approx(2.0)
-    assert life.pulse.pop_mean_compute_seconds() == 0.0
-    life.step(8.0)
-    assert life.pulse.pop_mean_compute_seconds() == pytest.approx(4.0)
+        rank.step(4.0)  # Each of the four phases takes one second, and two of them are local.
+    assert rank.heartbeat.pop_mean_compute_seconds() == pytest.approx(2.0)
+    assert rank.heartbeat.pop_mean_compute_seconds() == 0.0
+    rank.step(8.0)
+    assert rank.heartbeat.pop_mean_compute_seconds() == pytest.approx(4.0)
 
 
-def test_where_forward_passes_wait_for_others_what_is_left_of_a_step_tells_nothing() -> None:
-    life = Life()
+def test_compute_time_is_zero_without_local_forward() -> None:
+    rank = SimulatedRank()
     for phase in (Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.UPDATING, Phase.LOADING) * 5:
-        life.now += 1.0
-        life.pulse.enter(phase)
-    assert life.pulse.pop_mean_compute_seconds() == 0.0
+        rank.now += 1.0
+        rank.heartbeat.enter(phase)
+    assert rank.heartbeat.pop_mean_compute_seconds() == 0.0
 
 
-def test_a_page_that_nobody_has_written_to_or_somebody_else_says_nothing() -> None:
-    assert read(bytearray(PAGE)) is None
-    assert read(bytearray(b"\xff" * PAGE)) is None
-    assert read(bytearray(b"\x40" * PAGE)) is None
+def test_empty_or_invalid_page() -> None:
+    assert read_heartbeat(bytearray(PAGE)) is None
+    assert read_heartbeat(bytearray(b"\xff" * PAGE)) is None
+    assert read_heartbeat(bytearray(b"\x40" * PAGE)) is None
 
 
-def test_rank_and_agent_share_the_page_by_its_path() -> None:
-    board = Board()
-    assert board.beat() is None
-    pulse = Heartbeat.from_env({HEARTBEAT_FILE: board.path})
-    pulse.enter(Phase.BACKWARD, 7)
-    beat = board.beat()
-    assert beat is not None and (beat.step, beat.phase, board.writes_stacks) == (7, Phase.BACKWARD, True)
-    board.close()
-    pulse.enter(Phase.LOADING, 8)  # the agent let go of it; the rank does not care
+def test_page_is_shared_by_path() -> None:
+    heartbeat_page = HeartbeatPage()
+    assert heartbeat_page.read() is None
+    heartbeat = Heartbeat.from_env({HEARTBEAT_FILE: heartbeat_page.path})
+    heartbeat.enter(Phase.BACKWARD, 7)
+    record = heartbeat_page.read()
+    assert record is not None and (record.step, record.phase, heartbeat_page.can_dump_stack) == (
+        7,
+        Phase.BACKWARD,
+        True,
+    )
+    heartbeat_page.close()
+    heartbeat.enter(Phase.LOADING, 8)  # The rank is unaffected when the agent closes the page.
 
 
-def test_without_an_agent_or_its_page_a_rank_trains_all_the_same() -> None:
+def test_works_without_agent() -> None:
     for env in ({}, {HEARTBEAT_FILE: "/proc/1/fd/no-such-file"}):
         Heartbeat.from_env(env).enter(Phase.FORWARD, 1)

@@ -1,4 +1,4 @@
-"""A program that fails because something else is away is told from one that is wrong, by what the usual libraries say."""
+"""Tests that outages are distinguished from bugs, using the real exceptions of common libraries."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from disttrain_runtime.recovery.outages import is_read_only_mount_error
 URL = "https://data.example.com/shard-500.tar"
 
 
-def answered(status: int, reason: str) -> Exception:
-    """By requests, as `raise_for_status` says it."""
-    answer = requests.Response()
-    answer.status_code, answer.reason, answer.url = status, reason, URL
+def http_error(status: int, reason: str) -> Exception:
+    """Return the exception that `requests` raises for this HTTP status."""
+    response = requests.Response()
+    response.status_code, response.reason, response.url = status, reason, URL
     with pytest.raises(requests.HTTPError) as caught:
-        answer.raise_for_status()
+        response.raise_for_status()
     return caught.value
 
 
-def from_s3(code: str, words: str) -> botocore.exceptions.ClientError:
-    return botocore.exceptions.ClientError({"Error": {"Code": code, "Message": words}}, "GetObject")
+def from_s3(code: str, message: str) -> botocore.exceptions.ClientError:
+    return botocore.exceptions.ClientError({"Error": {"Code": code, "Message": message}}, "GetObject")
 
 
 def wrapped(cause: Exception) -> Exception:
@@ -43,7 +43,7 @@ def wrapped(cause: Exception) -> Exception:
     return error
 
 
-AWAY: dict[str, Exception] = {
+OUTAGES: dict[str, Exception] = {
     "refused": ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"),
     "reset": ConnectionResetError("the user's own download"),
     "timed out": TimeoutError(),
@@ -51,8 +51,8 @@ AWAY: dict[str, Exception] = {
     "urllib 503": urllib.error.HTTPError(URL, 503, "Service Unavailable", Message(), None),
     "requests": requests.ConnectionError("HTTPSConnectionPool(host='data.example.com', port=443)"),
     "requests timeout": requests.exceptions.ReadTimeout("HTTPSConnectionPool(host='data.example.com', port=443)"),
-    "requests 502": answered(502, "Bad Gateway"),
-    "requests 429": answered(429, "Too Many Requests"),
+    "requests 502": http_error(502, "Bad Gateway"),
+    "requests 429": http_error(429, "Too Many Requests"),
     "urllib3": urllib3.exceptions.ProtocolError("Connection broken"),
     "botocore": botocore.exceptions.EndpointConnectionError(endpoint_url=URL),
     "botocore 503": from_s3("503", "Service Unavailable"),
@@ -63,7 +63,7 @@ AWAY: dict[str, Exception] = {
     "aiohttp payload": aiohttp.ClientPayloadError("Response payload is not completed"),
     "wrapped": wrapped(ConnectionAbortedError("gone")),
 }
-OWN: dict[str, Exception] = {
+BUGS: dict[str, Exception] = {
     "key": KeyError("timeout"),
     "shapes": RuntimeError("mat1 and mat2 shapes cannot be multiplied (500x3 and 503x4)"),
     "widths": RuntimeError(
@@ -72,25 +72,25 @@ OWN: dict[str, Exception] = {
     "archive": tarfile.ReadError("unexpected end of data"),
     "path": FileNotFoundError(errno.ENOENT, "No such file or directory", "/data/trian.bin"),
     "rights": PermissionError(errno.EACCES, "Permission denied"),
-    "requests 404": answered(404, "Not Found"),
+    "requests 404": http_error(404, "Not Found"),
     "s3 403": from_s3("403", "Forbidden"),
     "s3fs key": translate_boto_error(from_s3("NoSuchKey", "The specified key does not exist.")),
     "a damaged file": OSError("image file is truncated (12 bytes not processed)"),
 }
 
 
-@pytest.mark.parametrize("error", AWAY.values(), ids=AWAY.keys())
-def test_what_is_away_is_no_bug(error: Exception) -> None:
+@pytest.mark.parametrize("error", OUTAGES.values(), ids=OUTAGES.keys())
+def test_unavailable_dependency_is_outage(error: Exception) -> None:
     assert classify_failure(error).failure_class == "Outage"
 
 
-@pytest.mark.parametrize("error", OWN.values(), ids=OWN.keys())
-def test_what_will_fail_again_is_the_programs_own(error: Exception) -> None:
+@pytest.mark.parametrize("error", BUGS.values(), ids=BUGS.keys())
+def test_permanent_error_is_code_error(error: Exception) -> None:
     assert classify_failure(error).failure_class == "CodeError"
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.ENOSPC])
-def test_a_disk_or_a_mount_is_storage(number: int) -> None:
+def test_disk_error_is_storage(number: int) -> None:
     assert classify_failure(OSError(number, os.strerror(number))).failure_class == "Storage"
 
 
@@ -109,14 +109,14 @@ def raises(error: Exception) -> Callable[[], None]:
         (from_s3("403", "Forbidden"), "CodeError"),
     ],
 )
-def test_it_is_told_through_what_a_loader_makes_of_it(error: Exception, failure_class: str) -> None:
-    """torch raises it again in the rank, with its traceback for a message, and as a RuntimeError if it cannot be made from that."""
+def test_classification_survives_dataloader(error: Exception, failure_class: str) -> None:
+    """torch re-raises it in the rank with the traceback as its message, as a RuntimeError if necessary."""
     try:
         raises(error)()
     except Exception:
-        passed_on = ExceptionWrapper(where="in DataLoader worker process 0")
+        wrapper = ExceptionWrapper(where="in DataLoader worker process 0")
     with pytest.raises(Exception, match="DataLoader worker") as caught:
-        passed_on.reraise()
+        wrapper.reraise()
     assert classify_failure(caught.value).failure_class == failure_class
 
 
@@ -126,8 +126,8 @@ MOUNTS = """30 1 0:40 / / ro,relatime - overlay overlay rw
 """
 
 
-def test_where_a_program_may_not_write_is_told_from_a_disk_that_has_failed(tmp_path: Path) -> None:
+def test_read_only_mount_differs_from_failed_disk(tmp_path: Path) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
-    for path, chosen in {"/workspace/runs": True, "/data/x.lock": True, "/checkpoints/mnist/x": False}.items():
+    for path, expected in {"/workspace/runs": True, "/data/x.lock": True, "/checkpoints/mnist/x": False}.items():
         line = f"OSError: [Errno 30] Read-only file system: '{path}'"
-        assert is_read_only_mount_error(line, tmp_path / "mounts") is chosen, path
+        assert is_read_only_mount_error(line, tmp_path / "mounts") is expected, path

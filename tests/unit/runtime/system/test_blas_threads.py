@@ -1,4 +1,4 @@
-"""numpy computes with the threads that the rank's environment asks for."""
+"""Tests the OpenBLAS thread count that is derived from a rank's environment."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from disttrain_runtime.system.blas_threads import wanted
+from disttrain_runtime.system.blas_threads import resolve_thread_count
 
 
 @pytest.mark.parametrize(
@@ -20,5 +20,5 @@ from disttrain_runtime.system.blas_threads import wanted
         ({"OPENBLAS_NUM_THREADS": "many", "GOTO_NUM_THREADS": " 4 "}, 4),
     ],
 )
-def test_openblas_own_rule(environment: Mapping[str, str], threads: int) -> None:
-    assert wanted(environment, cpus=8) == threads
+def test_thread_count_follows_openblas_rule(environment: Mapping[str, str], threads: int) -> None:
+    assert resolve_thread_count(environment, cpus=8) == threads

@@ -1,4 +1,4 @@
-"""Threads that gloo starts wait for their turn; the one that trains does not."""
+"""Tests that only threads started inside `batch_scheduled_threads` use SCHED_BATCH."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
-pytestmark = pytest.mark.skipif(os.sched_getscheduler(0) != os.SCHED_OTHER, reason="run under a policy that would stay")
+pytestmark = pytest.mark.skipif(os.sched_getscheduler(0) != os.SCHED_OTHER, reason="requires the default policy")
 
 
 def policy_of_a_new_thread() -> int:
@@ -17,14 +17,14 @@ def policy_of_a_new_thread() -> int:
         return pool.submit(os.sched_getscheduler, 0).result()
 
 
-def test_threads_started_inside_are_patient_and_no_others_also_if_the_group_never_forms() -> None:
+def test_policy_is_inherited_and_restored_after_error() -> None:
     with pytest.raises(TimeoutError), batch_scheduled_threads():
         assert policy_of_a_new_thread() == os.SCHED_BATCH
         raise TimeoutError
     assert policy_of_a_new_thread() == os.SCHED_OTHER
 
 
-def test_a_policy_that_somebody_has_chosen_stays() -> None:
+def test_custom_policy_is_kept() -> None:
     def idle() -> tuple[int, int]:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         with batch_scheduled_threads():
@@ -35,7 +35,7 @@ def test_a_policy_that_somebody_has_chosen_stays() -> None:
         assert pool.submit(idle).result() == (os.SCHED_IDLE, os.SCHED_IDLE)
 
 
-def test_a_sandbox_may_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusal_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError
 

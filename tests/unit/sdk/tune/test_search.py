@@ -42,19 +42,19 @@ def test_the_job_may_be_a_file_beside_the_search(tmp_path: Path) -> None:
         ({"parameters": {}}, "parameters: "),
         ({"name": "Digits"}, "name: "),
         ({"trails": 3}, "trails: Extra inputs"),
-        ({"prune": {}}, "prune looks at evaluations while a trial trains, and there are none"),
+        ({"prune": {}}, "prune needs evaluations during training, but the job has none"),
         (
             {"job": {"spec": {"image": "x", "entrypoint": "a:b", "evaluation": {"metric": "accuracy"}}}},
             "spec.evaluation.mode of the job is min",
         ),
         (
             {"job": {"spec": {"image": "x", "entrypoint": "a:b", "args": "--epochs 5"}}},
-            "the job would be refused: spec.args",
+            "the job would be rejected: spec.args",
         ),
         ({"job": {"spec": [1]}}, "spec must be a map"),
-        ({"job": {"spec": {"ttlSecondsAfterFinished": 60}}}, "deletes a trial with its result"),
-        ({"job": {"spec": {"command": ["python", "train.py"]}}}, "of a job with a command nobody knows any"),
-        ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "tell more together"),
+        ({"job": {"spec": {"ttlSecondsAfterFinished": 60}}}, "could delete a trial before the tuner reads its result"),
+        ({"job": {"spec": {"command": ["python", "train.py"]}}}, "a command job reports none"),
+        ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "add up and are not accounted for"),
     ],
 )
 def test_mistakes_are_named(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
@@ -64,6 +64,6 @@ def test_mistakes_are_named(tmp_path: Path, changes: dict[str, Any], says: str) 
 
 
 def test_whole_bounds_mean_whole_numbers() -> None:
-    assert Range(low=1, high=8).whole
-    assert not Range(low=1, high=8.0).whole
-    assert not Range(low=1, high=8, step=0.5).whole
+    assert Range(low=1, high=8).is_integer
+    assert not Range(low=1, high=8.0).is_integer
+    assert not Range(low=1, high=8, step=0.5).is_integer

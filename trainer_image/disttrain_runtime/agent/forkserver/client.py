@@ -1,14 +1,14 @@
-"""Ranks forked from a parent that has torch imported: the agent's end.
+"""The agent's side of the fork server: starts it, replaces it when it fails, and asks it to fork ranks.
 
-The parent is started with the agent, so that the import overlaps with waiting for the group, and every later start of
-a rank costs milliseconds. It is a convenience, never a condition: whatever goes wrong with it, the rank is executed as
-a program of its own, `Warm.error` gives the reason, and a new parent is started with a back-off. Of commands only `python file.py` and
-`python -m module` are forked (`launch.preload`); others are executed.
+The server starts together with the agent, so importing torch overlaps with waiting for the group, and each later rank
+start takes milliseconds. It is only an optimization. If anything goes wrong, the rank is executed as a new program,
+`ForkServerClient.error` gives the reason, and a new server is started with a back-off.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import socket
@@ -20,25 +20,34 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from disttrain_contract.exits import describe, from_signal
-from disttrain_runtime.agent.execute import Ends, disowned, execute
-from disttrain_runtime.agent.forkserver.protocol import PRELOAD, ask
-from disttrain_runtime.agent.launch import RankSpec, settled
-from disttrain_runtime.agent.lines import LineBuffer
+from disttrain_runtime.agent.buffers import LineBuffer
+from disttrain_runtime.agent.execute import RankDescriptors, detach_popen, execute
+from disttrain_runtime.agent.forkserver.protocol import PRELOAD_VARIABLE, request_fork
+from disttrain_runtime.agent.launch import RankSpec, filter_static_environment
 from disttrain_runtime.system import blas_threads
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.system.process import kill_on_parent_exit
 
-PARENT_MODULE = "disttrain_runtime.agent.forkserver.server"
+logger = logging.getLogger(__name__)
+
+SERVER_MODULE = "disttrain_runtime.agent.forkserver.server"
 READY_SECONDS = 60.0
-"""How long ranks wait for the import. An executed rank would have to import the same: as long as the parent makes
-progress, waiting is never slower. A minute is what a cold image on a slow disk takes; beyond that it may hang."""
+"""How long ranks wait for the server's imports, which is about what a cold image on a slow disk needs.
+
+An executed rank would have to import the same modules, so waiting is never slower unless the server hangs.
+"""
 START_TIMEOUT_SECONDS = 600.0
 """A fork server that is still importing after this long is replaced. Until then it may only be on a busy node."""
-ANSWER_SECONDS = 2.0
-"""For one fork, which takes milliseconds: what an import costs at best, so waiting longer could gain nothing, and well
-below the six seconds of silence after which the operator gives this agent up (it does nothing else meanwhile)."""
+FORK_TIMEOUT_SECONDS = 2.0
+"""The timeout for one fork, which normally takes milliseconds.
+
+Executing the rank takes about this long at best. The agent blocks meanwhile, so the timeout must stay well below the
+six seconds after which the operator considers it lost.
+"""
 RETRY_SECONDS = (0.0, 1.0, 10.0, 60.0, 300.0)
-"""Delays before a new fork server is started, by the number of consecutive failures. The last one repeats. Each
-attempt takes CPU time from training to import torch."""
+"""Delays before a new fork server is started, by the number of consecutive failures. The last one repeats.
+
+Each attempt takes CPU time from training to import torch.
+"""
 IMPORT_RETRY_SECONDS = 10.0
 """The shortest delay after a fork server has failed to start by itself, which is likely to happen again."""
 STABLE_SECONDS = 600.0
@@ -52,98 +61,104 @@ def compute_retry_delay(failures: int, *, import_failed: bool) -> float:
 
 
 @dataclass
-class _Parent:
-    """One process, as far as it goes."""
+class _ServerProcess:
+    """The state of one fork server process."""
 
     pid: int
-    line: socket.socket
+    control: socket.socket
     output: int
-    since: float
+    started_at: float
     ready: bool = False
-    unwanted: bool = False
-    """We have killed it."""
+    killed: bool = False
+    """The agent has killed it."""
     lines: LineBuffer = field(default_factory=LineBuffer)
     last_line: str = ""
 
 
-class Warm:
-    """Runs on the event loop. `launch` is a `Launch`; `say` hears what happens; `on_killed` that somebody killed it."""
+class ForkServerClient:
+    """Manages the fork server. Runs on the event loop.
+
+    Args:
+        modules: The modules that the server imports. The first one is the ranks' program.
+        environment: The server's environment.
+        on_killed: Called when the server dies of a SIGKILL that the agent did not send.
+        on_change: Called when `error` changes or a server becomes ready.
+    """
 
     def __init__(
         self,
         modules: Sequence[str],
         environment: Mapping[str, str],
-        say: Callable[[str], None],
         on_killed: Callable[[], None],
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self._modules = modules
         self._environment = environment
-        self._settled = settled(environment)
-        self._say = say
+        self._static_environment = filter_static_environment(environment)
         self.on_killed = on_killed
+        self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self.error: str | None = None
         """Why ranks cannot be forked. Set at a failure, and cleared when a fork server is ready."""
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when `error` changes or a fork server becomes ready."""
         self._failures = 0
         self._closed = False
         self._timer: asyncio.TimerHandle | None = None
-        self.decided: asyncio.Future[None] = self._loop.create_future()
-        """Done when there is nothing to wait for: the parent is ready, late, or gone."""
-        self._parent: _Parent | None = None
+        self.startup: asyncio.Future[None] = self._loop.create_future()
+        """Done once ranks should stop waiting for the server: it is ready, has timed out or has exited."""
+        self._server: _ServerProcess | None = None
 
     def start(self) -> None:
-        """Make the parent. Called by the supervisor, once it would notice its end."""
+        """Start a server. The supervisor calls this once it is able to notice the server's exit."""
         try:
-            self._parent = self._make()
+            self._server = self._spawn()
         except OSError as error:
             self._set_error(f"the fork server could not be started: {error}")
-            self._decide()
+            self._finish_startup()
             self._retry(import_failed=True)
 
     @property
     def pid(self) -> int | None:
-        """The parent's, until it is reaped."""
-        return self._parent.pid if self._parent else None
+        """The server's PID, until it is reaped."""
+        return self._server.pid if self._server else None
 
     @property
     def ready(self) -> bool:
-        """A rank can be forked now."""
-        return self._parent is not None and self._parent.ready and not self._parent.unwanted
+        """Whether a rank can be forked now."""
+        return self._server is not None and self._server.ready and not self._server.killed
 
-    def launch(self, spec: RankSpec, ends: Ends) -> int:
-        """Fork the rank if that can be done now, else execute it."""
-        pid = self._fork(spec, ends)
-        return execute(spec, ends) if pid is None else pid
+    def launch(self, spec: RankSpec, fds: RankDescriptors) -> int:
+        """Fork the rank if possible, or else execute it. This is a `Launcher`."""
+        pid = self._fork(spec, fds)
+        return execute(spec, fds) if pid is None else pid
 
-    def ended(self, status: int) -> None:
-        """The parent is reaped. Start a new one, now or after a back-off."""
-        parent, self._parent = self._parent, None
-        if parent is None:
+    def handle_exit(self, status: int) -> None:
+        """Clean up after the reaped server, and start a new one, at once or after a back-off."""
+        server, self._server = self._server, None
+        if server is None:
             return
-        self._hear(parent)
-        for fd in (parent.line.fileno(), parent.output):
+        self._read_output(server)
+        for fd in (server.control.fileno(), server.output):
             self._loop.remove_reader(fd)
-        parent.line.close()
-        os.close(parent.output)
-        self._decide()
+        server.control.close()
+        os.close(server.output)
+        self._finish_startup()
         if self._closed:
             return
-        if status == -signal.SIGKILL and not parent.unwanted:
+        if status == -signal.SIGKILL and not server.killed:
             self.on_killed()
-        if not parent.unwanted:
-            detail = f": {parent.last_line}" if status > 0 and parent.last_line else ""
+        if not server.killed:
+            detail = f": {server.last_line}" if status > 0 and server.last_line else ""
             self._set_error(
                 f"the fork server ended with {describe(from_signal(-status) if status < 0 else status)}{detail}"
             )
-        if parent.ready and self._loop.time() - parent.since >= STABLE_SECONDS:
+        if server.ready and self._loop.time() - server.started_at >= STABLE_SECONDS:
             self._failures = 0
-        delay = self._retry(import_failed=not parent.ready and status >= 0, wait=parent.ready)
-        self._say(f"the warm parent ended ({status}); {'ranks will be executed' if delay else 'making a new one'}")
+        delay = self._retry(import_failed=not server.ready and status >= 0, wait=server.ready)
+        outcome = "ranks will be executed" if delay else "starting a new one"
+        logger.warning("the fork server exited with status %d; %s", status, outcome)
 
     def close(self) -> None:
-        """No more ranks will be started."""
+        """Kill the server and start no other."""
         self._closed = True
         self._cancel_timer()
         self._kill()
@@ -153,101 +168,102 @@ class Warm:
         self._failures += 1
         delay = compute_retry_delay(self._failures, import_failed=import_failed)
         if delay:
-            self._say(f"starting a new fork server in {delay:g} s")
+            logger.info("starting a new fork server in %g s", delay)
             self._timer = self._loop.call_later(delay, self.start)
             return delay
         if wait:
-            self.decided = self._loop.create_future()
+            self.startup = self._loop.create_future()
         self.start()
         return delay
 
     def _set_error(self, error: str | None) -> None:
         if error is not None and error != self.error:
-            self._say(f"fast restarts are off: {error}")
+            logger.warning("fast restarts are off: %s", error)
         self.error = error
-        self.on_change()
+        self._on_change()
 
-    def _fork(self, spec: RankSpec, ends: Ends) -> int | None:
-        parent = self._parent
-        if parent is None or not self.ready:
+    def _fork(self, spec: RankSpec, fds: RankDescriptors) -> int | None:
+        server = self._server
+        if server is None or not self.ready:
             return None
-        if settled(spec.environment) != self._settled:
-            self._say(f"rank {spec.rank} is executed: its environment is not the one that the warm parent started with")
+        if filter_static_environment(spec.environment) != self._static_environment:
+            logger.warning("rank %d is executed: its environment differs from the fork server's", spec.rank)
             return None
         try:
-            return ask(parent.line, spec, ends, ANSWER_SECONDS)
+            return request_fork(server.control, spec, fds, FORK_TIMEOUT_SECONDS)
         except (OSError, ValueError) as error:
-            self._say(f"the warm parent did not fork rank {spec.rank}: {error}; it is executed instead")
-            reason = f"took more than {ANSWER_SECONDS:g} s" if isinstance(error, TimeoutError) else f"failed ({error})"
+            logger.warning("the fork server did not fork rank %d: %s; it is executed instead", spec.rank, error)
+            reason = (
+                f"took more than {FORK_TIMEOUT_SECONDS:g} s" if isinstance(error, TimeoutError) else f"failed ({error})"
+            )
             self._set_error(f"the fork server {reason} to start a rank")
             self._kill()
             return None
 
-    def _make(self) -> _Parent:
+    def _spawn(self) -> _ServerProcess:
         with ExitStack() as on_error, ExitStack() as child_ends:
-            ours, theirs = socket.socketpair()
-            on_error.enter_context(ours)
-            child_ends.enter_context(theirs)
+            agent_end, server_end = socket.socketpair()
+            on_error.enter_context(agent_end)
+            child_ends.enter_context(server_end)
             reading, writing = os.pipe()
             on_error.callback(os.close, reading)
             child_ends.callback(os.close, writing)
-            pid = self._execute(theirs.fileno(), writing)
+            pid = self._execute(server_end.fileno(), writing)
             on_error.pop_all()
         os.set_blocking(reading, False)
-        parent = _Parent(pid, ours, reading, self._loop.time())
-        self._loop.add_reader(ours.fileno(), self._spoken, parent)
-        self._loop.add_reader(reading, self._hear, parent)
-        self._timer = self._loop.call_later(READY_SECONDS, self._too_late)
-        return parent
+        server = _ServerProcess(pid, agent_end, reading, self._loop.time())
+        self._loop.add_reader(agent_end.fileno(), self._read_ready_message, server)
+        self._loop.add_reader(reading, self._read_output, server)
+        self._timer = self._loop.call_later(READY_SECONDS, self._on_ready_timeout)
+        return server
 
-    def _execute(self, line: int, output: int) -> int:
-        return disowned(
+    def _execute(self, control: int, output: int) -> int:
+        return detach_popen(
             subprocess.Popen(
-                [sys.executable, "-m", PARENT_MODULE, str(line)],
-                env={**self._environment, **blas_threads.ALONE, PRELOAD: ",".join(self._modules)},
+                [sys.executable, "-m", SERVER_MODULE, str(control)],
+                env={**self._environment, **blas_threads.SINGLE_THREAD_ENV, PRELOAD_VARIABLE: ",".join(self._modules)},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                pass_fds=(line,),
+                pass_fds=(control,),
                 start_new_session=True,
-                preexec_fn=partial(kernel.kill_on_parent_exit, os.getpid()),
+                preexec_fn=partial(kill_on_parent_exit, os.getpid()),
             )
         )
 
-    def _spoken(self, parent: _Parent) -> None:
-        """It says one thing only: that it is ready. Its end is seen by the supervisor, which reaps it."""
-        self._loop.remove_reader(parent.line.fileno())
+    def _read_ready_message(self, server: _ServerProcess) -> None:
+        """Read the server's only message, which means that it is ready. The supervisor notices its exit."""
+        self._loop.remove_reader(server.control.fileno())
         with suppress(OSError):
-            parent.ready = bool(parent.line.recv(64))
+            server.ready = bool(server.control.recv(64))
         if self.ready:
-            self._say(
-                f"{self._modules[0]} is imported, in {self._loop.time() - parent.since:.1f} s: ranks are forked from it"
-            )
-            self._decide()
+            seconds = self._loop.time() - server.started_at
+            logger.info("the fork server imported %s in %.1f s; ranks are forked from it", self._modules[0], seconds)
+            self._finish_startup()
             self._set_error(None)
 
-    def _hear(self, parent: _Parent) -> None:
-        """What it prints is about its imports, or about what it cannot do."""
+    def _read_output(self, server: _ServerProcess) -> None:
+        """Copy the server's output, such as import warnings and errors, to the log."""
         try:
-            data = os.read(parent.output, 64 * 1024)
+            data = os.read(server.output, 64 * 1024)
         except BlockingIOError:
             return
         if not data:
-            self._loop.remove_reader(parent.output)
-        for line in parent.lines.feed(data) if data else parent.lines.flush():
-            parent.last_line = line.decode(errors="replace")
-            self._say(f"warm parent: {parent.last_line}")
+            self._loop.remove_reader(server.output)
+        for text in server.lines.feed(data) if data else server.lines.flush():
+            server.last_line = text.decode(errors="replace")
+            logger.info("fork server: %s", server.last_line)
 
-    def _too_late(self) -> None:
+    def _on_ready_timeout(self) -> None:
         """Stop waiting, but let the import go on: on a busy node a new fork server would be just as slow."""
         self._set_error(f"the fork server was not ready within {READY_SECONDS:g} s")
-        self._decide()
+        self._finish_startup()
         self._timer = self._loop.call_later(START_TIMEOUT_SECONDS - READY_SECONDS, self._kill)
 
-    def _decide(self) -> None:
+    def _finish_startup(self) -> None:
         self._cancel_timer()
-        if not self.decided.done():
-            self.decided.set_result(None)
+        if not self.startup.done():
+            self.startup.set_result(None)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -255,7 +271,7 @@ class Warm:
             self._timer = None
 
     def _kill(self) -> None:
-        if self._parent is not None:  # so it is not reaped, and its number is its own
-            self._parent.unwanted = True
+        if self._server is not None:  # The server is not reaped yet, so its PID cannot have been reused.
+            self._server.killed = True
             with suppress(ProcessLookupError):
-                os.kill(self._parent.pid, signal.SIGKILL)
+                os.kill(self._server.pid, signal.SIGKILL)

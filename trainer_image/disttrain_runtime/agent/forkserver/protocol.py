@@ -1,12 +1,12 @@
-"""What the agent asks of the warm parent: one rank, please. Both ends of the conversation, with nothing but sockets.
+"""Both sides of the protocol with which the agent asks the fork server for a rank.
 
-    agent   → parent   one byte, and five descriptors: stdout, stderr, report pipe, a private line, the request
-    rank    → agent    on the private line: its process number, once it is the agent's child
-    agent   → rank     on the private line: go
+    agent -> server   one byte and five descriptors: stdout, stderr, report socket, handshake socket, request file
+    rank  -> agent    on the handshake socket: its PID, once it has become the agent's child
+    agent -> rank     on the handshake socket: a confirmation
 
-The private line is closed without a word when the parent, or the process between, or the rank dies on the way, and a
-rank that gets no `go` ends: so a request that the agent has given up can never become a second rank later.
-The request itself is a file in memory: environments are larger than what a socket takes in one piece.
+The handshake socket closes if the server, the intermediate process or the rank dies on the way. A rank that gets no
+confirmation exits, so a request that has timed out can never produce a duplicate rank later. The request is an
+in-memory file, because an environment can be larger than one socket message.
 """
 
 from __future__ import annotations
@@ -18,70 +18,77 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from disttrain_contract import env
-from disttrain_runtime.agent.execute import Ends
+from disttrain_runtime.agent.execute import RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.system import syscalls
 
-PRELOAD = env.PREFIX + "PRELOAD"
-"""In the parent's environment: modules to import, separated by commas. The first one is the rank's program: it has
-`main(argv, environment)`, which returns an exit code, and `leave(code)`."""
-_ASK = b"?"
-_GO = b"!"
-_DESCRIPTORS = 5
+PRELOAD_VARIABLE = env.PREFIX + "PRELOAD"
+"""The variable that lists the server's modules, separated by commas.
+
+The first module is the ranks' program. It provides `main(argv, environment)`, which returns an exit code, and
+`leave(code)`, which exits the process.
+"""
+_REQUEST = b"?"
+_CONFIRMATION = b"!"
+_DESCRIPTOR_COUNT = 5
 
 
 @dataclass(frozen=True, slots=True)
 class ForkRequest:
-    """As the parent gets it. The descriptors are its own copies."""
+    """A request as the server receives it, with its own copies of the descriptors."""
 
-    ends: Ends
-    line: int
-    text: int
+    fds: RankDescriptors
+    handshake: int
+    payload: int
 
     def close(self) -> None:
-        """In the parent: they belong to the rank now."""
-        for fd in (self.ends.out, self.ends.err, self.ends.report, self.line, self.text):
+        """Close the server's copies after the fork."""
+        for fd in (self.fds.out, self.fds.err, self.fds.report, self.handshake, self.payload):
             os.close(fd)
 
     def read(self) -> tuple[list[str], Mapping[str, str]]:
-        """The command line and the environment."""
-        with open(self.text, "rb", closefd=False) as file:
+        """Return the rank's command line and environment."""
+        with open(self.payload, "rb", closefd=False) as file:
             file.seek(0)
             argv, environment = json.loads(file.read())
         return argv, environment
 
 
-def ask(parent: socket.socket, spec: RankSpec, ends: Ends, seconds: float) -> int:
-    """In the agent: the process number of the new rank. Raises OSError when there is none, and there will be none."""
-    ours, theirs = socket.socketpair()
-    with ours:
-        with theirs, os.fdopen(syscalls.memfd_create("rank"), "wb") as text:
-            text.write(json.dumps([spec.argv, dict(spec.environment)]).encode())
-            text.flush()
-            parent.settimeout(seconds)
-            socket.send_fds(parent, [_ASK], [ends.out, ends.err, ends.report, theirs.fileno(), text.fileno()])
-        ours.settimeout(seconds)
-        answer = ours.recv(32)
+def request_fork(server: socket.socket, spec: RankSpec, fds: RankDescriptors, seconds: float) -> int:
+    """Ask the server to fork a rank, and return the rank's PID. Runs in the agent.
+
+    Raises:
+        OSError: If the fork fails or takes more than `seconds`. No rank will then result from this request.
+    """
+    agent_end, rank_end = socket.socketpair()
+    with agent_end:
+        with rank_end, os.fdopen(syscalls.memfd_create("rank"), "wb") as payload:
+            payload.write(json.dumps([spec.argv, dict(spec.environment)]).encode())
+            payload.flush()
+            server.settimeout(seconds)
+            socket.send_fds(server, [_REQUEST], [fds.out, fds.err, fds.report, rank_end.fileno(), payload.fileno()])
+        agent_end.settimeout(seconds)
+        answer = agent_end.recv(32)
         if not answer:
-            raise ConnectionError("it died while it forked")
-        ours.sendall(_GO)
+            raise ConnectionError("the fork server exited during the fork")
+        agent_end.sendall(_CONFIRMATION)
     return int(answer)
 
 
-def asked(agent: socket.socket) -> ForkRequest | None:
-    """In the parent: wait for a request. None: the agent is gone."""
-    data, fds, _, _ = socket.recv_fds(agent, 1, _DESCRIPTORS)
-    if data != _ASK:
+def receive_request(agent: socket.socket) -> ForkRequest | None:
+    """Wait for the next request, or return None if the agent has exited. Runs in the server."""
+    data, received, _, _ = socket.recv_fds(agent, 1, _DESCRIPTOR_COUNT)
+    if data != _REQUEST:
         return None
-    out, err, report, line, text = fds
-    return ForkRequest(Ends(out, err, report), line, text)
+    out, err, report, handshake, payload = received
+    return ForkRequest(RankDescriptors(out, err, report), handshake, payload)
 
 
-def wait_for_go(request: ForkRequest) -> bool:
-    """In the rank: True when the agent has taken it on."""
-    with socket.socket(fileno=os.dup(request.line)) as line:
+def wait_for_confirmation(request: ForkRequest) -> bool:
+    """Send this process's PID and return whether the agent confirms it. Runs in the new rank."""
+    with socket.socket(fileno=os.dup(request.handshake)) as handshake:
         try:
-            line.sendall(str(os.getpid()).encode())
-            return line.recv(1) == _GO
+            handshake.sendall(str(os.getpid()).encode())
+            return handshake.recv(1) == _CONFIRMATION
         except OSError:
             return False

@@ -1,8 +1,8 @@
-"""Which ranks hang. Pure: what was seen of them goes in, with the time that has passed; no clock, no process.
+"""The rules that decide when a rank is hung. Pure: `monitor` supplies the samples and the elapsed time.
 
-Progress is a change of a rank's step or phase. How long it may stay away depends on the phase, and for the parts of a
-step on how long the steps have taken so far. A rank that waits for another one inside a collective is not hung,
-however long it waits: the other one is, and its own agent sees that.
+A rank makes progress when its step or phase changes. It is stalled when it makes none within a limit, which depends on
+the phase and, for the phases of a training step, on the recent step durations. A stalled rank is not necessarily hung:
+one that waits inside a collective is blocked by a peer, and that peer's own agent detects the hang.
 """
 
 from __future__ import annotations
@@ -14,207 +14,250 @@ from dataclasses import dataclass, replace
 from disttrain_contract.stall import Phase, Stall
 from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
-LOOK_SECONDS = 0.2
-"""Between two looks at the ranks. An alarm is raised at the last look before the limit is passed."""
-MAX_GAP = 3 * LOOK_SECONDS
-"""What one look can add to a stall: when the agent itself did not run for a minute, the ranks probably did not either."""
+POLL_SECONDS = 0.2
+"""The sampling interval. A stall is reported at the last sample before the limit."""
+MAX_GAP_SECONDS = 3 * POLL_SECONDS
+"""The most that one sample adds to a stall.
+
+If the agent did not run for a minute, the ranks probably did not either.
+"""
 
 FLOOR_SECONDS = 1.8
-"""Shorter stalls happen on any busy machine: a page-in, a collection of garbage, a log line on a slow disk. Taking the stacks of all
-ranks needs up to 0.1 s more, so that a rank that hangs is gone two seconds after its last sign of life."""
-WAITING_SECONDS = 5.0
-"""A wait for others that is worth a word, long before it could be an alarm: if another pod is silent, too, it is its fault."""
-FACTOR = 5.0
-"""Of the 99th percentile. With heavy-tailed steps (log-normal, sigma 0.6) one step in several million takes longer."""
-FEW_STEPS = 20
-"""Timed steps from which on their percentile means something."""
-FEW_SECONDS, FEW_FACTOR = 30.0, 10.0
-"""The limit until then: caches fill, compilers still specialise."""
-FIRST_SECONDS = 300.0
-"""For the first step, which compiles and connects."""
+"""The lowest limit. Page faults, garbage collection and slow disks cause shorter stalls on any busy machine.
 
-EARLY = 0.6
-"""At this part of the limit ranks that all wait are asked where: the one that they wait for may be in another pod, whose agent ends
-it and their group with it. It may have stood still for a whole step before they did, which is a fifth of the limit."""
+Dumping the stacks takes up to 0.1 s more, so a hung rank is killed within two seconds of its last heartbeat.
+"""
+WAITING_SECONDS = 5.0
+"""A wait for peers is reported after this long, well before any limit, so the operator can blame a silent pod."""
+PERCENTILE_FACTOR = 5.0
+"""The limit as a multiple of the 99th percentile of the step durations.
+
+With heavy-tailed durations (log-normal, sigma 0.6), one step in several million exceeds it.
+"""
+WARMUP_STEPS = 20
+"""The number of timed steps from which the percentile is used."""
+WARMUP_SECONDS, WARMUP_FACTOR = 30.0, 10.0
+"""The minimum limit, and the multiple of the longest step, until then. Caches and compilers are still warming up."""
+FIRST_STEP_SECONDS = 300.0
+"""The limit for the first step, which compiles and opens connections."""
+
+EARLY_DUMP_FRACTION = 0.6
+"""The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
+
+The hung rank may be in another pod, whose agent kills it and thereby ends the wait. It may have stalled a whole step
+before the local ranks did, which is a fifth of the limit.
+"""
 
 IDLE_SECONDS, IDLE_SHARE = 0.1, 0.02
-"""Of a processor: a program that only waits uses less. Threads of its libraries wake up now and then to look around."""
+"""An idle script uses less CPU time than this constant plus this share of a core. Library threads wake up at times."""
 
-PATIENCE = {
-    Phase.STARTING: 3600.0,  # a task may fetch its data, and the volume of a large state be slow
+PHASE_LIMITS = {
+    Phase.STARTING: 3600.0,  # A task may download data, and loading a large checkpoint may be slow.
     Phase.SAVING: 600.0,
-    Phase.EVALUATING: 300.0,  # one batch of it
-    Phase.LOADING: 60.0,  # a stall of the data's storage
-    Phase.RECONFIGURING: math.inf,  # the operator's business
-    Phase.RENDEZVOUS: 30.0,  # the others may be late, but if all are here and do not meet, nobody is
-    Phase.STATE_TRANSFER: 30.0,  # a chunk of the state takes milliseconds; 4 MB in half a minute is no link to train over
+    Phase.EVALUATING: 300.0,  # Per batch.
+    Phase.LOADING: 60.0,  # The data store may stall.
+    Phase.RECONFIGURING: math.inf,  # The operator decides how long this takes.
+    Phase.RENDEZVOUS: 30.0,  # A peer may be late, but the operator acts if all pods report this wait.
+    Phase.STATE_TRANSFER: 30.0,  # Per chunk of 4 MB, which normally takes milliseconds.
 }
-"""Limits of what is not a part of every step, or waits for a disk: much longer than it should ever take."""
-UNHEARD_SECONDS = 60.0
-"""The disk of the node's logs may stall for so long. If it is stuck for good, the rank that cannot print holds up all the others."""
-WAIT_SECONDS = 900.0
-"""How long a rank may wait for others inside a collective before its own agent ends it. They may be loading, saving,
-evaluating, and agents and operator end whoever hangs; half of torch's own half an hour."""
+"""Generous limits in seconds for the phases that are not part of every step, or that wait for storage."""
+PAUSED_OUTPUT_SECONDS = 60.0
+"""How long a rank is excused while its output is not read, for example because the node's log disk has stalled.
+
+After that it counts as stalled, because it blocks all other ranks.
+"""
+COLLECTIVE_WAIT_SECONDS = 900.0
+"""How long a rank may wait inside a collective before its own agent kills it. This is half of torch's timeout.
+
+Its peers may be loading, saving or evaluating, and a peer that hangs is killed much earlier.
+"""
 EXCHANGE_SECONDS = 600.0
-"""For a meeting of ranks that train by themselves in between: ordinary steps say nothing about it, and 15 Mbit/s carry a gigabyte in ten minutes."""
-MEETING_SECONDS = 3600.0
-"""The same for the others to come: they may be building for as long as that (see STARTING)."""
+"""The limit for a sync point of ranks that train independently in between.
+
+Step durations do not predict it. At 15 Mbit/s, a gigabyte takes ten minutes.
+"""
+RENDEZVOUS_WAIT_SECONDS = 3600.0
+"""Replaces `COLLECTIVE_WAIT_SECONDS` at a rendezvous or sync point, because peers may be STARTING for this long."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
-    """One rank at one look. Beside its page, what the kernel says about its main thread."""
+class RankSample:
+    """One observation of a rank: its heartbeat, and the kernel's view of its main thread."""
 
-    beat: HeartbeatRecord | None
-    """None: it keeps no page (a script of the user's)."""
+    heartbeat: HeartbeatRecord | None
+    """None if the rank writes no heartbeat, like a user's script."""
     state: str = "S"
-    """As in /proc: R runs, S sleeps, D waits for a disk, T is stopped, t is traced."""
+    """The state in /proc: R running, S sleeping, D waiting for I/O, T stopped, t traced."""
     cpu_seconds: float = 0.0
     starved_seconds: float = 0.0
-    """It could run, but got no processor."""
-    ignores_order: bool = False
-    """Its group is over, it was told, and it has not moved since."""
+    """The total time for which it was runnable but had no CPU."""
+    ignores_reconfigure: bool = False
+    """It was told to abort its group and has made no progress since."""
     paused: bool = False
-    """Its output is left in its pipe, by us: it may be blocked on that."""
-    printed: int | None = None
-    """Bytes, of a script whose owner has set a limit; `cpu_seconds` are then those of all its processes. None: nobody asks."""
+    """The agent is not reading its output, so it may be blocked on a write."""
+    output_bytes: int | None = None
+    """The bytes printed so far, if `HangPolicy.monitors_activity`. `cpu_seconds` then includes all descendants."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Watched:
-    """One rank since its last sign of life."""
+class StallTimer:
+    """The latest sample of a rank, and the timers that have run since it last made progress."""
 
-    seen: Seen
-    stalled: float = 0.0
-    """Seconds in which it could have moved but did not."""
+    sample: RankSample
+    stalled_seconds: float = 0.0
+    """The time for which it could have made progress but did not."""
     cpu_before: float = 0.0
-    """Its processor time when the stall began."""
-    unheard: float = 0.0
-    """Seconds since then in which nobody read what it prints."""
-    deaf: float = 0.0
-    """The part of the stall since it was told that its group is over."""
+    """Its CPU time when the stall began."""
+    paused_seconds: float = 0.0
+    """The time for which its output has not been read."""
+    unresponsive_seconds: float = 0.0
+    """The part of the stall since it was told to abort its group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
-    """What stays the same for the life of the pod."""
+class HangPolicy:
+    """The settings of hang detection, which are constant for the life of the pod."""
 
     timeout: float | None = None
     """spec.recovery.hangTimeoutSeconds."""
     spinning: bool = False
-    """Waiting for a GPU keeps a processor busy: then being busy says nothing."""
+    """Waiting for a GPU busy-polls, so CPU use does not show whether a rank is computing."""
     scripts: bool = False
-    """The ranks are programs that know nothing of us."""
+    """The ranks are user programs that write no heartbeat."""
 
     @property
-    def reads_work(self) -> bool:
-        """Whether scripts are looked at that closely: a long silence may be right, so only when their owner says that it is not."""
+    def monitors_activity(self) -> bool:
+        """Whether the CPU use and output of scripts are monitored.
+
+        This is opt-in, because long silence may be normal.
+        """
         return self.scripts and self.timeout is not None
 
 
-def watch(before: Watched | None, seen: Seen, elapsed: float) -> Watched:
-    """One more look at a rank, `elapsed` seconds after the one before."""
-    if before is None or _moved(before, seen):
-        return Watched(seen=seen, cpu_before=seen.cpu_seconds)
-    starved = max(0.0, seen.starved_seconds - before.seen.starved_seconds)
-    unheard = before.unheard + min(elapsed, MAX_GAP) if seen.paused else 0.0
-    excused = 0.0 < unheard <= UNHEARD_SECONDS or seen.state == "t"  # a debugger's: somebody knows
-    counted = 0.0 if excused else max(0.0, min(elapsed, MAX_GAP) - starved)
-    deaf = before.deaf + counted if seen.ignores_order else 0.0
-    return replace(before, seen=seen, stalled=before.stalled + counted, unheard=unheard, deaf=deaf)
+def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) -> StallTimer:
+    """Add a sample, taken `elapsed` seconds after the previous one, and return the updated timers."""
+    if before is None or _has_progressed(before, sample):
+        return StallTimer(sample=sample, cpu_before=sample.cpu_seconds)
+    starved = max(0.0, sample.starved_seconds - before.sample.starved_seconds)
+    paused_seconds = before.paused_seconds + min(elapsed, MAX_GAP_SECONDS) if sample.paused else 0.0
+    excused = 0.0 < paused_seconds <= PAUSED_OUTPUT_SECONDS or sample.state == "t"  # State t means a debugger.
+    counted = 0.0 if excused else max(0.0, min(elapsed, MAX_GAP_SECONDS) - starved)
+    unresponsive_seconds = before.unresponsive_seconds + counted if sample.ignores_reconfigure else 0.0
+    return replace(
+        before,
+        sample=sample,
+        stalled_seconds=before.stalled_seconds + counted,
+        paused_seconds=paused_seconds,
+        unresponsive_seconds=unresponsive_seconds,
+    )
 
 
-def stalled(rules: Rules, watched: Watched, part: float = 1.0) -> Stall | None:
-    """What is known about a rank that should have moved by now, or by this part of its limit."""
-    if _is_deaf(rules, watched):
-        return _stall(rules, watched)
-    if watched.stalled + LOOK_SECONDS <= part * FLOOR_SECONDS and rules.timeout is None:
-        return None  # spares the percentile
-    if watched.stalled + LOOK_SECONDS <= part * _limit(rules, watched.seen):
+def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -> Stall | None:
+    """Return the stall of a rank that has made no progress within `fraction` of its limit, or else None."""
+    if _ignores_abort(policy, timer):
+        return _build_stall(policy, timer)
+    if timer.stalled_seconds + POLL_SECONDS <= fraction * FLOOR_SECONDS and policy.timeout is None:
+        return None  # This shortcut avoids computing the percentile.
+    if timer.stalled_seconds + POLL_SECONDS <= fraction * _compute_limit(policy, timer.sample):
         return None
-    return _stall(rules, watched)
+    return _build_stall(policy, timer)
 
 
-def has_gone_on(then: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
-    """Whether a rank that waited for others got what it waited for. One whose group broke meanwhile did not."""
-    if then is not None and now is not None and now.phase is Phase.RECONFIGURING and now.step == then.step:
+def has_resumed(before: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
+    """Return whether a waiting rank got past its wait. Leaving the wait because the group failed does not count."""
+    if before is not None and now is not None and now.phase is Phase.RECONFIGURING and now.step == before.step:
         return False
-    return now != then
+    return now != before
 
 
-def all_wait(rules: Rules, ranks: Iterable[Watched]) -> bool | None:
-    """Whether every rank of the pod waits for others, and has for a while. None: there is nothing to tell by."""
-    watched = [w for w in ranks if w.seen.beat is not None]
-    if not watched:
+def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | None:
+    """Return whether all local ranks have waited for peers for `WAITING_SECONDS`, or None if none has a heartbeat."""
+    timers = [timer for timer in ranks if timer.sample.heartbeat is not None]
+    if not timers:
         return None
-    return all(w.stalled >= WAITING_SECONDS and _stall(rules, w).is_waiting for w in watched)
+    return all(timer.stalled_seconds >= WAITING_SECONDS and _build_stall(policy, timer).is_waiting for timer in timers)
 
 
-def _beat(watched: Watched) -> HeartbeatRecord:
-    return watched.seen.beat or HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
+def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:
+    return timer.sample.heartbeat or HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
-def _stall(rules: Rules, watched: Watched) -> Stall:
-    busy = not rules.spinning and watched.seen.cpu_seconds - watched.cpu_before > watched.stalled / 2
-    beat, stopped = _beat(watched), watched.seen.state == "T"
-    return Stall(step=beat.step, phase=beat.phase, seconds=watched.stalled, stopped=stopped, busy=busy)
+def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
+    busy = not policy.spinning and timer.sample.cpu_seconds - timer.cpu_before > timer.stalled_seconds / 2
+    heartbeat, stopped = _get_heartbeat(timer), timer.sample.state == "T"
+    return Stall(step=heartbeat.step, phase=heartbeat.phase, seconds=timer.stalled_seconds, stopped=stopped, busy=busy)
 
 
-def _is_deaf(rules: Rules, watched: Watched) -> bool:
-    """Its group is over, its wait was ended, and it waits still. How long its steps take says nothing about that."""
-    beat = watched.seen.beat
-    if watched.deaf + LOOK_SECONDS <= FLOOR_SECONDS or beat is None or beat.phase in PATIENCE or rules.spinning:
+def _ignores_abort(policy: HangPolicy, timer: StallTimer) -> bool:
+    """Return whether the rank still waits although its group was aborted. Step durations are irrelevant then."""
+    heartbeat = timer.sample.heartbeat
+    if (
+        timer.unresponsive_seconds + POLL_SECONDS <= FLOOR_SECONDS
+        or heartbeat is None
+        or heartbeat.phase in PHASE_LIMITS
+        or policy.spinning
+    ):
         return False
-    return _stall(rules, watched).is_waiting
+    return _build_stall(policy, timer).is_waiting
 
 
-def is_hung(rules: Rules, watched: Watched, stall: Stall) -> bool:
-    """Its own fault for all that can be seen here, or nobody's and too long, or its wait was ended and it waits still."""
-    if watched.deaf + LOOK_SECONDS > FLOOR_SECONDS:
+def is_hung(policy: HangPolicy, timer: StallTimer, stall: Stall) -> bool:
+    """Return whether a stalled rank should be killed.
+
+    That is the case if it is not waiting for a peer, has waited too long, or has not reacted to the abort of its group.
+    """
+    if timer.unresponsive_seconds + POLL_SECONDS > FLOOR_SECONDS:
         return True
-    if stall.is_waiting and watched.seen.beat is None:
-        return False  # a script: whether those of other pods work, only the operator can tell
+    if stall.is_waiting and timer.sample.heartbeat is None:
+        return False  # Only the operator can see whether the scripts in other pods are working.
     if stall.is_waiting:
-        longest = MEETING_SECONDS if stall.phase in (Phase.RENDEZVOUS, Phase.EXCHANGING) else WAIT_SECONDS
-        return stall.seconds > max(longest, 2 * (rules.timeout or 0.0))
-    loads = stall.phase is Phase.STATE_TRANSFER and not stall.stopped  # what came is put into model and optimizer
-    return not loads or stall.seconds > FIRST_SECONDS
+        max_wait = (
+            RENDEZVOUS_WAIT_SECONDS if stall.phase in (Phase.RENDEZVOUS, Phase.EXCHANGING) else COLLECTIVE_WAIT_SECONDS
+        )
+        return stall.seconds > max(max_wait, 2 * (policy.timeout or 0.0))
+    is_loading = stall.phase is Phase.STATE_TRANSFER and not stall.stopped  # It is loading the received state.
+    return not is_loading or stall.seconds > FIRST_STEP_SECONDS
 
 
-def step_limit(beat: HeartbeatRecord) -> float:
-    """For the parts of a step."""
-    if not beat.durations:
-        return FIRST_SECONDS
-    if beat.timed < FEW_STEPS:
-        return max(FEW_SECONDS, FEW_FACTOR * max(beat.durations))
-    ordered = sorted(beat.durations)
-    return max(FLOOR_SECONDS, FACTOR * ordered[math.ceil(0.99 * len(ordered)) - 1])
+def compute_step_limit(heartbeat: HeartbeatRecord) -> float:
+    """Return the limit in seconds for the phases of a training step."""
+    if not heartbeat.durations:
+        return FIRST_STEP_SECONDS
+    if heartbeat.timed < WARMUP_STEPS:
+        return max(WARMUP_SECONDS, WARMUP_FACTOR * max(heartbeat.durations))
+    ordered = sorted(heartbeat.durations)
+    return max(FLOOR_SECONDS, PERCENTILE_FACTOR * ordered[math.ceil(0.99 * len(ordered)) - 1])
 
 
-def _moved(before: Watched, seen: Seen) -> bool:
-    """A sign of life, or of death: who is stopped, or goes on after that, gets his time anew."""
-    last, stopped = before.seen, seen.state == "T"
-    if last.beat != seen.beat or (last.state == "T") != stopped:
+def _has_progressed(before: StallTimer, sample: RankSample) -> bool:
+    """Return whether to reset the timers. Being stopped or continued resets them too."""
+    last, stopped = before.sample, sample.state == "T"
+    if last.heartbeat != sample.heartbeat or (last.state == "T") != stopped:
         return True
-    if seen.beat is not None or stopped:
+    if sample.heartbeat is not None or stopped:
         return False
-    used = abs(seen.cpu_seconds - before.cpu_before)  # less than before: one of its processes is gone
-    return seen.printed is None or seen.printed != last.printed or used > IDLE_SECONDS + IDLE_SHARE * before.stalled
+    used = abs(sample.cpu_seconds - before.cpu_before)  # The total falls when a child process exits.
+    return (
+        sample.output_bytes is None
+        or sample.output_bytes != last.output_bytes
+        or used > IDLE_SECONDS + IDLE_SHARE * before.stalled_seconds
+    )
 
 
-def _limit(rules: Rules, seen: Seen) -> float:
-    beat = seen.beat
-    if seen.state == "T":
-        return rules.timeout or FLOOR_SECONDS  # whatever it was doing, it is not doing it
-    if beat is None:
-        return rules.timeout or math.inf
-    if beat.phase is Phase.EXCHANGING:  # not in PATIENCE: who is told that its group is over must hear it at once
-        return max(EXCHANGE_SECONDS, rules.timeout or 0.0)
-    patience = PATIENCE.get(beat.phase, 0.0)
-    if beat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
-        return max(patience, rules.timeout or 0.0)  # steps, done or not, say nothing about these
-    if rules.timeout is None:
-        return max(patience, step_limit(beat))
-    if beat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING):
-        return max(patience, rules.timeout)
-    return rules.timeout if beat.timed else max(rules.timeout, FIRST_SECONDS)
+def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
+    heartbeat = sample.heartbeat
+    if sample.state == "T":
+        return policy.timeout or FLOOR_SECONDS  # A stopped process makes no progress in any phase.
+    if heartbeat is None:
+        return policy.timeout or math.inf
+    # This phase is not in PHASE_LIMITS, which would exempt it from `_ignores_abort`.
+    if heartbeat.phase is Phase.EXCHANGING:
+        return max(EXCHANGE_SECONDS, policy.timeout or 0.0)
+    phase_limit = PHASE_LIMITS.get(heartbeat.phase, 0.0)
+    if heartbeat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
+        return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
+    if policy.timeout is None:
+        return max(phase_limit, compute_step_limit(heartbeat))
+    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING):
+        return max(phase_limit, policy.timeout)
+    return policy.timeout if heartbeat.timed else max(policy.timeout, FIRST_STEP_SECONDS)

@@ -1,4 +1,7 @@
-"""What is told about a hung rank: one line for a condition, the stack for status, all stacks for a file. Pure."""
+"""Formats a hang for users: a one-line message, the hung rank's stack for the status, and a file of all stacks.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -13,56 +16,68 @@ from disttrain_contract.messages import MAX_TRACEBACK, Failure
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall
 from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
 
-_KILLED = from_signal(9)
-_FRAMES = (
+_SIGKILL_EXIT_CODE = from_signal(9)
+_FRAME_PATTERNS = (
     re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<name>.*)$'),
     re.compile(r"^    (?P<name>\S+) \((?P<file>.*):(?P<line>\d+)\)$"),
 )
-"""As faulthandler writes one, and as py-spy does; the innermost comes first."""
+"""A stack frame as faulthandler and py-spy print it. Both print the innermost frame first."""
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
-    """Where the ranks of a pod stood when all of them waited."""
+class StackDump:
+    """The stacks of a pod's ranks at a moment when all of them were waiting."""
 
-    beats: Mapping[int, HeartbeatRecord | None]
-    """By process number."""
+    heartbeats: Mapping[int, HeartbeatRecord | None]
+    """The heartbeats at that moment, by PID."""
     stall: Stall
-    """As the operator hears of it."""
+    """The stall to report to the operator."""
     text: str
-    """The file."""
+    """The content of the stacks file."""
 
 
-def picture(rank: int, stall: Stall, stacks: Mapping[int, str], beats: Mapping[int, HeartbeatRecord | None]) -> Picture:
-    """Nobody of the pod is to blame: `rank`, the one furthest behind, stands for all. `stacks`: what each rank wrote."""
-    frames = main_frames(stacks[rank])
-    line = f"waited for other ranks after step {stall.step} in its {stall.phase.label} phase{_place(frames)}, as did all of its pod"
-    told = replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:])
-    return Picture(beats, told, whole(stacks, rank, line))
+def build_stack_dump(
+    rank: int, stall: Stall, stacks: Mapping[int, str], heartbeats: Mapping[int, HeartbeatRecord | None]
+) -> StackDump:
+    """Build the dump of a pod in which no rank is at fault.
+
+    Args:
+        rank: The rank that is furthest behind, which represents the pod.
+        stall: Its stall.
+        stacks: The stack text by rank.
+        heartbeats: The heartbeats by PID.
+    """
+    frames = extract_main_frames(stacks[rank])
+    line = (
+        f"waited for other ranks after step {stall.step} in its {stall.phase.label} phase{_format_location(frames)}, "
+        "as did all ranks of its pod"
+    )
+    reported = replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:])
+    return StackDump(heartbeats, reported, format_stacks(stacks, rank, line))
 
 
-def failure(rank: int, local_rank: int, stall: Stall, stack: str) -> Failure:
-    """The cause, as the operator and people get it. `stack`: what the rank wrote."""
-    frames = main_frames(stack)
+def build_hang_failure(rank: int, local_rank: int, stall: Stall, stack: str) -> Failure:
+    """Build the failure of a hung rank from its stall and its stack text."""
+    frames = extract_main_frames(stack)
     return Failure(
         rank=rank,
         local_rank=local_rank,
-        exit_code=_KILLED,
+        exit_code=_SIGKILL_EXIT_CODE,
         failure_class=FailureClass.HANG,
-        message=_message(stall, frames),
+        message=_format_message(stall, frames),
         traceback="\n".join(frames)[-MAX_TRACEBACK:],
         step=stall.step,
         stall=stall,
     )
 
 
-def pointing_to(kept: str, failure: Failure) -> Failure:
-    """Status has room for one rank's stack: who looks for those of the others is told where they are."""
-    return replace(failure, message=f"{failure.message}; the stacks of all its pod's ranks are in {kept}")
+def add_stack_location(location: str, failure: Failure) -> Failure:
+    """Add the location of all stacks to the message, because the status has room for only one."""
+    return replace(failure, message=f"{failure.message}; the stacks of all ranks of its pod are in {location}")
 
 
-def main_frames(stack: str) -> list[str]:
-    """Of the main thread, which is the one that a signal meets: the innermost last, as in a traceback."""
+def extract_main_frames(stack: str) -> list[str]:
+    """Return the frames of the main thread, with the innermost last as in a traceback."""
     frames: list[str] = []
     inside = False
     for line in stack.splitlines():
@@ -73,25 +88,25 @@ def main_frames(stack: str) -> list[str]:
     return frames[::-1]
 
 
-def whole(stacks: Mapping[int, str], culprit: int, line: str) -> str:
-    """The file: why it was written, then every local rank's stacks, the culprit's first."""
+def format_stacks(stacks: Mapping[int, str], culprit: int, line: str) -> str:
+    """Return the content of the stacks file: the reason, then the stack of each local rank, starting with `culprit`."""
     order = sorted(stacks, key=lambda rank: (rank != culprit, rank))
     parts = [f"rank {culprit}: {line}"] + [f"---- rank {rank}\n{stacks[rank].rstrip()}" for rank in order]
     return "\n\n".join(parts) + "\n"
 
 
-def _message(stall: Stall, frames: list[str]) -> str:
-    after = f"hung after step {stall.step}"
-    where = _place(frames)
+def _format_message(stall: Stall, frames: list[str]) -> str:
+    prefix = f"hung after step {stall.step}"
+    location = _format_location(frames)
     if stall.stopped:
-        return f"{after}: stopped (state T) for {stall.seconds:.1f} s{where}; somebody sent it SIGSTOP"
+        return f"{prefix}: stopped (state T) for {stall.seconds:.1f} s{location}; the process received SIGSTOP"
     if stall.is_waiting:
-        return f"{after}: it waited {stall.seconds:.0f} s for other ranks in its {stall.phase.label} phase{where}{HANG_TIMEOUT_HINT}"
-    return (
-        f"{after}: no sign of life for {stall.seconds:.1f} s in its {stall.phase.label} phase{where}{HANG_TIMEOUT_HINT}"
-    )
+        symptom = f"it waited {stall.seconds:.0f} s for other ranks"
+    else:
+        symptom = f"no progress for {stall.seconds:.1f} s"
+    return f"{prefix}: {symptom} in its {stall.phase.label} phase{location}{HANG_TIMEOUT_HINT}"
 
 
-def _place(frames: list[str]) -> str:
-    found = next((m for pattern in _FRAMES if frames and (m := pattern.match(frames[-1]))), None)
-    return f", in {found['name']} ({PurePath(found['file']).name}:{found['line']})" if found else ""
+def _format_location(frames: list[str]) -> str:
+    match = next((m for pattern in _FRAME_PATTERNS if frames and (m := pattern.match(frames[-1]))), None)
+    return f", in {match['name']} ({PurePath(match['file']).name}:{match['line']})" if match else ""

@@ -1,4 +1,7 @@
-"""Take the stacks of ranks: their own word if they can still give it, else py-spy's, else the kernel's."""
+"""Collects the stacks of ranks for the watchdog.
+
+It tries the rank's own faulthandler first, then py-spy, and falls back to the thread state in /proc.
+"""
 
 from __future__ import annotations
 
@@ -12,82 +15,91 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from disttrain_runtime.agent.execute import disowned
-from disttrain_runtime.agent.watchdog import main_thread
-from disttrain_runtime.agent.watchdog.heartbeat_page import Board
-from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL
-from disttrain_runtime.system import process as kernel
+from disttrain_runtime.agent.execute import detach_popen
+from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, HeartbeatPage
+from disttrain_runtime.system import process, procfs
 
-ANSWER_SECONDS = 0.5
-"""The C handler runs within milliseconds of the signal, whoever holds the interpreter's lock."""
+DUMP_TIMEOUT_SECONDS = 0.5
+"""faulthandler's C handler runs within milliseconds of the signal, even if another thread holds the GIL."""
 _POLL_SECONDS = 0.02
-SPY_SECONDS = 3.0
-"""py-spy stops the process, reads its memory and the symbols of every library in it."""
+PY_SPY_TIMEOUT_SECONDS = 3.0
+"""py-spy has to pause the process and read its memory and the symbols of all its libraries."""
 
 
-class Subject(Protocol):
-    """A rank, as far as its stacks go."""
+class DumpTarget(Protocol):
+    """The part of `RankProcess` that is needed to dump its stack."""
 
     @property
     def pid(self) -> int: ...
     @property
-    def board(self) -> Board: ...
+    def heartbeat_page(self) -> HeartbeatPage: ...
 
 
-async def take(ranks: Iterable[Subject], *, pause: bool = True) -> dict[int, str]:
-    """By process number, the stacks of all; never empty, never longer than a few seconds. `pause`: one that does not answer may
-    be paused, to be read from outside."""
+async def dump_stacks(ranks: Iterable[DumpTarget], *, pause: bool = True) -> dict[int, str]:
+    """Return a non-empty stack text for each rank, by PID, within a few seconds.
+
+    Args:
+        ranks: The ranks.
+        pause: Whether py-spy may pause a rank that does not respond.
+    """
     ranks = list(ranks)
-    return dict(zip([r.pid for r in ranks], await asyncio.gather(*(_of(r, pause) for r in ranks)), strict=True))
+    return dict(zip([r.pid for r in ranks], await asyncio.gather(*(_dump_stack(r, pause) for r in ranks)), strict=True))
 
 
-def last_words(rank: Subject) -> str:
-    """Of a stopped rank whose end is decided, and which must do nothing more: a signal waits for it when it is continued, of which
-    its main thread writes its stack and dies. Nothing, if the program took the signal for itself: kill it at once.
+def dump_and_terminate(rank: DumpTarget) -> str:
+    """Return the stack of a stopped rank that is about to be killed, without letting it run any more of its program.
 
-    Blocks, for a few milliseconds as a rule: a rank that is dead but not reaped keeps its page."""
-    if not rank.board.writes_stacks:
+    The rank is continued with a signal pending that makes its main thread dump its stack and die. If the program has
+    installed its own handler, the result is empty and the caller must kill the rank at once.
+
+    This blocks, normally for a few milliseconds, so that the rank is not reaped and its page closed in the meantime.
+    """
+    if not rank.heartbeat_page.can_dump_stack:
         return ""
-    rank.board.clear_stacks()
-    kernel.signal_main_thread(rank.pid, LAST_STACK_SIGNAL)
+    rank.heartbeat_page.clear_stacks()
+    process.signal_main_thread(rank.pid, LAST_STACK_SIGNAL)
     with suppress(ProcessLookupError):
         os.kill(rank.pid, signal.SIGCONT)
-    until = time.monotonic() + ANSWER_SECONDS
-    while time.monotonic() < until and not main_thread.is_ending(rank.pid):
+    deadline = time.monotonic() + DUMP_TIMEOUT_SECONDS
+    while time.monotonic() < deadline and not procfs.is_exiting(rank.pid):
         time.sleep(0.001)
-    return rank.board.stacks()
+    return rank.heartbeat_page.read_stacks()
 
 
-async def _of(rank: Subject, pause: bool) -> str:
-    seen = main_thread.look(rank.pid)
-    if seen is None:
-        return "the process is gone"
-    # A program may have executed another one since, which knows nothing of that.
-    if rank.board.writes_stacks and seen.state not in "TtZ" and kernel.catches(rank.pid, STACK_SIGNAL):
-        rank.board.clear_stacks()
+async def _dump_stack(rank: DumpTarget, pause: bool) -> str:
+    thread = procfs.read_main_thread(rank.pid)
+    if thread is None:
+        return "the process has exited"
+    # The rank may have executed another program since, which the signal would kill.
+    if (
+        rank.heartbeat_page.can_dump_stack
+        and thread.state not in "TtZ"
+        and procfs.has_signal_handler(rank.pid, STACK_SIGNAL)
+    ):
+        rank.heartbeat_page.clear_stacks()
         with suppress(ProcessLookupError):
             os.kill(rank.pid, STACK_SIGNAL)
-        if text := await _written(rank.board):
+        if text := await _read_dump(rank.heartbeat_page):
             return text
-    return (pause and await _spied(rank.pid, stopped=seen.state == "T")) or _kernels(rank.pid)
+    return (pause and await _run_py_spy(rank.pid, stopped=thread.state == "T")) or _describe_kernel_state(rank.pid)
 
 
-async def _written(board: Board) -> str:
-    """Complete when it grows no more."""
+async def _read_dump(heartbeat_page: HeartbeatPage) -> str:
+    """Return the dump once it has stopped growing."""
     text = ""
-    for _ in range(round(ANSWER_SECONDS / _POLL_SECONDS)):
+    for _ in range(round(DUMP_TIMEOUT_SECONDS / _POLL_SECONDS)):
         await asyncio.sleep(_POLL_SECONDS)
-        before, text = text, board.stacks()
+        before, text = text, heartbeat_page.read_stacks()
         if text and text == before:
             break
     return text
 
 
-async def _spied(pid: int, *, stopped: bool) -> str:
-    """Where the image has py-spy, and the pod may trace (SYS_PTRACE)."""
+async def _run_py_spy(pid: int, *, stopped: bool) -> str:
+    """Return py-spy's dump, or "" unless the image has py-spy and the pod has SYS_PTRACE."""
     if (program := shutil.which("py-spy")) is None:
         return ""
-    # A process that runs must be paused for it; one that is stopped could not be paused.
+    # py-spy pauses a running process, but cannot pause one that is already stopped.
     options = ["--nonblocking"] if stopped else []
     spy = subprocess.Popen(
         [program, "dump", *options, "--pid", str(pid)],
@@ -95,21 +107,21 @@ async def _spied(pid: int, *, stopped: bool) -> str:
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
     )
-    disowned(spy)
+    detach_popen(spy)
     assert spy.stdout is not None
     reading = asyncio.ensure_future(asyncio.to_thread(spy.stdout.read))
-    done, _ = await asyncio.wait([reading], timeout=SPY_SECONDS)
+    done, _ = await asyncio.wait([reading], timeout=PY_SPY_TIMEOUT_SECONDS)
     if not done:
         with suppress(ProcessLookupError):
             os.kill(spy.pid, signal.SIGKILL)
     return (await reading).decode(errors="replace")
 
 
-def _kernels(pid: int) -> str:
-    seen = main_thread.look(pid)
-    if seen is None:
-        return "the process is gone"
-    if seen.state == "T":
-        return "stopped (state T): it cannot answer"
-    where = main_thread.waiting_in(pid)
-    return f"no Python stack: state {seen.state}" + (f", in the kernel's {where}" if where else "")
+def _describe_kernel_state(pid: int) -> str:
+    thread = procfs.read_main_thread(pid)
+    if thread is None:
+        return "the process has exited"
+    if thread.state == "T":
+        return "no Python stack: the process is stopped (state T)"
+    function = procfs.read_wait_channel(pid)
+    return f"no Python stack: state {thread.state}" + (f", in kernel function {function}" if function else "")

@@ -1,0 +1,111 @@
+"""Format durations, numbers and the fields of a job's status for display."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from disttrain.sdk.job import Job
+
+NONE = "-"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration with at most two units, as kubectl does: `4s`, `2m13s`, `3h5m`, `2d4h`."""
+    total = max(0, int(seconds))
+    days, hours, minutes = total // 86400, total // 3600 % 24, total // 60 % 60
+    if days:
+        return f"{days}d{hours}h" if hours else f"{days}d"
+    if hours:
+        return f"{hours}h{minutes}m" if minutes else f"{hours}h"
+    if minutes:
+        return f"{minutes}m{total % 60}s" if total % 60 and minutes < 10 else f"{minutes}m"
+    return f"{total}s"
+
+
+def format_age(then: datetime | None, now: datetime) -> str:
+    """Format the time that has passed since `then`."""
+    return format_duration((now - then).total_seconds()) if then is not None else NONE
+
+
+def format_clock_time(moment: datetime | None) -> str:
+    """Format a time of day in the local time zone, or return blanks of the same width."""
+    return moment.astimezone().strftime("%H:%M:%S") if moment is not None else " " * 8
+
+
+def format_number(value: float | None) -> str:
+    """Format a number with four significant digits."""
+    return NONE if value is None else f"{value:.4g}"
+
+
+def format_metrics(values: Mapping[str, float] | None) -> str:
+    """Format metrics as `accuracy 0.972, f1 0.96`."""
+    return ", ".join(f"{name} {format_number(value)}" for name, value in (values or {}).items())
+
+
+def pluralize(n: int, noun: str, plural_form: str = "") -> str:
+    """Return a count with its noun, such as `1 worker` or `3 workers`. `plural_form` overrides adding an s."""
+    return f"{n} {noun if n == 1 else plural_form or noun + 's'}"
+
+
+def format_steps(job: Job) -> str:
+    """Format the step as `130/300` or `130`, or as `-` before the first report."""
+    progress = job.status.progress
+    if progress is None:
+        return NONE
+    return f"{progress.step}/{progress.total_steps}" if progress.total_steps else str(progress.step)
+
+
+def format_progress(job: Job) -> str:
+    """Format the epoch, loss, throughput, ETA and metrics, omitting those that are unknown."""
+    progress = job.status.progress
+    if progress is None:
+        return ""
+    parts = (
+        f"epoch {progress.epoch}" if progress.epoch is not None else "",
+        f"loss {format_number(progress.loss)}" if progress.loss is not None else "",
+        f"{progress.samples_per_second:,.0f} samples/s" if progress.samples_per_second else "",
+        f"ETA {format_duration(progress.eta_seconds)}" if progress.eta_seconds and not job.finished else "",
+        format_metrics(progress.metrics),
+    )
+    return "  ".join(part for part in parts if part)
+
+
+def format_workers(job: Job) -> str:
+    """Format the ready and desired workers as `3/3`."""
+    counts = job.status.workers
+    return (counts.summary if counts is not None else None) or f"0/{job.workers}"
+
+
+def format_recoveries(job: Job) -> str:
+    """Format the recovery count, as in `0` or `1 (last: CodeError on rank 1, 2.1 s, 4 format_steps lost)`."""
+    recovery = job.status.recovery
+    if recovery is None or not recovery.count:
+        return "0"
+    last = recovery.last
+    if last is None:
+        return str(recovery.count)
+    where = f" on rank {last.rank}" if last.rank is not None else f" of {last.pod}" if last.pod else ""
+    took = f", {last.recover_seconds:.1f} s" if last.recover_seconds is not None else ""
+    lost = f", {pluralize(last.lost_steps, 'step')} lost" if last.lost_steps is not None else ""
+    return f"{recovery.count} (last: {last.failure_class or 'failure'}{where}{took}{lost})"
+
+
+def format_goodput(job: Job, now: datetime) -> str:
+    """Format the goodput up to `now` as `98.1% of 2h10m productive`, using the operator's accounting."""
+    from disttrain_operator.core.goodput import switch_bucket
+    from disttrain_operator.manifests import status
+
+    ledger = switch_bucket(status.from_wire(job.raw.get("status")).goodput, None, now)
+    return (
+        f"{ledger.ratio:.1%} of {format_duration(ledger.active_seconds)} productive" if ledger.ratio is not None else ""
+    )
+
+
+def format_checkpoint(job: Job) -> str:
+    """Format the latest checkpoint as `step 120`."""
+    checkpoints = job.status.checkpoint
+    committed = checkpoints.last_committed if checkpoints is not None else None
+    if committed is None and checkpoints is not None and checkpoints.inherited_path:
+        return f"step {checkpoints.inherited_step}"
+    return f"step {committed.step}" if committed is not None else NONE

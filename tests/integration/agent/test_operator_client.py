@@ -1,0 +1,45 @@
+"""Tests the reconnect delay and the flush of `OperatorClient`. See test_operator_connection for whole agents."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path, PurePosixPath
+
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.support.harness.agent_process import until
+from tests.support.harness.agent_server import Rig
+
+from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
+from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
+
+
+@given(st.integers(0, 10**6), st.booleans(), st.floats(0, 1))
+def test_reconnect_delay_is_shorter_than_lease(failures: int, not_leader: bool, fraction: float) -> None:
+    assert 0 <= compute_reconnect_delay(failures, not_leader, fraction) < LEASE_SECONDS
+
+
+def test_reconnect_delay_grows() -> None:
+    delays = [compute_reconnect_delay(failures, False, 1.0) for failures in range(12)]
+    assert delays == sorted(delays) and delays[0] < 0.2 and delays[-1] > 3
+
+
+def test_reconnect_delay_is_shorter_for_wrong_replica() -> None:
+    assert all(compute_reconnect_delay(n, True, 1.0) < compute_reconnect_delay(n, False, 1.0) for n in range(12))
+
+
+async def test_flush_and_connection_callbacks(rig: Rig, tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("token-of-a")
+    report = Report(incarnation=1, state=AgentState.RUNNING)
+    endpoint = OperatorEndpoint(f"wss://localhost:{rig.port}", rig.certificates.ca, PurePosixPath(tmp_path / "token"))
+    changes: list[bool] = []
+    client = OperatorClient(endpoint, lambda: report, lambda _: None, changes.append)
+    running = asyncio.create_task(client.run())
+    assert not await client.flush(0.0), "it is not connected yet"
+    await rig.until(lambda: rig.view("a").report == report)
+    report = Report(incarnation=1, state=AgentState.FINISHED)
+    assert await client.flush(20.0)
+    assert rig.view("a").report == report and changes == [True]
+    await rig.stop()
+    await until(lambda: changes == [True, False], "the disconnect")
+    running.cancel()

@@ -1,0 +1,201 @@
+"""Tests real agents that run a task: forked ranks, reconfiguration and spares."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable
+from dataclasses import replace
+
+from tests.support.fakes.task_agent import (
+    RECONFIGURABLE_RANK,
+    SLEEPING_RANK,
+    UID,
+    find_fork_servers,
+    find_lines,
+    start_task,
+)
+from tests.support.harness.agent_process import AgentProcess, children, is_alive, make_assignment, memory_cgroup, until
+from tests.support.harness.agent_server import Rig
+
+from disttrain_contract.env import RunConfig
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState, Assignment
+
+
+async def test_task_ranks_are_forked(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:
+    agent = start_task(standalone_agent, "import os; print('child of', os.getppid(), os.environ['LOCAL_RANK'])")
+    assert await agent.wait_for_exit() == 0, agent.output
+    assert "imported tests.support.fakes.rank in " in agent.output and "executed" not in agent.output
+    assert f"[rank 0] child of {agent.pid} 0\n" in agent.output and f"[rank 1] child of {agent.pid} 1\n" in agent.output
+
+
+async def test_sigterm_stops_fork_server(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:
+    agent = start_task(standalone_agent, SLEEPING_RANK)
+    await until(lambda: agent.output.count("] up ") == 2)
+    pids = children(agent.pid)
+    assert len(pids) == 3 and find_fork_servers(agent)
+    agent.signal(signal.SIGTERM)
+    assert await agent.wait_for_exit() == 143
+    await until(lambda: not any(map(is_alive, pids)))
+    assert agent.termination_report.state is AgentState.STOPPED and agent.termination_report.failure is None
+
+
+async def test_children_die_with_agent(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:
+    agent = start_task(standalone_agent, SLEEPING_RANK)
+    await until(lambda: agent.output.count("] up ") == 2)
+    pids = children(agent.pid)
+    agent.signal(signal.SIGKILL)
+    await agent.wait_for_exit()
+    await until(lambda: not any(map(is_alive, pids)), "the kernel to end them")
+
+
+async def test_forked_rank_oom_is_reported(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:
+    allocate = "import os, time\nif os.environ['RANK'] == '1': x = b'x' * (1 << 30)\ntime.sleep(100)"
+    with memory_cgroup(200 * 2**20) as group:
+        agent = start_task(
+            standalone_agent, allocate, wrap=("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
+        )
+        assert await agent.wait_for_exit() == 137, agent.output
+        await until(lambda: not (group / "cgroup.procs").read_text())
+    failure = agent.termination_report.failure
+    assert failure and failure.failure_class is FailureClass.OOM and failure.rank == 1
+
+
+async def test_fork_server_exit_does_not_affect_ranks(
+    standalone_agent: Callable[[RunConfig], AgentProcess],
+) -> None:
+    agent = start_task(standalone_agent, SLEEPING_RANK)
+    await until(lambda: agent.output.count("] up ") == 2)
+    os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
+    await until(lambda: agent.output.count("fork server imported") == 2, "a new fork server")
+    ranks = [pid for pid in agent.ranks if pid not in find_fork_servers(agent)]
+    assert len(ranks) == 2 and agent.output.count("] up ") == 2
+    os.kill(ranks[0], signal.SIGKILL)
+    assert await agent.wait_for_exit() == 137
+    failure = agent.termination_report.failure
+    assert failure and failure.failure_class is FailureClass.SIGNAL
+
+
+async def test_live_ranks_are_reconfigured_in_place(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(connected_agent, RECONFIGURABLE_RANK)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+    await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
+    pids = {rank: find_lines(agent, f"[rank {rank}] up")[0] for rank in (0, 1)}
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
+    for rank, pid in pids.items():
+        await until(lambda r=rank, p=pid: f"2 {r} {p}" in find_lines(agent, f"[rank {r}] reconfigured"))  # type: ignore[misc]
+
+
+async def test_spare_replaces_failed_rank(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+    await until(lambda: find_lines(agent, "[spare] up") and find_lines(agent, "[rank 1] up"), "the first spare")
+    spare = find_lines(agent, "[spare] up")[0]
+    os.kill(int(find_lines(agent, "[rank 1] up")[0]), signal.SIGKILL)
+    await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
+    await until(lambda: f"2 1 {spare}" in find_lines(agent, "[rank 1] reconfigured"), "the spare to be promoted")
+    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "the next spare")
+
+
+async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+    await until(lambda: find_lines(agent, "[spare] up"))
+    os.kill(int(find_lines(agent, "[spare] up")[0]), signal.SIGKILL)
+    await until(lambda: not is_alive(int(find_lines(agent, "[spare] up")[0])))
+    report = rig.hub.report_of(UID).report
+    assert report.state is AgentState.RUNNING and report.failure is None
+
+
+async def test_standby_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(
+        lambda run: connected_agent(run).configure(worker_index=3, workers=3), RECONFIGURABLE_RANK, fast_spares=True
+    )
+    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
+    spares = set(find_lines(agent, "[spare] up"))
+    assignment = replace(make_assignment(1), group_rank=0)
+    await rig.until(lambda: rig.hub.assign(UID, assignment))
+    await until(
+        lambda: len(find_lines(agent, "[rank 0] reconfigured") + find_lines(agent, "[rank 1] reconfigured")) == 2,
+        "both to be promoted",
+    )
+    assigned_pids = [line.split()[-1] for rank in (0, 1) for line in find_lines(agent, f"[rank {rank}] reconfigured")]
+    assert set(assigned_pids) == spares
+
+
+async def test_unassigned_pod_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    """When the group grows, all other workers wait for this pod's ranks."""
+    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+    await rig.until(lambda: rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=3)))
+    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
+
+
+GROWING_RANK = """
+import os, pathlib, time
+from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+folder, rank = pathlib.Path(os.environ['FOLDER']), os.environ.get('RANK')
+print('up', os.getpid(), flush=True)
+heartbeat = Heartbeat.from_env(os.environ)
+while not (folder / 'train').exists(): time.sleep(0.01)
+for step in range(4): heartbeat.enter(Phase.LOADING, step)
+while rank != '1' or not (folder / 'grow').exists(): time.sleep(0.01)
+more = b'x' * (905 << 20)
+print('grown', flush=True)
+time.sleep(100)
+"""
+
+
+async def test_spare_respects_memory_limit(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    """Otherwise the kernel would kill the ranks together with the spare."""
+    with memory_cgroup(1000 * 2**20) as group:
+        wrap = ("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
+        agent = start_task(connected_agent, GROWING_RANK, fast_spares=True, wrap=wrap)
+        await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+        await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
+        await asyncio.sleep(1.0)
+        assert not find_lines(agent, "[spare] up"), "the ranks have not trained yet"
+        (agent.folder / "train").touch()
+        await until(lambda: find_lines(agent, "[spare] up"))
+        (agent.folder / "grow").touch()
+        await until(lambda: not is_alive(int(find_lines(agent, "[spare] up")[0])), "the spare to go")
+        await until(lambda: find_lines(agent, "[rank 1] grown") == [""])
+        await until(lambda: "killing the spare rank" in agent.output)
+        assert all(is_alive(int(find_lines(agent, f"[rank {rank}] up")[0])) for rank in (0, 1))
+        agent.signal(signal.SIGTERM)
+        await agent.wait_for_exit()
+        await until(lambda: not (group / "cgroup.procs").read_text())
+
+
+LATE_FAILURE = """
+import os, socket
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure, RankEvent, encode_rank_message
+if os.environ['DISTTRAIN_INCARNATION'] == '2':
+    os._exit(0)
+control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
+print('up', os.getpid(), flush=True)
+control.makefile().readline()
+if os.environ['RANK'] == '1':
+    os._exit(0)
+failure = Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message='failed after the group ended')
+control.send(encode_rank_message(RankEvent.FAILURE, failure))
+os._exit(1)
+"""
+
+
+async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    """The rank fails after its group has ended, and its replacement succeeds."""
+    agent = start_task(connected_agent, LATE_FAILURE)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+    await until(lambda: agent.output.count("] up ") >= 2)
+    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None)))
+    await until(lambda: not [p for p in agent.ranks if p not in find_fork_servers(agent)], "both ranks to end")
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
+    await until(lambda: "incarnation 2: started 2" in agent.output)
+    final_states = (AgentState.FINISHED, AgentState.FAILED)
+    await until(lambda: rig.hub.report_of(UID).report.state in final_states, "the second two to end")
+    assert rig.hub.report_of(UID).report.state is AgentState.FINISHED, agent.output
+    assert await agent.wait_for_exit() == 0 and agent.termination_report.failure is None

@@ -1,0 +1,63 @@
+"""Starts real agents whose task is replaced by `fakes.rank`, so that they need no torch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from tests.support.harness.agent_process import AgentProcess, children
+from tests.support.harness.agent_server import pod
+
+from disttrain_contract.env import RunConfig
+from support.command_lines import command_line
+
+USE_FAKE_WORKER = """
+from disttrain_runtime.agent import launch
+launch.WORKER_MODULE = "tests.support.fakes.rank"
+launch.select_preload_modules = lambda run, path: (launch.WORKER_MODULE,)
+"""
+TASK = RunConfig(entrypoint="stands.for:a_task", processes_per_worker=2, grace_seconds=6.0)
+UID = pod("a").uid
+SLEEPING_RANK = "import os, time; print('up', os.getpid(), flush=True); time.sleep(100)"
+
+
+def start_task(standalone_agent: Callable[[RunConfig], AgentProcess], program: str, **options: object) -> AgentProcess:
+    os.environ["DISTTRAIN_PROGRAM"] = program
+    try:
+        before = USE_FAKE_WORKER + (SHORT_SPARE_DELAY if options.pop("fast_spares", False) else "")
+        return standalone_agent(TASK).start(before=before, **options)  # type: ignore[arg-type]
+    finally:
+        del os.environ["DISTTRAIN_PROGRAM"]
+
+
+def find_fork_servers(agent: AgentProcess) -> list[int]:
+    """Return the PIDs of the agent's fork servers."""
+    return [p for p in children(agent.pid) if b"forkserver.server" in command_line(p)]
+
+
+RECONFIGURABLE_RANK = """
+import json, os, socket
+from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+heartbeat = Heartbeat.from_env(os.environ)
+for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Under a memory limit, spares wait for these steps.
+control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
+print('up', os.getpid(), flush=True)
+for line in control.makefile():
+    message = json.loads(line)
+    print('reconfigured', message['incarnation'], (message['environment'] or {}).get('RANK'), os.getpid(), flush=True)
+"""
+SHORT_SPARE_DELAY = "from disttrain_runtime.agent import spares; spares.SPARE_DELAY_SECONDS = 0.1\n"
+
+
+def find_lines(agent: AgentProcess, start: str) -> list[str]:
+    """Return the rest of each output line that begins with `start`."""
+    return [line.removeprefix(start).strip() for line in agent.output.splitlines() if line.startswith(start)]
+
+
+BLOCK = """
+import os, time
+def block():
+    while os.path.exists({path!r}):
+        time.sleep(0.005)
+"""
+"""Defines a function that blocks while a file exists."""

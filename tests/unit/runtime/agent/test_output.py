@@ -1,0 +1,110 @@
+"""Tests the non-blocking writer and the log files on the volume."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import os
+import threading
+import time
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from disttrain_runtime.agent import output
+from disttrain_runtime.agent.output import QueuedWriter, VolumeLogFiles
+
+
+def test_writes_in_order() -> None:
+    written: list[tuple[str, bytes]] = []
+    writer = QueuedWriter("test", lambda key, data: written.append((key, data)))
+    for number in range(100):
+        writer.put("k", b"%d" % number)
+    assert writer.drain(10)
+    assert written == [("k", b"%d" % number) for number in range(100)]
+
+
+def test_blocked_write_does_not_block_caller() -> None:
+    unblock, drained = threading.Event(), threading.Event()
+    writer = QueuedWriter("test", lambda key, data: unblock.wait(10) and None, drained.set)
+    start_time = time.monotonic()
+    while not writer.is_full:
+        writer.put("", bytes(64 * 1024))
+    assert not writer.drain(0.01) and time.monotonic() - start_time < 5
+    unblock.set()
+    assert drained.wait(10) and writer.drain(10) and not writer.is_full
+
+
+def test_appends_and_creates_directories(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    files, path = VolumeLogFiles(), tmp_path / "a/b/rank-0.log"
+    files.write(str(path), b"one\n")
+    VolumeLogFiles().write(str(path), b"two\n")
+    files.write(str(tmp_path / "a/c/rank-0.log"), b"next incarnation\n")
+    files.write(str(path), b"three\n")
+    assert path.read_bytes() == b"one\ntwo\nthree\n"
+    assert not caplog.messages
+
+
+def test_full_disk_drops_lines_and_warns_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    now = [0.0]
+    files, path = VolumeLogFiles(clock=lambda: now[0]), str(tmp_path / "log")
+    write = os.write
+
+    def full(fd: int, data: bytes) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "write", full)
+    files.write(path, b"lost\n")
+    monkeypatch.setattr(os, "write", write)
+    files.write(path, b"also lost, before the retry\n")
+    now[0] += output.RETRY_SECONDS
+    files.write(path, b"kept\n")
+    assert Path(path).read_text() == "kept\n"
+    assert len(caplog.messages) == 1 and "No space left on device" in caplog.messages[0]
+
+
+def test_unwritable_volume_logs_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "file").touch()
+    VolumeLogFiles().write(str(tmp_path / "file" / "log"), b"x")
+    assert len(caplog.messages) == 1
+
+
+def test_log_file_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(output, "MAX_LOG_FILE_BYTES", 10)
+    files, path = VolumeLogFiles(), tmp_path / "log"
+    for _ in range(5):
+        files.write(str(path), b"12345678")
+    assert (path.read_bytes(), path.with_name("log.1").stat().st_size) == (b"12345678", 16), (
+        "the latest lines are preserved"
+    )
+    assert not caplog.messages
+
+
+def test_oldest_logs_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(output, "MAX_RANK_LOG_BYTES", 100)
+    files = VolumeLogFiles()
+    for incarnation in range(300):
+        files.write(str(tmp_path / f"incarnation-{incarnation:04d}" / "rank-0.log"), b"12345678")
+    remaining = sorted(path.parent.name for path in tmp_path.glob("*/rank-0.log"))
+    assert len(remaining) == 13 and remaining[-1] == "incarnation-0299"
+    assert not caplog.messages
+
+
+@pytest.mark.more
+def test_memory_does_not_grow_with_incarnations(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise the agent would grow by a kilobyte with each recovery."""
+    files = VolumeLogFiles()
+    tracemalloc.start()
+    for incarnation in range(300):
+        for rank in range(3):
+            files.write(str(tmp_path / f"incarnation-{incarnation:04d}" / f"rank-{rank}.log"), b"x")
+    gc.collect()
+    snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, output.__file__)])
+    tracemalloc.stop()
+    assert sum(trace.size for trace in snapshot.traces) < 10_000
+    assert not caplog.messages

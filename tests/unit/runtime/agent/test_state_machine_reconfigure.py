@@ -1,0 +1,281 @@
+"""Tests the agent's state machine with ranks that recover in process and so outlive their group."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.support.harness.agent_simulator import (
+    CONFIG,
+    EVENTS,
+    GIVE_UP_SECONDS,
+    AgentSimulator,
+    assign,
+    assign_resize,
+    assign_stop,
+    assign_waiting,
+    failure,
+    members,
+)
+
+from disttrain_contract.drill import DrillRequest, Fault
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS, AgentState, Assignment
+from disttrain_runtime.agent.state_machine import (
+    ABANDON_SECONDS,
+    UNKILLABLE_SECONDS,
+    AbortGroup,
+    AgentEvent,
+    Assigned,
+    ConnectionChanged,
+    ExitAgent,
+    InjectFault,
+    KillRanks,
+    RankExited,
+    RankFailed,
+    RankGroupAborted,
+    StartRanks,
+    TerminateRanks,
+    Tick,
+)
+
+RECOVERING = replace(CONFIG, in_process_recovery=True)
+PEER_LOST = failure(1, FailureClass.NETWORK)
+
+
+def running() -> AgentSimulator:
+    pod = AgentSimulator(RECOVERING)
+    pod.send(assign(1))
+    return pod
+
+
+def test_only_failed_rank_is_replaced() -> None:
+    pod = running()
+    assert pod.send(RankExited(0, failure())) == ()
+    assert pod.state is AgentState.FAILED and pod.agent.live == {1}
+    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
+    assert pod.state is AgentState.RUNNING and pod.agent.failure is None
+
+
+def test_remote_failure_keeps_all_ranks() -> None:
+    pod = running()
+    assert pod.send(RankGroupAborted(1, PEER_LOST)) == ()
+    assert pod.state is AgentState.FAILED and pod.agent.failure == PEER_LOST
+    assert pod.send(assign_waiting(2)) == (AbortGroup(2),), "peers must notice at once"
+    assert (pod.state, pod.agent.live) == (AgentState.IDLE, {0, 1})
+    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+
+
+def test_assignment_may_precede_failure_report() -> None:
+    pod = running()
+    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
+    assert pod.send(RankGroupAborted(0, PEER_LOST)) == () or pod.agent.failure == PEER_LOST
+
+
+def test_root_cause_replaces_secondary_failure() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(1, PEER_LOST))
+    pod.send(RankExited(0, failure(0)))
+    assert pod.agent.failure == failure(0)
+
+
+def test_secondary_failure_is_delayed_until_root_cause() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(1, PEER_LOST))
+    assert pod.agent.reported_state is AgentState.RUNNING, "rank 0 may be dying"
+    pod.send(RankExited(0, failure(0)))
+    assert (pod.agent.reported_state, pod.agent.failure) == (AgentState.FAILED, failure(0))
+
+
+def test_secondary_failure_is_reported_after_all_ranks_or_delay() -> None:
+    both, one = running(), running()
+    both.send(RankGroupAborted(1, PEER_LOST))
+    both.send(RankGroupAborted(0, PEER_LOST))
+    assert (both.agent.reported_state, both.agent.next_deadline()) == (AgentState.FAILED, both.agent.give_up_at)
+    one.send(RankGroupAborted(1, PEER_LOST))
+    assert one.agent.next_deadline() == one.now + SECONDARY_FAILURE_DELAY_SECONDS
+    assert one.send(Tick(), after=SECONDARY_FAILURE_DELAY_SECONDS) == ()
+    assert one.agent.reported_state is AgentState.FAILED
+
+
+def test_reported_ranks_reset_with_incarnation() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(0, PEER_LOST))
+    pod.send(assign(2))
+    pod.send(RankGroupAborted(1, PEER_LOST))
+    assert pod.agent.reported_state is AgentState.RUNNING
+
+
+def test_failing_rank_must_exit_before_restart() -> None:
+    pod = running()
+    assert pod.send(RankFailed(0, failure())) == ()
+    assert pod.send(assign(2)) == (AbortGroup(2),)
+    assert pod.send(RankExited(0, failure())) == (StartRanks(members(2), 0),)
+
+
+def test_only_failing_rank_is_killed() -> None:
+    pod = running()
+    pod.send(RankFailed(0, failure()))
+    assert pod.send(Tick(), after=ABANDON_SECONDS) == (KillRanks(frozenset({0})),)
+
+
+def test_rank_exits_while_waiting() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(0, PEER_LOST))
+    pod.send(assign_waiting(2))
+    assert pod.send(RankExited(0, failure())) == ()
+    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+
+
+def test_all_ranks_exit_while_waiting() -> None:
+    pod = running()
+    pod.send(assign_waiting(2))
+    pod.send(RankExited(0, failure()))
+    assert pod.send(RankExited(1, failure())) == ()
+    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+
+
+def test_group_rank_comes_from_assignment() -> None:
+    pod = AgentSimulator(RECOVERING)
+    assignment = Assignment(job_uid="job", incarnation=1, membership=members(1), group_rank=1)
+    assert pod.send(Assigned(assignment)) == (StartRanks(members(1), 1),)
+
+
+def test_excluded_pod_stops_ranks() -> None:
+    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
+    pod.send(assign(1))
+    assert pod.send(assign(2, workers=1)) == (TerminateRanks(),)
+    pod.send(RankExited(0, None))
+    assert pod.send(RankExited(1, None)) == ()
+    assert pod.state is AgentState.IDLE
+    assert pod.send(assign(3)) == (StartRanks(members(3), 1),), "the pod can rejoin"
+
+
+def test_excluded_ranks_get_short_deadline() -> None:
+    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
+    pod.send(assign(1))
+    assert pod.send(assign_resize(2, workers=1)) == (TerminateRanks(),)
+    assert pod.agent.next_deadline() == pod.now + ABANDON_SECONDS
+
+
+def test_stopping_ranks_are_not_reconfigured() -> None:
+    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
+    pod.send(assign(1))
+    pod.send(assign(2, workers=1))
+    assert pod.send(assign(3)) == ()
+    pod.send(RankExited(0, None))
+    assert pod.send(RankExited(1, None)) == (StartRanks(members(3), 1),)
+
+
+def test_waiting_ranks_are_stopped_after_timeout() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(0, PEER_LOST))
+    assert pod.send(Tick(), after=GIVE_UP_SECONDS) == (TerminateRanks(),)
+    pod.send(RankExited(0, None))
+    assert pod.send(RankExited(1, None)) == (ExitAgent(PEER_LOST.exit_code),)
+
+
+def test_ranks_wait_indefinitely_while_disconnected() -> None:
+    """Their memory may contain the only copy of hours of training."""
+    pod = running()
+    pod.send(ConnectionChanged(False))
+    pod.send(RankExited(0, failure()))
+    assert pod.send(Tick(), after=10 * GIVE_UP_SECONDS) == () and pod.agent.live == {1}
+    pod.send(ConnectionChanged(True))
+    assert pod.send(Tick(), after=GIVE_UP_SECONDS - 1) == (), "the operator needs time to respond"
+    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
+
+
+def test_disconnect_resets_timeout() -> None:
+    pod = running()
+    pod.send(RankGroupAborted(0, PEER_LOST))
+    pod.send(ConnectionChanged(False), after=GIVE_UP_SECONDS - 1)
+    assert pod.send(Tick(), after=GIVE_UP_SECONDS) == ()
+    pod.send(ConnectionChanged(True))
+    assert pod.send(Tick(), after=GIVE_UP_SECONDS) == (TerminateRanks(),)
+
+
+def test_stop_while_waiting_sends_sigterm() -> None:
+    pod = running()
+    pod.send(assign_waiting(2))
+    assert pod.send(assign_stop(2)) == (TerminateRanks(),)
+    pod.send(RankExited(0, None))
+    assert pod.send(RankExited(1, None)) == (ExitAgent(143),)
+
+
+def test_standalone_does_not_reconfigure() -> None:
+    pod = AgentSimulator(replace(RECOVERING, standalone=True))
+    pod.send(assign(1))
+    assert pod.send(RankGroupAborted(1, PEER_LOST)) == (TerminateRanks(),)
+
+
+@given(st.lists(st.tuples(EVENTS | st.builds(RankGroupAborted, st.integers(0, 1), st.just(PEER_LOST)),
+                          st.sampled_from([0.0, 0.5, 3.0, 61.0])), max_size=40))  # fmt: skip
+def test_invariants_hold_for_any_events(events: list[tuple[AgentEvent, float]]) -> None:
+    pod, incarnations, exits = AgentSimulator(RECOVERING), [0], 0
+    for event, after in events:
+        if not pod.is_possible(event):
+            continue
+        for action in pod.send(event, after):
+            if isinstance(action, StartRanks):
+                assert action.members.incarnation > incarnations[-1], "incarnations must increase"
+                assert not pod.agent.failing, "a failing rank must not join"
+                incarnations.append(action.members.incarnation)
+            exits += isinstance(action, ExitAgent)
+        agent = pod.agent
+        assert exits <= 1 and agent.failing <= agent.live
+        if agent.exit_code is not None:
+            assert not agent.live
+        if agent.state is AgentState.FAILED and agent.exit_code is None:
+            assert pod.killed or agent.next_deadline() is not None or not agent.connected, (
+                "the agent waits without a timer"
+            )
+
+
+@given(st.lists(EVENTS | st.builds(RankGroupAborted, st.integers(0, 1), st.just(PEER_LOST)), max_size=20))
+def test_agent_always_exits_after_sigterm(events: list[AgentEvent]) -> None:
+    pod = AgentSimulator(RECOVERING)
+    for event in filter(pod.is_possible, events):
+        pod.send(event)
+    pod.shut_down()
+
+
+def assign_drill(incarnation: int, fault: Fault = Fault.KILL_RANK) -> Assigned:
+    return Assigned(replace(assign(incarnation).assignment, drill=DrillRequest(fault, 1)))
+
+
+def test_drill_is_injected_once() -> None:
+    pod = running()
+    assert pod.send(assign_drill(1)) == (InjectFault(DrillRequest(Fault.KILL_RANK, 1)),)
+    assert pod.send(ConnectionChanged(False)) == () and pod.send(ConnectionChanged(True)) == ()
+    assert pod.send(assign_drill(1)) == (), "a restarted operator repeats it"
+    assert pod.send(Assigned(replace(assign_drill(1).assignment, group_rank=0))) == (), "the drill is the same"
+
+
+def test_drill_requires_running_incarnation() -> None:
+    pod = running()
+    pod.send(RankExited(0, failure()))
+    assert pod.send(assign_drill(1)) == (), "a rank has already failed"
+    pod.send(assign(2))
+    assert pod.send(assign_drill(1)) == (), "the incarnation is over"
+    assert InjectFault(DrillRequest(Fault.STOP_RANK, 1)) in pod.send(assign_drill(2, Fault.STOP_RANK))
+
+
+def test_unkillable_rank_makes_pod_exit() -> None:
+    """The rank is blocked in the kernel, for example on a GPU, so it cannot be replaced."""
+    pod = running()
+    pod.send(RankFailed(0, failure()))
+    assert pod.send(assign(2)) == (AbortGroup(2),), "rank 0 still exists"
+    assert pod.send(Tick(), after=ABANDON_SECONDS) == (KillRanks(frozenset({0})),)
+    assert pod.send(Tick(), after=UNKILLABLE_SECONDS - 1) == ()
+    assert pod.send(Tick(), after=1) == (TerminateRanks(),), "the other ranks may save"
+    assert pod.send(RankExited(1, None)) == (ExitAgent(143),), "the new incarnation has no failure"
+
+
+def test_new_standby_stops_ranks() -> None:
+    pod = running()
+    standby = Assigned(Assignment(job_uid="job", incarnation=2, planned=True))
+    assert pod.send(standby) == (TerminateRanks(),)
+    pod.send(RankExited(0, None))
+    assert pod.send(RankExited(1, None)) == () and pod.state is AgentState.IDLE

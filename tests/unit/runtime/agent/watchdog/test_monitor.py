@@ -1,0 +1,132 @@
+"""Tests how the watchdog dumps, reports and stores stacks when all ranks of a pod are waiting."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+import pytest
+from tests.support.harness.agent_process import until
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.agent.watchdog import monitor
+from disttrain_runtime.agent.watchdog.detection import HangPolicy
+from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+
+STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  File "train.py", line 3 in outer\n'
+
+
+class FakeRank:
+    """A fake rank, without a process, that waits for its peers after step 7."""
+
+    ignores_reconfigure = paused = False
+
+    def __init__(self, number: int) -> None:
+        self.pid, self.spec = -1 - number, SimpleNamespace(rank=number, local_rank=number)
+        self.heartbeat_page = self
+        self.step, self.phase = 7, Phase.BACKWARD
+
+    def watch_for_kill(self, _: object) -> None: ...
+
+    def read(self) -> HeartbeatRecord:
+        return HeartbeatRecord(step=self.step, phase=self.phase, since=1.0, timed=50)
+
+    def kill_group(self) -> None: ...
+
+
+@dataclass
+class Pod:
+    """Two fake ranks, and a record of the stack dumps that were requested and stored."""
+
+    ranks: list[FakeRank] = field(default_factory=lambda: [FakeRank(0), FakeRank(1)])
+    dump_count: int = 0
+    files: list[str] = field(default_factory=list)
+
+    def store(self, text: str) -> str:
+        self.files.append(text)
+        return "a file"
+
+    async def dump_stacks(self, ranks: list[FakeRank], *, pause: bool = True) -> dict[int, str]:
+        assert not pause, "healthy ranks must not be paused"
+        self.dump_count += 1
+        await asyncio.sleep(0)
+        return {rank.pid: STACK for rank in ranks}
+
+
+@pytest.fixture
+def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
+    pod = Pod()
+    monkeypatch.setattr(monitor.stacks, "dump_stacks", pod.dump_stacks)
+    monkeypatch.setattr(monitor, "POLL_SECONDS", 0.02)
+    return pod
+
+
+@pytest.fixture
+async def watchdog(pod: Pod) -> AsyncIterator[monitor.Watchdog]:
+    callbacks = monitor.WatchdogCallbacks(
+        pod.store, lambda *_: pytest.fail("no rank is hung"), lambda _: None, lambda: None
+    )
+    watchdog = monitor.Watchdog(HangPolicy(timeout=1.0), lambda: pod.ranks, callbacks)  # type: ignore[arg-type,return-value]
+    yield watchdog
+    watchdog.close()
+
+
+async def test_stacks_are_dumped_once_and_reported_with_stall(pod: Pod, watchdog: monitor.Watchdog) -> None:
+    await until(lambda: watchdog.stall)
+    assert watchdog.stall is not None and (watchdog.stall.rank, watchdog.stall.step) == (0, 7)
+    assert [line.split()[-1] for line in watchdog.stall.traceback.splitlines()] == ["outer", "inner"]
+    await asyncio.sleep(0.2)  # Allow several more polls.
+    assert pod.dump_count == 1 and pod.files == [], "the wait may be harmless"
+
+
+async def test_dump_is_stored_when_group_ends(pod: Pod, watchdog: monitor.Watchdog) -> None:
+    await until(lambda: watchdog.stall)
+    watchdog.end_group()
+    watchdog.begin_incarnation()
+    (text,) = pod.files
+    assert text.startswith("rank 0: waited for other ranks after step 7 in its backward phase, in inner (train.py:9)")
+    assert text.count("in outer") == 2 and "---- rank 1\n" in text
+
+
+async def test_dump_is_stored_when_group_fails_first(pod: Pod, watchdog: monitor.Watchdog) -> None:
+    """The rank that they waited for hung in another pod, whose agent killed it."""
+    await until(lambda: watchdog.stall)
+    for rank in pod.ranks:
+        rank.phase = Phase.RECONFIGURING
+    await until(lambda: watchdog.stall is None)
+    watchdog.begin_incarnation()
+    (text,) = pod.files
+    assert text.startswith("rank 0: waited for other ranks after step 7 in its backward phase")
+
+
+async def test_dump_is_discarded_after_progress(pod: Pod, watchdog: monitor.Watchdog) -> None:
+    await until(lambda: watchdog.stall)
+    pod.ranks[1].step = 8
+    watchdog.begin_incarnation()
+    assert pod.files == [], "a rank made progress before the next poll"
+    await until(lambda: watchdog.stall)
+    pod.ranks[0].step = 8
+    await until(lambda: watchdog.stall is None)
+    watchdog.begin_incarnation()
+    assert pod.files == []
+    await until(lambda: watchdog.stall)
+    assert pod.dump_count == 3, "each stall gets a new dump"
+
+
+async def test_hang_message_names_stack_location(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def dump_stacks(ranks: list[FakeRank]) -> dict[int, str]:
+        return {rank.pid: STACK for rank in ranks}
+
+    monkeypatch.setattr(monitor.stacks, "dump_stacks", dump_stacks)
+    causes: list[str] = []
+    callbacks = monitor.WatchdogCallbacks(
+        lambda _: "stacks.txt", lambda _, failure: causes.append(failure.message), lambda _: None, lambda: None
+    )
+    pod.ranks[1].phase = Phase.FORWARD
+    watchdog = monitor.Watchdog(HangPolicy(timeout=1.0), lambda: pod.ranks, callbacks)  # type: ignore[arg-type,return-value]
+    await until(lambda: causes)
+    watchdog.close()
+    assert "hung after step 7" in causes[0]
+    assert causes[0].endswith("; the stacks of all ranks of its pod are in stacks.txt")

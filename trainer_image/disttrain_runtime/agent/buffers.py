@@ -1,0 +1,89 @@
+"""Buffers for the byte streams of a rank: output lines, the tail of stderr, and messages. Pure.
+
+Pipes deliver bytes in arbitrary chunks, and a rank may print anything, so every buffer has a size limit.
+"""
+
+from __future__ import annotations
+
+from disttrain_contract.messages import MAX_MESSAGE_BYTES, RankBody, RankEvent, decode_rank_message
+
+MAX_LINE_BYTES = 16 * 1024
+"""Longer lines are split, as the container runtime would do anyway."""
+
+
+class LineBuffer:
+    """Splits a byte stream into lines of at most `limit` bytes."""
+
+    def __init__(self, limit: int = MAX_LINE_BYTES) -> None:
+        self._rest = bytearray()
+        self._limit = limit
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """Add bytes and return the lines that they complete, without the newlines."""
+        self._rest += data
+        *lines, rest = bytes(self._rest).split(b"\n")
+        complete = [piece for line in lines for piece in self._split(line)]
+        while len(rest) > self._limit:
+            complete.append(rest[: self._limit])
+            rest = rest[self._limit :]
+        self._rest = bytearray(rest)
+        return complete
+
+    def flush(self) -> list[bytes]:
+        """Return the last line if it has no newline."""
+        rest, self._rest = bytes(self._rest), bytearray()
+        return [rest] if rest else []
+
+    def _split(self, line: bytes) -> list[bytes]:
+        return [line[i : i + self._limit] for i in range(0, len(line), self._limit)] or [b""]
+
+
+class TailBuffer:
+    """Stores the last `limit` bytes of a stream."""
+
+    def __init__(self, limit: int) -> None:
+        self._data = bytearray()
+        self._limit = limit
+
+    def feed(self, data: bytes) -> None:
+        """Add bytes."""
+        self._data += data
+        if len(self._data) > 2 * self._limit:  # Trimming on every call would copy the buffer for each line.
+            del self._data[: -self._limit]
+
+    def text(self) -> str:
+        """Return the stored bytes as text."""
+        return self._data[-self._limit :].decode("utf-8", "replace")
+
+
+class MessageBuffer:
+    """Parses a rank's report socket, which carries one JSON message per line. Invalid lines are counted and skipped."""
+
+    def __init__(self) -> None:
+        self._rest = b""
+        self._skipping = False
+        self.invalid_lines = 0
+
+    def feed(self, data: bytes) -> list[tuple[RankEvent, RankBody]]:
+        """Add bytes and return the messages that they complete."""
+        *lines, rest = (self._rest + data).split(b"\n")
+        messages = []
+        for line in lines:
+            if self._skipping:  # This is the end of an overlong line.
+                self._skipping = False
+            elif line:
+                messages += self._parse(line)
+        if len(rest) > MAX_MESSAGE_BYTES:
+            self.invalid_lines += not self._skipping
+            self._skipping, rest = True, b""
+        self._rest = rest
+        return messages
+
+    def _parse(self, line: bytes) -> list[tuple[RankEvent, RankBody]]:
+        try:
+            if len(line) > MAX_MESSAGE_BYTES:
+                raise ValueError("too long")
+            return [decode_rank_message(line)]
+        except ValueError:  # This includes UnicodeDecodeError.
+            self.invalid_lines += 1
+            return []

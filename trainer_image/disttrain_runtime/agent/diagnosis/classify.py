@@ -1,0 +1,189 @@
+"""Turns a rank's exit status, stderr and own report into the `Failure` that the operator receives. Pure.
+
+The failure class decides how the operator reacts, for example whether it retries.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import signal
+from dataclasses import dataclass, replace
+
+from disttrain_contract.exits import ExitCode, describe, from_signal
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure
+from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_failure
+from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
+from disttrain_runtime.errors import FAILED
+from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL
+from disttrain_runtime.recovery.outages import classify_external_error, is_read_only_mount_error
+
+_MEMORY_ERROR = re.compile(
+    r"^(MemoryError\b|torch\.(cuda\.)?OutOfMemoryError\b|.*DefaultCPUAllocator: can't allocate memory)"
+)
+_STOP_ERRORS = re.compile(r"^(KeyboardInterrupt|SystemExit)\b|SignalException")
+"""The exceptions into which Python programs turn SIGTERM."""
+_NO_PROGRAM = re.compile(
+    r"(can't open file .*|: No module named \S+|Error while finding module specification .*"
+    r"|can't find '__main__' module .*)$"
+)
+"""The messages that the interpreter prints, without a traceback, when it finds nothing to run."""
+_KILLED_CHILD = re.compile(
+    r"killed by signal: Killed|[Kk]illed|SIGKILL|exit ?code -9|terminated abruptly|exited unexpectedly"
+)
+"""The messages with which DataLoaders, process pools and shells report a killed child."""
+_SILENT_STATUSES = (-signal.SIGKILL, -signal.SIGTERM, -LAST_STACK_SIGNAL)
+"""A process prints nothing when these signals end it, so its stderr is unrelated to the exit."""
+_RESOURCE_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""Resource limits that may be temporary, so they must not fail the job for good."""
+_SHELL_NOT_EXECUTABLE, _SHELL_NOT_FOUND = 126, 127
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankExit:
+    """What is known about a rank that has exited."""
+
+    rank: int
+    local_rank: int
+    status: int
+    """As returned by `os.waitstatus_to_exitcode`: negative for a signal."""
+    stderr: str = ""
+    """The end of its stderr."""
+    reported: Failure | None = None
+    """The failure that the rank reported before it exited."""
+    oom_kills: int = 0
+    """The number of OOM kills in this container since the rank started."""
+    memory_limit: int | None = None
+    signalled: bool = False
+    """The agent had told it to stop."""
+    step: int | None = None
+    """Its last completed step, if known."""
+
+
+def classify_exit(rank_exit: RankExit) -> Failure | None:
+    """Return the rank's failure, or None if it succeeded or only obeyed the agent's signal."""
+    if rank_exit.status == 0 and rank_exit.reported is None:
+        return None
+    if rank_exit.reported is not None:
+        return _with_step(rank_exit, _complete_reported_failure(rank_exit, rank_exit.reported))
+    rank_exit = replace(rank_exit, stderr=strip_progress_bars(rank_exit.stderr))
+    first = find_first_failure(rank_exit.stderr) if rank_exit.status == FAILED else None
+    if first is not None:
+        rank_exit = replace(rank_exit, status=first.status, stderr=first.stderr)
+    is_silent = rank_exit.status in _SILENT_STATUSES and not rank_exit.signalled
+    trace = None if is_silent else find_last_traceback(rank_exit.stderr)
+    if rank_exit.signalled and (trace is None or _STOP_ERRORS.search(trace.message)):
+        return None
+    failure = _infer_failure(rank_exit, trace)
+    if first is not None:  # The agent knows only the first rank of the pod.
+        failure = replace(failure, message=f"torchrun's rank {first.rank}: {failure.message}")
+    return _with_step(rank_exit, failure)
+
+
+def classify_start_error(rank: int, local_rank: int, program: str, error: OSError | ValueError) -> Failure:
+    """Return the failure of a rank whose program could not be executed."""
+    reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.errno in _RESOURCE_ERRNOS:
+        code, kind = FAILED, FailureClass.CODE
+        advice = "the pod has reached its limit of processes, file descriptors or memory"
+    else:
+        code, kind, advice = int(ExitCode.USER_ERROR), FailureClass.ENTRYPOINT, "check spec.command and the image"
+    return Failure(
+        rank=rank,
+        local_rank=local_rank,
+        exit_code=code,
+        failure_class=kind,
+        message=f"cannot start {program!r}: {reason}; {advice}",
+    )
+
+
+def _complete_reported_failure(rank_exit: RankExit, reported: Failure) -> Failure:
+    """Complete a failure that the rank reported with what only the agent knows: its rank, exit code and OOM kills."""
+    code = _exit_code(rank_exit.status) if rank_exit.status not in (0, *_SILENT_STATUSES) else reported.exit_code
+    reported = replace(
+        reported, rank=rank_exit.rank, local_rank=rank_exit.local_rank, exit_code=code if 0 < code < 256 else 1
+    )
+    return (
+        _build_oom_failure(rank_exit, reported.exit_code, reported.traceback)
+        if _is_oom_kill(rank_exit, reported.message)
+        else reported
+    )
+
+
+def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failure:
+    code = _exit_code(rank_exit.status)
+    text = trace.text if trace else ""
+    if _is_oom_kill(rank_exit, trace.message if trace else rank_exit.stderr):
+        return _build_oom_failure(rank_exit, code, text)
+    if trace is None and (problem := _describe_missing_program(rank_exit, code)):
+        return _build_failure(rank_exit, int(ExitCode.USER_ERROR), FailureClass.ENTRYPOINT, problem)
+    last_line = trace.message if trace else "" if rank_exit.status in _SILENT_STATUSES else _last_line(rank_exit.stderr)
+    kind = _infer_class(rank_exit, code, last_line)
+    message = f"{describe(code)}: {last_line}" if last_line and (trace is None or rank_exit.status < 0) else last_line
+    if is_read_only_mount_error(last_line):
+        message += "; write to $DISTTRAIN_JOB_DIR, which outlives the pod, or to /tmp"
+    return _build_failure(rank_exit, code, kind, message or describe(code), text)
+
+
+def _infer_class(rank_exit: RankExit, code: int, last_line: str) -> FailureClass:
+    external = classify_external_error(last_line)
+    if code == ExitCode.STORAGE_ERROR or external is FailureClass.STORAGE:
+        return FailureClass.STORAGE
+    if code == ExitCode.USER_ERROR:
+        return FailureClass.ENTRYPOINT
+    if _MEMORY_ERROR.search(last_line):
+        return FailureClass.OOM
+    if PEER_FAILURE.search(last_line):
+        return FailureClass.NETWORK
+    return FailureClass.SIGNAL if rank_exit.status < 0 else external or FailureClass.CODE
+
+
+def _is_oom_kill(rank_exit: RankExit, last_line: str) -> bool:
+    """Return whether the OOM killer ended the rank or a child that it needed. The count alone may be an old kill."""
+    return rank_exit.oom_kills > 0 and (
+        rank_exit.status in (-signal.SIGKILL, 128 + signal.SIGKILL) or _KILLED_CHILD.search(last_line) is not None
+    )
+
+
+def _build_oom_failure(rank_exit: RankExit, code: int, traceback: str) -> Failure:
+    limit = f" at the container's limit of {_format_size(rank_exit.memory_limit)}" if rank_exit.memory_limit else ""
+    message = f"out of memory: killed by the kernel{limit}; raise resources.limits.memory or reduce memory use"
+    return _build_failure(rank_exit, code, FailureClass.OOM, message, traceback)
+
+
+def _describe_missing_program(rank_exit: RankExit, code: int) -> str | None:
+    last_line = _last_line(rank_exit.stderr)
+    if code in (_SHELL_NOT_EXECUTABLE, _SHELL_NOT_FOUND) or (code in (1, 2) and _NO_PROGRAM.search(last_line)):
+        return f"{last_line or describe(code)}; check spec.command, spec.args and the image"
+    return None
+
+
+def _build_failure(rank_exit: RankExit, code: int, kind: FailureClass, message: str, traceback: str = "") -> Failure:
+    return Failure(
+        rank=rank_exit.rank,
+        local_rank=rank_exit.local_rank,
+        exit_code=code,
+        failure_class=kind,
+        message=message,
+        traceback=traceback,
+    )
+
+
+def _with_step(rank_exit: RankExit, failure: Failure) -> Failure:
+    return failure if failure.step is not None else replace(failure, step=rank_exit.step)
+
+
+def _exit_code(status: int) -> int:
+    return from_signal(-status) if status < 0 else status
+
+
+def _last_line(stderr: str) -> str:
+    return next((line.strip() for line in reversed(stderr.splitlines()) if line.strip()), "")
+
+
+def _format_size(count: int) -> str:
+    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if count >= factor:
+            return f"{count / factor:.4g} {unit}"
+    return f"{count} B"

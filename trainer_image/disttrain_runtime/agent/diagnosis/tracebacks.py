@@ -1,0 +1,74 @@
+"""Extracts the Python traceback that ended a program from its stderr. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from itertools import pairwise
+
+HEADER = "Traceback (most recent call last):"
+_RANK_PREFIX = re.compile(r"^(?:\[(?:default|rank)?\d+\]: ?)+")
+"""torch's exception hook prefixes each traceback line with `[rank0]: `, and torchrun's tee adds `[default0]:`."""
+_OPEN_LINE = re.compile(r"^.*?((?:\[(?:default|rank)?\d+\]: ?)*Traceback \(most recent call last\):)$", re.MULTILINE)
+_FATAL = "Fatal Python error: "
+_SYNTAX_ERROR = re.compile(r"^(SyntaxError|IndentationError|TabError): ")
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedTraceback:
+    """The text of a traceback, and its last line, such as `ValueError: bad input`."""
+
+    text: str
+    message: str
+
+
+def strip_progress_bars(stderr: str) -> str:
+    """Remove the unterminated line that a progress bar leaves in front of a traceback's header."""
+    return _OPEN_LINE.sub(r"\1", stderr)
+
+
+def find_last_traceback(stderr: str) -> ParsedTraceback | None:
+    """Return the last traceback, or else a syntax error of the main file, or else faulthandler's fatal error."""
+    if traces := parse_tracebacks(stderr):
+        return traces[-1]
+    lines = _split_lines(stderr)
+    return _find_syntax_error(lines) or _find_fatal_error(lines)
+
+
+def parse_tracebacks(stderr: str) -> list[ParsedTraceback]:
+    """Return all complete tracebacks, in order."""
+    lines = _split_lines(stderr)
+    starts = [i for i, line in enumerate(lines) if line == HEADER]
+    traces = (_parse_traceback(lines[start:limit]) for start, limit in pairwise([*starts, len(lines)]))
+    return [trace for trace in traces if trace is not None]
+
+
+def _split_lines(stderr: str) -> list[str]:
+    return [_RANK_PREFIX.sub("", line.rstrip()) for line in stderr.splitlines()]
+
+
+def _parse_traceback(lines: list[str]) -> ParsedTraceback | None:
+    """Parse one traceback. Frames are indented, and the first line that is not is the exception."""
+    for i, line in enumerate(lines[1:], start=1):
+        if line and not line.startswith(" "):
+            return ParsedTraceback("\n".join(lines[: i + 1]), line)
+    return None
+
+
+def _find_syntax_error(lines: list[str]) -> ParsedTraceback | None:
+    """Find a syntax error of the main file, which the interpreter prints without a traceback header."""
+    for end in range(len(lines) - 1, 0, -1):
+        if _SYNTAX_ERROR.match(lines[end]):
+            start = end - 1
+            while start > 0 and lines[start].startswith("   "):
+                start -= 1
+            if lines[start].startswith('  File "'):
+                return ParsedTraceback("\n".join(lines[start : end + 1]), lines[end])
+    return None
+
+
+def _find_fatal_error(lines: list[str]) -> ParsedTraceback | None:
+    for i, line in enumerate(lines):
+        if line.startswith(_FATAL):
+            return ParsedTraceback("\n".join(lines[i : i + 60]), line.removeprefix(_FATAL))
+    return None

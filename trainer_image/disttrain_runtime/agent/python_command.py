@@ -1,0 +1,47 @@
+"""Recognizes the commands whose ranks can be forked from the fork server instead of being executed.
+
+A command qualifies if it runs a file or a module with the agent's own interpreter, and uses no interpreter option that
+would have to take effect at startup.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+_IGNORED_OPTIONS = frozenset({"-u"})
+"""The output of ranks is always unbuffered."""
+
+
+@dataclass(frozen=True, slots=True)
+class PythonCommand:
+    """The file or the module that a Python command line runs, and its arguments."""
+
+    file: str | None
+    module: str | None
+    arguments: tuple[str, ...]
+
+
+def parse_python_command(argv: Sequence[str]) -> PythonCommand | None:
+    """Parse `python [-u] file.py ...` or `python [-u] -m module ...`. Return None for any other form."""
+    arguments = list(argv[1:])
+    while arguments and arguments[0] in _IGNORED_OPTIONS:
+        arguments.pop(0)
+    if len(arguments) >= 2 and arguments[0] == "-m":
+        return PythonCommand(None, arguments[1], tuple(arguments[2:]))
+    if arguments and not arguments[0].startswith("-") and arguments[0].endswith(".py"):
+        return PythonCommand(arguments[0], None, tuple(arguments[1:]))
+    return None
+
+
+def can_fork(argv: Sequence[str], path: str | None) -> bool:
+    """Return whether the command has a supported form and, looked up in `path`, starts the current interpreter."""
+    executable = shutil.which(argv[0], path=path) if argv else None
+    if executable is None or parse_python_command(argv) is None:
+        return False
+    # Compare the directories too: the interpreter of a virtual environment is a link to that of another environment.
+    requested, current = Path(executable), Path(sys.executable)
+    return requested.parent.samefile(current.parent) and requested.samefile(current)

@@ -1,0 +1,120 @@
+"""Gives the pod the rank processes that a new incarnation needs.
+
+`App` uses this to perform a `StartRanks` action. Each local rank comes from the fastest available source: a rank that
+is still running, a spare, the fork server, or a newly executed program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import PurePosixPath
+
+from disttrain_contract.env import WorkerEnv
+from disttrain_contract.messages import Failure, Membership, Reconfigure
+from disttrain_runtime.agent.diagnosis.classify import classify_start_error
+from disttrain_runtime.agent.forkserver.client import ForkServerClient
+from disttrain_runtime.agent.launch import (
+    SCRIPT_PRELOAD,
+    RankSpec,
+    build_base_environment,
+    build_position_environment,
+    build_rank_specs,
+    get_job_directory,
+    select_preload_modules,
+)
+from disttrain_runtime.agent.memory import MemoryMonitor
+from disttrain_runtime.agent.supervisor import Supervisor
+
+VOLUME_SECONDS = 5.0
+"""How long the first ranks wait for the job's directory to be created. The ranks report a hung volume themselves."""
+MIN_SCRIPT_PRELOAD_BYTES = 1 << 30
+"""Under a lower memory limit, scripts get no fork server, because the limit may be sized for the script alone."""
+
+
+def create_fork_server(
+    worker: WorkerEnv,
+    processes: int,
+    environment: Mapping[str, str],
+    memory: MemoryMonitor,
+    on_change: Callable[[], None],
+) -> ForkServerClient | None:
+    """Return a client for the job's fork server, which is not started yet, or None if the job should have none."""
+    modules = select_preload_modules(worker.run, environment.get("PATH"))
+    limit = memory.limit_bytes()
+    if not modules or (modules == SCRIPT_PRELOAD and limit is not None and limit < MIN_SCRIPT_PRELOAD_BYTES):
+        return None
+    base = build_base_environment(worker, processes, environment)
+    return ForkServerClient(modules, base, memory.discount_kill, on_change)
+
+
+class RankStarter:
+    """Reassigns running ranks and starts missing ones. Runs on the event loop.
+
+    In all methods, `members` is the new group, `group_rank` is this pod's position in it, and `live` contains the
+    local ranks that already have a process.
+    """
+
+    def __init__(
+        self,
+        worker: WorkerEnv,
+        environment: Mapping[str, str],
+        supervisor: Supervisor,
+        fork_server: ForkServerClient | None,
+    ) -> None:
+        self._worker = worker
+        self._environment = environment
+        self._supervisor = supervisor
+        self._fork_server = fork_server
+        self._volume_ready = asyncio.ensure_future(_create_job_directory(get_job_directory(worker)))
+
+    def reassign_live_ranks(self, members: Membership, group_rank: int, live: frozenset[int]) -> None:
+        """Send the running ranks their new positions at once, without waiting for the missing ranks."""
+        for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
+            if spec.local_rank in live:
+                self._supervisor.reassign(spec, self._build_reconfigure(members, group_rank, spec))
+
+    def find_prerequisite(self, members: Membership, live: frozenset[int]) -> asyncio.Future[None] | None:
+        """Return what new ranks still have to wait for: the job's directory or the fork server. None means nothing."""
+        if not self._volume_ready.done():
+            return self._volume_ready
+        # A fork server that is being replaced must not delay a recovery that needs no new process.
+        needs_fork = members.processes_per_worker > len(live) + self._supervisor.spare_count
+        if needs_fork and self._fork_server is not None and not self._fork_server.startup.done():
+            return self._fork_server.startup
+        return None
+
+    def start_missing_ranks(
+        self, members: Membership, group_rank: int, live: frozenset[int]
+    ) -> tuple[frozenset[int], Failure | None]:
+        """Promote a spare or start a process for each missing rank, and stop at the first error.
+
+        Returns:
+            The local ranks that now have a process, and the failure of the rank that could not be started, if any.
+        """
+        for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
+            if spec.local_rank in live:
+                continue
+            if not self._supervisor.promote_spare(spec, self._build_reconfigure(members, group_rank, spec)):
+                try:
+                    self._supervisor.start(spec)
+                except (OSError, ValueError) as error:
+                    program = spec.argv[0] if spec.argv else ""
+                    return live, classify_start_error(spec.rank, spec.local_rank, program, error)
+            live |= {spec.local_rank}
+        return live, None
+
+    def _build_reconfigure(self, members: Membership, group_rank: int, spec: RankSpec) -> Reconfigure:
+        position = build_position_environment(self._worker, members, group_rank, spec.local_rank)
+        return Reconfigure(incarnation=members.incarnation, environment=position)
+
+
+async def _create_job_directory(directory: PurePosixPath | None) -> None:
+    """Create the directory for scripts that rely on it. Errors are left for the ranks to discover and report."""
+    if directory is None:
+        return
+    with suppress(OSError, TimeoutError):
+        async with asyncio.timeout(VOLUME_SECONDS):
+            await asyncio.to_thread(os.makedirs, directory, exist_ok=True)

@@ -1,0 +1,145 @@
+"""Reads the state of processes from /proc; see proc(5).
+
+The agent uses this to observe ranks without their cooperation. A process can exit at any moment, so each function
+documents what it returns in that case.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+# Indexes in the result of `read_stat_fields`.
+_STATE, _PARENT, _FLAGS, _USER_TIME, _SYSTEM_TIME, _EXIT_CODE = 0, 1, 6, 11, 12, 49
+_TIMES_WITH_REAPED_CHILDREN = slice(11, 15)
+_PF_EXITING = 0x4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ThreadStatus:
+    """The scheduler's view of a thread at one moment."""
+
+    state: str
+    """R running, S sleeping, D waiting for I/O, T stopped, t traced or Z zombie."""
+    cpu_seconds: float
+    starved_seconds: float
+    """The time for which it was runnable but had no CPU, or 0 if the kernel does not measure that."""
+
+
+def read_stat_fields(path: Path) -> list[str]:
+    """Return the fields of a `stat` file after the name, which may contain spaces, parentheses and invalid UTF-8.
+
+    Raises:
+        OSError: If the process no longer exists.
+    """
+    return path.read_bytes().rpartition(b")")[2].decode().split()
+
+
+def read_main_thread(pid: int) -> ThreadStatus | None:
+    """Return the status of a process's main thread, or None if the process no longer exists."""
+    task = Path(f"/proc/{pid}/task/{pid}")
+    try:
+        fields = read_stat_fields(task / "stat")
+    except OSError:
+        return None
+    return ThreadStatus(
+        state=fields[_STATE],
+        cpu_seconds=(int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / _TICKS_PER_SECOND,
+        starved_seconds=_read_starved_seconds(task),
+    )
+
+
+def is_exiting(pid: int) -> bool:
+    """Return whether a process has exited or is exiting, which can take seconds if it has much memory."""
+    try:
+        return bool(int(read_stat_fields(Path(f"/proc/{pid}/stat"))[_FLAGS]) & _PF_EXITING)
+    except OSError:
+        return True
+
+
+def is_killed(pid: int) -> bool:
+    """Return whether a process is exiting, or is a zombie, because of SIGKILL. Return False if that is unknown."""
+    try:
+        fields = read_stat_fields(Path(f"/proc/{pid}/stat"))
+    except OSError:
+        return False
+    return bool(int(fields[_FLAGS]) & _PF_EXITING) and int(fields[_EXIT_CODE]) & 0x7F == signal.SIGKILL
+
+
+def read_wait_channel(pid: int) -> str:
+    """Return the kernel function in which a process sleeps, or "" if that is unknown."""
+    try:
+        return Path(f"/proc/{pid}/wchan").read_text().strip("0\n")
+    except OSError:
+        return ""
+
+
+def has_signal_handler(pid: int, number: int) -> bool:
+    """Return whether a process exists and catches a signal."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text(errors="replace")  # The name may be invalid UTF-8.
+    except OSError:
+        return False
+    caught = next((line.split()[1] for line in status.splitlines() if line.startswith("SigCgt:")), "0")
+    return bool(int(caught, 16) >> (number - 1) & 1)
+
+
+def read_anonymous_bytes(pid: int) -> int:
+    """Return the resident memory of a process that is not backed by a file, or 0 if the process no longer exists."""
+    try:
+        _, resident, file_backed, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
+    except OSError:
+        return 0
+    return (resident - file_backed) * os.sysconf("SC_PAGE_SIZE")
+
+
+def list_descendants(root: int) -> dict[int, int]:
+    """Map the process ID of every descendant of `root` to its session ID."""
+    sessions: dict[int, int] = {}
+    pending = [root]
+    while pending:
+        for child in _list_children(pending.pop()):
+            with suppress(ProcessLookupError):
+                sessions[child] = os.getsid(child)
+                pending.append(child)
+    return sessions
+
+
+def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:
+    """Map each root PID to the CPU time of that process and all its descendants, in one pass over /proc."""
+    parents: dict[int, int] = {}
+    used: dict[int, float] = {}
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdecimal():
+            with suppress(OSError):  # The process has exited.
+                fields, pid = read_stat_fields(entry / "stat"), int(entry.name)
+                parents[pid] = int(fields[_PARENT])
+                used[pid] = sum(map(int, fields[_TIMES_WITH_REAPED_CHILDREN])) / _TICKS_PER_SECOND
+    totals = dict.fromkeys(roots, 0.0)
+    for pid, seconds in used.items():
+        while pid and pid not in totals:
+            pid = parents.get(pid, 0)
+        if pid:
+            totals[pid] += seconds
+    return totals
+
+
+def _list_children(pid: int) -> list[int]:
+    children: list[int] = []
+    with suppress(OSError):  # The process has exited.
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # The thread has exited.
+                children += map(int, (thread / "children").read_text().split())
+    return children
+
+
+def _read_starved_seconds(task: Path) -> float:
+    try:
+        return int((task / "schedstat").read_text().split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
