@@ -49,7 +49,7 @@ RUN list() { name=$1; shift; uv export --quiet --project /tmp/project --frozen -
 # ---------------------------------------------------------------- torch: one stage per variant
 # torch.compile needs g++ and the Python headers. Without ibverbs-providers, NCCL silently falls back from InfiniBand to TCP.
 FROM installer AS torch-cuda
-# Another package index, and another version within the tested range (2.14 to 2.16).
+# Optionally another package index, and another version within the tested range (2.14 to 2.16).
 ARG TORCH_INDEX=
 ARG TORCH_VERSION=2.15
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \

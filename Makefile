@@ -13,17 +13,17 @@ TORCH_VERSIONS ?= 2.14 2.16
 # Further pytest options, such as --durations=20.
 PYTEST_OPTIONS ?=
 # The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
-CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/unit/cli tests/unit/dev tests/unit/helm
+CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/unit/dev tests/unit/helm
 PY := .venv/bin/python
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
-# Else every process that a test or an agent starts compiles our modules again.
+# Without bytecode files, every process that a test or an agent starts would compile the modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help
-help: ## this list
-	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+help: ## list the targets
+	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  %-20s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .venv/bin/uv:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required: make PYTHON=/path/to/python3.11 ..."; exit 2; }
@@ -61,16 +61,16 @@ demo: .venv/.demo-ready ## start a cluster, install the operator, train a model 
 	@$(PY) -m dev.demo
 
 .PHONY: test
-test: check test-local test-cluster ## every layer from pure functions to real containers
+test: check test-local test-cluster ## run the checks and all test layers, from unit tests to the cluster
 	$(STEP) "all layers passed"
 
 .PHONY: test-all
-test-all: ## every case, plus Kubernetes 1.37, the CUDA image and other torch versions: about two hours
+test-all: ## run every test case, also on Kubernetes 1.37, the CUDA image and other torch versions (about two hours)
 	@$(MAKE) --no-print-directory test CASES='more or not more'
 	@$(MAKE) --no-print-directory accuracy test-torch-versions test-release
 
 .PHONY: check
-check: setup ## format, lint, types, import contracts
+check: setup ## check formatting, lint rules, types and import contracts
 	$(STEP) "ruff, mypy, import contracts"
 	@.venv/bin/ruff format --check --quiet . && .venv/bin/ruff check --quiet .
 	@.venv/bin/mypy
@@ -78,30 +78,30 @@ check: setup ## format, lint, types, import contracts
 	@.venv/bin/lint-imports
 
 .PHONY: test-local
-test-local: setup ## test-fast and test-torch in one run
+test-local: setup ## run test-fast and test-torch together
 	$(STEP) "unit tests and tests with real gloo processes"
 	@$(PYTEST) --dist worksteal -m 'not server and not cluster and not accuracy and ($(CASES))'
 
 .PHONY: test-fast
-test-fast: setup ## pure, in-memory and loopback tests
+test-fast: setup ## run the tests that need neither torch nor Kubernetes
 	@$(PYTEST) -m 'not torch and not server and not cluster and ($(CASES))'
 
 .PHONY: explore
-explore: setup ## property tests with new random examples, 30 times as many: not part of `make test`
+explore: setup ## run the property tests with 30 times as many, new random examples
 	$(STEP) "property tests, 3,000 random examples each"
 	@HYPOTHESIS_PROFILE=explore $(PY) -m pytest -q -x -m 'hypothesis and not torch and not server and not cluster'
 
 .PHONY: explore-meshes
-explore-meshes: setup ## other grids of ranks, 10 times as many: a quarter of an hour, not part of `make test` (SEED=…)
-	$(STEP) "meshes drawn from a seed"
+explore-meshes: setup ## test 10 times as many random device meshes (15 minutes; SEED=…)
+	$(STEP) "random device meshes"
 	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_meshes.py
 
 .PHONY: test-torch
-test-torch: setup ## real gloo processes
+test-torch: setup ## run the tests that use torch and real gloo processes
 	@$(PYTEST) -m 'torch and not accuracy and ($(CASES))'
 
 .PHONY: test-torch-versions
-test-torch-versions: .venv/bin/uv ## recovery and the main strategies on the oldest and newest supported torch
+test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on the oldest and newest supported torch
 	@.venv/bin/uv venv --quiet --allow-existing --python $(PY) .venv/other-torch
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other-torch/requirements.txt
 	@for version in $(TORCH_VERSIONS); do \
@@ -112,19 +112,19 @@ test-torch-versions: .venv/bin/uv ## recovery and the main strategies on the old
 	done
 
 .PHONY: accuracy
-accuracy: setup ## asynchronous strategies beside the spread of five synchronous seeds; part of `make test-all`
+accuracy: setup ## compare the accuracy of asynchronous strategies with five synchronous runs
 	@$(PY) -m pytest -q -m accuracy
 
 .PHONY: test-cluster
 test-cluster: NODES = 2
-test-cluster: setup install ## real API servers, kubelets, containers and volumes on two nodes
+test-cluster: setup install ## run the API server tests, and the cluster tests on two nodes
 	$(STEP) "tests with their own API servers, and tests that disrupt the cluster"
 	@$(PYTEST) --dist loadgroup -m '(server and not cluster or disruptive) and ($(CASES))' $(CLUSTER_TESTS)
 	$(STEP) "tests on the cluster"
 	@$(PYTEST) -n $(CLUSTER_JOBS) --maxschedchunk 1 -m 'cluster and not disruptive and ($(CASES))' $(CLUSTER_TESTS)
 
 .PHONY: test-release
-test-release: ## the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
+test-release: ## run the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
 	@$(MAKE) --no-print-directory cluster-down
 	@DISTTRAIN_KUBERNETES=1.37 TORCH_VARIANT=cuda $(MAKE) --no-print-directory test-cluster
 	@$(MAKE) --no-print-directory cluster-down
@@ -134,11 +134,11 @@ cluster-up: .venv/.demo-ready ## start Kubernetes on this machine (NODES=2; DIST
 	@$(PY) -m dev.cluster up --nodes $(NODES)
 
 .PHONY: cluster-down
-cluster-down: ## end it; nothing else is touched
+cluster-down: ## stop the cluster and delete its jobs and volumes
 	@test ! -e .venv/.demo-ready || $(PY) -m dev.cluster down
 
 .PHONY: cluster-status
-cluster-status: .venv/.demo-ready ## what runs
+cluster-status: .venv/.demo-ready ## show the cluster's processes and nodes
 	@$(PY) -m dev.cluster status
 
 .PHONY: image-load
@@ -147,56 +147,56 @@ image-load: .venv/.demo-ready ## build both images and load them into the cluste
 	@$(PY) -m dev.cluster image-load
 
 .PHONY: install
-install: cluster-up image-load ## the operator, by Helm
+install: cluster-up image-load ## install the operator into the cluster with Helm
 	@$(PY) -m dev.install
 
 .PHONY: bench-setup
-bench-setup: .venv/.demo-ready ## time and disk of the first `make demo` against an older commit, then `make test`: over an hour
+bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older commit, and `make test` (over an hour)
 	@$(PY) -m benchmarks.first_run $(OPTIONS)
 
 .PHONY: bench-scale
-bench-scale: setup cluster-up ## 1,000 jobs of 4 pods on KWOK: time, memory, writes
+bench-scale: setup cluster-up ## measure the operator's time, memory and API writes for 1,000 jobs of 4 pods on KWOK
 	@$(PY) -m benchmarks.scale
 
 .PHONY: bench-recovery
-bench-recovery: setup ## SIGKILL to the next new step, beside torchrun and torchft: an hour (QUICK=1: minutes)
+bench-recovery: setup ## compare recovery from SIGKILL with torchrun and torchft (an hour; QUICK=1 takes minutes)
 	@$(PY) -m benchmarks.recovery $(if $(QUICK),--quick,--trials $(TRIALS))
 
 .PHONY: bench-pods
-bench-pods: setup ## a pod deleted by force to the next new step, beside JobSet and a plain Indexed Job (TRIALS=20)
+bench-pods: setup ## compare recovery from a force-deleted pod with JobSet and an Indexed Job (TRIALS=20)
 	@$(PY) -m benchmarks.recovery.pods --trials $(TRIALS)
 
 .PHONY: bench-trace
-bench-trace: setup ## goodput under a Poisson trace of faults, beside torchrun and torchft: more than an hour
+bench-trace: setup ## compare goodput under random faults with torchrun and torchft (over an hour)
 	@$(PY) -m benchmarks.recovery.trace
 
 .PHONY: bench-hang
-bench-hang: setup ## a rank that hangs, in four ways, until its agent notices, then 100,000 steps without a false alarm (TRIALS=20)
+bench-hang: setup ## measure the detection of four kinds of hang, and false alarms in 100,000 steps (TRIALS=20)
 	@$(PY) -m benchmarks.recovery.hang --trials $(TRIALS)
 
 .PHONY: bench-soak
-bench-soak: setup ## 1,000 recoveries in a row: does anything grow?
+bench-soak: setup ## check for leaks over 1,000 consecutive recoveries
 	@$(PY) -m benchmarks.recovery.soak
 
 .PHONY: bench-stall
-bench-stall: setup ## how long training waits for a checkpoint, beside tuned DCP and torch.save
+bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
 	@$(PY) -m benchmarks.checkpoint_stall
 
 .PHONY: bench-strategies
-bench-strategies: setup ## bytes, time, memory, accuracy of every strategy beside formula and bare torch; a slow link (as root; QUICK=1)
+bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
 .PHONY: bench-storm
-bench-storm: setup install ## ten minutes of random faults on the cluster: does the result change by one bit? (SECONDS=600 SEED=…)
+bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
 	@$(PY) -m benchmarks.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
 
 .PHONY: bench-partition
-bench-partition: setup ## a node's cable is pulled and put back, on two nodes of the local cluster (ROUNDS=5)
+bench-partition: setup ## partition and heal a node of the local two-node cluster (ROUNDS=5)
 	@$(MAKE) --no-print-directory install NODES=2
 	@$(PY) -m benchmarks.partition --rounds $(or $(ROUNDS),5)
 
 .PHONY: bench-corruption
-bench-corruption: setup ## 100,000 random damages of checkpoints: none may be accepted
+bench-corruption: setup ## check that none of 100,000 randomly damaged checkpoints is accepted
 	@PYTHONPATH=trainer_image $(PY) -m benchmarks.corruption
 
 .PHONY: crd
@@ -204,10 +204,10 @@ crd: setup ## regenerate crds/, which links to the chart
 	@$(PY) -m disttrain.api.crd > crds/disttrain.dev_disttrainjobs.yaml
 
 .PHONY: format
-format: setup ## format and mend what can be mended
+format: setup ## format the code and apply ruff's automatic fixes
 	@.venv/bin/ruff format . && .venv/bin/ruff check --fix .
 
 .PHONY: clean
-clean: cluster-down ## the cluster, its state and the virtual environment; built tools stay cached
+clean: cluster-down ## remove the cluster, its images and the virtual environment; tools stay cached
 	@test ! -e .venv/.demo-ready || $(PY) -m dev.cluster clean
 	@rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .import_linter_cache

@@ -1,4 +1,4 @@
-"""The cluster layer: an installed operator and a namespace for each test."""
+"""Fixtures for the end-to-end tests, which need a cluster with the operator installed. Each test gets a namespace."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from support.harness.cluster import RUN_ID, RUN_LABEL, Cluster, fresh_namespaces
 
 @pytest.fixture(scope="session")
 def kubectl_path() -> str:
-    found = shutil.which("kubectl", path=environment()["PATH"])
-    if found is None:
+    path = shutil.which("kubectl", path=environment()["PATH"])
+    if path is None:
         pytest.fail("kubectl is missing: run `make cluster-up`, which installs it")
-    return found
+    return path
 
 
 @pytest.fixture(scope="session", autouse=True)
-def no_leftovers(kubeconfig: Path, kubectl_path: str) -> None:
-    """Jobs of a run that was killed would train beside ours for hours."""
+def delete_stale_namespaces(kubeconfig: Path, kubectl_path: str) -> None:
+    """Delete the namespaces of earlier test runs. The jobs of a killed run would otherwise train for hours."""
     other_runs = f"{RUN_LABEL},{RUN_LABEL}!={RUN_ID}"
     Cluster(kubeconfig, "default", kubectl_path).kubectl("delete", "namespaces", "-l", other_runs, "--wait=false")
 
@@ -34,7 +34,7 @@ def cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def elsewhere(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
+def other_cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
     """Another fresh namespace."""
     yield from fresh_namespaces(kubeconfig, kubectl_path, "u")
 

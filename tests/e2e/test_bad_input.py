@@ -1,4 +1,4 @@
-"""Nonsense in, a clear answer out: refused at apply time where that is possible, else a condition with the same reason."""
+"""Tests that an invalid job is rejected at apply time where possible, and otherwise explained in a condition."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ REFUSED = {
     "an unknown field": ({"wrkers": 2}, 'unknown field "spec.wrkers"'),
     "a wrong type": ({"workers": "many"}, "spec.workers"),
     "no workers": ({"workers": 0}, "greater than or equal to 1"),
-    "both ways to start": ({"entrypoint": "a:b"}, "exactly one of entrypoint"),
+    "both command and entrypoint": ({"entrypoint": "a:b"}, "exactly one of entrypoint"),
     "a name that the runtime sets": ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name"),
     "not implemented yet": ({"queueName": "q"}, "not implemented yet: spec.queueName"),
     "a command with a strategy": ({"strategy": {"precision": "bf16"}}, "spec.strategy applies only to"),
     "a command with a seed": ({"seed": 7}, "spec.seed applies only to"),
-    "a command with a cadence": ({"checkpoint": VOLUME | {"everySteps": 10}}, "everySteps, everySeconds, keep and"),
-    "a command with a number of seconds": ({"checkpoint": VOLUME | {"everySeconds": 10}}, "everySteps, everySeconds"),
-    "a command with a retention": ({"checkpoint": VOLUME | {"keep": 5}}, "everySteps, everySeconds, keep and async"),
-    "a command that would stand still to save": ({"checkpoint": VOLUME | {"async": False}}, "everySteps, everySeconds"),
+    "a command with everySteps": ({"checkpoint": VOLUME | {"everySteps": 10}}, "everySteps, everySeconds, keep and"),
+    "a command with everySeconds": ({"checkpoint": VOLUME | {"everySeconds": 10}}, "everySteps, everySeconds"),
+    "a command with keep": ({"checkpoint": VOLUME | {"keep": 5}}, "everySteps, everySeconds, keep and async"),
+    "a command with async": ({"checkpoint": VOLUME | {"async": False}}, "everySteps, everySeconds"),
     "a command with an evaluation": ({"evaluation": {"everySteps": 10}}, "spec.evaluation applies only to"),
-    "a drill of a rank that it never has": (
+    "a drill with a rank out of range": (
         {"drill": [{"fault": "kill-rank", "rank": 1}]},
         "Use a rank from 0 to workers",
     ),
@@ -32,32 +32,32 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize(("spec", "sentence"), REFUSED.values(), ids=REFUSED.keys())
-def test_refused_at_apply_time(cluster: Cluster, spec: dict, sentence: str) -> None:
-    assert sentence in cluster.refused(job("bad", command=IDLE, **spec))
+@pytest.mark.parametrize(("spec", "expected"), REFUSED.values(), ids=REFUSED.keys())
+def test_refused_at_apply_time(cluster: Cluster, spec: dict, expected: str) -> None:
+    assert expected in cluster.refused(job("bad", command=IDLE, **spec))
 
 
-def test_a_name_that_is_too_long_for_its_pods(cluster: Cluster) -> None:
+def test_name_too_long(cluster: Cluster) -> None:
     assert "at most 52 characters" in cluster.refused(job("a" * 53, command=IDLE))
 
 
-def test_a_missing_claim_is_named_and_the_job_starts_when_it_appears(cluster: Cluster) -> None:
+def test_job_waits_for_missing_claim(cluster: Cluster) -> None:
     cluster.apply(job("waits", command=python("print('ran')"), checkpoint={"volume": {"claimName": "later"}}))
-    waits = cluster.job("waits")
-    waits.wait_state("ClaimNotFound")
-    assert "'later'" in waits.condition("Admitted")["message"] and waits.pods() == {}
+    waiting = cluster.job("waits")
+    waiting.wait_state("ClaimNotFound")
+    assert "'later'" in waiting.condition("Admitted")["message"] and waiting.pods() == {}
     cluster.apply(claim("later", "ReadWriteMany"))
-    waits.wait("Succeeded")
+    waiting.wait("Succeeded")
 
 
-def test_a_claim_that_can_only_be_read(cluster: Cluster) -> None:
+def test_read_only_claim(cluster: Cluster) -> None:
     cluster.apply(
         claim("frozen", "ReadOnlyMany"), job("reads", command=IDLE, checkpoint={"volume": {"claimName": "frozen"}})
     )
     cluster.job("reads").wait_state("ClaimReadOnly")
 
 
-def test_an_image_that_cannot_be_pulled(cluster: Cluster) -> None:
+def test_image_pull_error(cluster: Cluster) -> None:
     cluster.apply(job("noimage", command=IDLE, image="nowhere.invalid/no-such-image:never"))
     noimage = cluster.job("noimage")
     noimage.wait_state("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", timeout=120)
@@ -65,7 +65,7 @@ def test_an_image_that_cannot_be_pulled(cluster: Cluster) -> None:
     cluster.wait_event("noimage", "ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
 
 
-def test_an_entry_point_that_cannot_be_imported_fails_at_once(cluster: Cluster) -> None:
+def test_import_error_fails_immediately(cluster: Cluster) -> None:
     cluster.apply(job("typo", entrypoint="no_such_module:build", workers=2))
     typo = cluster.job("typo")
     failed = typo.wait("Failed")
@@ -73,13 +73,13 @@ def test_an_entry_point_that_cannot_be_imported_fails_at_once(cluster: Cluster) 
     assert typo.status["incarnation"] == 1
 
 
-def test_a_command_that_does_not_exist_fails_at_once(cluster: Cluster) -> None:
+def test_missing_command_fails_immediately(cluster: Cluster) -> None:
     cluster.apply(job("nocommand", command=["pythn", "train.py"]))
     failed = cluster.job("nocommand").wait("Failed")
     assert failed["reason"] == "EntrypointError" and "pythn" in failed["message"]
 
 
-def test_a_script_that_fails_at_once_is_stopped_by_the_budget_with_its_last_line(cluster: Cluster) -> None:
+def test_crash_loop_exhausts_budget(cluster: Cluster) -> None:
     code = "def load():\n  raise KeyError('learning_rate')\nload()"
     cluster.apply(job("crashes", command=python(code), workers=2, recovery={"budget": {"failures": 2}}))
     crashes = cluster.job("crashes")
@@ -91,27 +91,27 @@ def test_a_script_that_fails_at_once_is_stopped_by_the_budget_with_its_last_line
     cluster.wait_event("crashes", "BudgetExhausted")
 
 
-def test_a_worker_that_eats_its_memory_is_said_to(cluster: Cluster) -> None:
+def test_oom_kill_is_reported(cluster: Cluster) -> None:
     code = "b = []\nwhile True: b.append(bytearray(1 << 24))"
     limits = {"limits": {"memory": "256Mi"}}
     cluster.apply(
-        job("hungry", command=python(code), resources=limits, sharedMemory="16Mi", recovery={"budget": {"failures": 0}})
+        job("oom", command=python(code), resources=limits, sharedMemory="16Mi", recovery={"budget": {"failures": 0}})
     )
-    hungry = cluster.job("hungry")
-    failed = hungry.wait("Failed")
-    assert hungry.status["recovery"]["last"]["class"] == "OutOfMemory", failed
+    oom_job = cluster.job("oom")
+    failed = oom_job.wait("Failed")
+    assert oom_job.status["recovery"]["last"]["class"] == "OutOfMemory", failed
     assert "memory" in failed["message"]
 
 
-def test_two_jobs_of_one_name_in_two_namespaces(cluster: Cluster, elsewhere: Cluster) -> None:
-    for place, word in ((cluster, "here"), (elsewhere, "there")):
-        place.apply(job("twin", command=python(f"print('{word}')"), workers=2))
-    for place, word in ((cluster, "here"), (elsewhere, "there")):
-        place.job("twin").wait("Succeeded")
-        place.job("twin").wait_logs(1, word)
+def test_same_name_in_two_namespaces(cluster: Cluster, other_cluster: Cluster) -> None:
+    for namespace, marker in ((cluster, "here"), (other_cluster, "there")):
+        namespace.apply(job("twin", command=python(f"print('{marker}')"), workers=2))
+    for namespace, marker in ((cluster, "here"), (other_cluster, "there")):
+        namespace.job("twin").wait("Succeeded")
+        namespace.job("twin").wait_logs(1, marker)
 
 
-def test_a_job_deleted_in_the_middle_takes_its_pods_and_leaves_its_checkpoints(cluster: Cluster) -> None:
+def test_deletion_removes_pods_and_keeps_claim(cluster: Cluster) -> None:
     cluster.apply(job("gone", command=IDLE, workers=2, checkpoint={"volume": {"size": "64Mi"}}))
     cluster.job("gone").wait("Running")
     cluster.kubectl("delete", "dtj", "gone", "--timeout=60s", timeout=90)

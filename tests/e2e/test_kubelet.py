@@ -1,5 +1,4 @@
-"""What a node's kubelet does to a job: it stands still, and with it all that Kubernetes knows of the node, while the containers
-run on; or it evicts a pod."""
+"""Tests a job whose kubelet freezes while the containers keep running, and a pod that the kubelet evicts."""
 
 from __future__ import annotations
 
@@ -16,15 +15,18 @@ from support.harness.cluster import Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
-LATER = "setsid sh -c 'sleep 10; exec python -m disttrain_runtime.agent.fault_injection kill-rank --rank 1' </dev/null >/dev/null 2>&1 &"
-"""Nobody gets into a pod without its kubelet: what strikes must be there before."""
+DELAYED_KILL = (
+    "setsid sh -c 'sleep 10; exec python -m disttrain_runtime.agent.fault_injection kill-rank --rank 1' "
+    "</dev/null >/dev/null 2>&1 &"
+)
+"""`kubectl exec` needs the kubelet, so the kill has to be scheduled before the kubelet is stopped."""
 
 
 @contextmanager
 def stopped_kubelet(node: str) -> Iterator[None]:
     pid = Processes(current_paths().processes).pid(f"{node}-kubelet")
     if pid is None:
-        pytest.skip("the local cluster is needed: here the kubelet is not ours to stop")
+        pytest.skip("requires the kubelet of the local cluster")
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -32,41 +34,43 @@ def stopped_kubelet(node: str) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def readiness(cluster: Cluster, node: str) -> str:
-    found = cluster.get("node", node) or {}
-    return next(str(c["status"]) for c in found["status"]["conditions"] if c["type"] == "Ready")
+def get_node_readiness(cluster: Cluster, node: str) -> str:
+    node_object = cluster.get("node", node) or {}
+    return next(str(c["status"]) for c in node_object["status"]["conditions"] if c["type"] == "Ready")
 
 
 @pytest.mark.more
 @pytest.mark.disruptive
-def test_a_kubelet_that_stops_costs_no_pod_and_a_rank_that_dies_meanwhile_is_replaced(cluster: Cluster) -> None:
+def test_recovery_works_with_frozen_kubelet(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 20}
     cluster.apply(job("unwatched", workers=2, args=["--epochs", "100000"], checkpoint=checkpoint))
     train = cluster.job("unwatched")
     train.wait_checkpoint(20)
     before, node = train.uids(), train.pods()["unwatched-1"]["spec"]["nodeName"]
-    train.sh(1, LATER)
+    train.sh(1, DELAYED_KILL)
     with stopped_kubelet(node):
         cluster.until("recovered", lambda: train.status.get("recovery", {}).get("count") == 1, timeout=90)
-        cluster.until("the node counts as gone", lambda: readiness(cluster, node) == "Unknown", timeout=150)
+        cluster.until(
+            "the node's readiness is unknown", lambda: get_node_readiness(cluster, node) == "Unknown", timeout=150
+        )
         train.wait_step(train.status["progress"]["step"] + 20)
-    cluster.until("the node is back", lambda: readiness(cluster, node) == "True", timeout=60)
+    cluster.until("the node is back", lambda: get_node_readiness(cluster, node) == "True", timeout=60)
     train.wait_step(train.status["progress"]["step"] + 20)
     status = train.status
     last = status["recovery"]["last"]
     assert (last["class"], last["rank"], last["source"], last["lostSteps"]) == ("Signal", 1, "survivor", 0)
-    assert (status["recovery"]["count"], status["incarnation"]) == (1, 2), "the node's silence is no failure"
+    assert (status["recovery"]["count"], status["incarnation"]) == (1, 2), "a frozen kubelet is not a failure"
     assert train.uids() == before
     cluster.kubectl("delete", "dtj", "unwatched", "--wait=false")
 
 
 @pytest.mark.more
-def test_a_pod_that_uses_more_disk_than_it_may_is_replaced_and_charged(cluster: Cluster) -> None:
-    """The kubelet evicts it, as it does when the node lacks room; but this one has brought it about itself."""
-    little = {"limits": {"ephemeral-storage": "64Mi"}}
+def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:
+    """Unlike an eviction under node pressure, this one is the job's fault."""
+    limits = {"limits": {"ephemeral-storage": "64Mi"}}
     cluster.apply(
         job(
-            "greedy", workers=2, args=["--epochs", "100000"], resources=little,
+            "greedy", workers=2, args=["--epochs", "100000"], resources=limits,
             checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20},
         )
     )  # fmt: skip

@@ -1,5 +1,7 @@
-"""A node is cut off or loses its power while a job trains on it: the rest goes on, and what comes back can do no harm. Two real
-nodes."""
+"""Tests that a job survives the partition or power loss of a node, and that the returning node is fenced.
+
+These tests need two nodes.
+"""
 
 from __future__ import annotations
 
@@ -23,42 +25,45 @@ from support.harness.cluster import Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
 
-AFTERWARDS_SECONDS = 10.0
-"""Of common training behind the healing, in which a zombie could do harm."""
+OBSERVATION_SECONDS = 10.0
+"""How long training continues after the partition heals, to give a stale worker the chance to commit."""
 
 
 @pytest.fixture
-def cable(system: Cluster) -> Iterator[NodeNet]:
-    """Of the node without the leading operator: what an operator does that is cut off itself is the lease's story."""
+def node_network(system: Cluster) -> Iterator[NodeNet]:
+    """Return the network of a node that does not run the leading operator, and heal it afterwards."""
     leader = system.get("lease", "disttrain")
     assert leader is not None
     holder = leader["spec"]["holderIdentity"]
     pods = {p["metadata"]["name"]: p["spec"]["nodeName"] for p in system.list("pods")}
-    there = next(node for pod, node in pods.items() if holder.startswith(pod))
+    leader_node = next(node for pod, node in pods.items() if holder.startswith(pod))
     names = local.node_names(current_paths())
     if len(names) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
-    net = NodeNet(node_number(next(name for name in names if name != there)))
+    net = NodeNet(node_number(next(name for name in names if name != leader_node)))
     yield net
     network.heal(net)
 
 
-def elastic(cluster: Cluster, name: str) -> Job:
-    """One worker on each node, and one is enough to go on."""
-    alike = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"disttrain.dev/job": name}}}
-    apart = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": alike}]}
+def create_elastic_job(cluster: Cluster, name: str) -> Job:
+    """Create an elastic job with one worker on each node and a minimum of one worker."""
+    same_job = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"disttrain.dev/job": name}}}
+    anti_affinity = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_job}]}
     cluster.apply(
         job(
             name, workers=2, args=["--epochs", "100000"], elastic={"minWorkers": 1, "maxWorkers": 2},
-            podTemplate={"affinity": {"podAntiAffinity": apart}},
-            checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20, "keep": 1000},  # all of them
+            podTemplate={"affinity": {"podAntiAffinity": anti_affinity}},
+            checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20, "keep": 1000},  # Keep every checkpoint.
         )
     )  # fmt: skip
     return cluster.job(name)
 
 
-def lead_from(train: Job, node: str) -> None:
-    """Rank 0 writes the checkpoints, so it shall be the one that is cut off. Who is lost gives its place away, and comes back behind the others."""
+def move_rank_zero_to(train: Job, node: str) -> None:
+    """Move rank 0, which writes the checkpoints, to this node.
+
+    If it runs elsewhere, its pod is deleted. The other worker then becomes rank 0, and the new pod joins after it.
+    """
     before = train.status
     leader = f"{train.name}-{(before.get('members') or [0])[0]}"
     if train.pods()[leader]["spec"]["nodeName"] == node:
@@ -69,7 +74,7 @@ def lead_from(train: Job, node: str) -> None:
         status = train.status
         return status["incarnation"] > before["incarnation"] and both_active(status)
 
-    train.cluster.until(f"{train.name} is led from {node}", both_train, timeout=180)
+    train.cluster.until(f"{train.name} has rank 0 on {node}", both_train, timeout=180)
     leader = f"{train.name}-{train.status['members'][0]}"
     assert train.pods()[leader]["spec"]["nodeName"] == node
 
@@ -78,64 +83,66 @@ def both_active(status: dict) -> bool:  # type: ignore[type-arg]
     return status["workers"].get("active") == 2 and status["state"] == "Running"
 
 
-def python(train: Job, worker: int, script: str, *args: str) -> str:
-    """What a script prints in a worker, where the volume is."""
+def run_python(train: Job, worker: int, script: str, *args: str) -> str:
+    """Run a Python script in a worker, with the job's directory as its first argument, and return its output."""
     return train.sh(worker, shlex.join(["python", "-c", script, f"/checkpoints/{train.name}", *args]))
 
 
-def test_the_rest_trains_on_without_a_node_that_is_cut_off_and_takes_it_back(cluster: Cluster, cable: NodeNet) -> None:
-    train = elastic(cluster, "split")
+def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: NodeNet) -> None:
+    train = create_elastic_job(cluster, "split")
     train.wait_checkpoint(20)
-    lead_from(train, cable.name)
-    lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == cable.name}
+    move_rank_zero_to(train, node_network.name)
+    lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == node_network.name}
     assert len(lost) == 1, "the scheduler has put one worker on each node"
-    here = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
-    zombie = json.loads(python(train, here, on_volume.OWNER))
+    survivor = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
+    stale_owner = json.loads(run_python(train, survivor, on_volume.OWNER))
     commits: dict[int, set[tuple[int, str]]] = {}
 
-    def until(what: str, true: Callable[[dict], bool]) -> None:  # type: ignore[type-arg]
-        def look() -> bool:
+    def until(what: str, condition: Callable[[dict], bool]) -> None:  # type: ignore[type-arg]
+        def check() -> bool:
             status = train.status
             last = status["checkpoint"]["lastCommitted"]
             commits.setdefault(last["step"], set()).add((last["incarnation"], last["digest"]))
-            return true(status)
+            return condition(status)
 
-        cluster.until(what, look, timeout=120, every=0.1)
+        cluster.until(what, check, timeout=120, every=0.1)
 
     before = train.status
-    network.partition(cable)
+    network.partition(node_network)
     until(
-        "a new step of the rest",
+        "a new step on the remaining node",
         lambda s: s["incarnation"] > before["incarnation"] and s["progress"]["step"] > before["progress"]["step"],
     )
-    assert {f["node"] for f in train.status["recovery"]["nodeFailures"]} == {cable.name}
-    assert train.status.get("attempts", 0) == 0, "a node's death is not the job's fault"
-    network.heal(cable)
+    assert {f["node"] for f in train.status["recovery"]["nodeFailures"]} == {node_network.name}
+    assert train.status.get("attempts", 0) == 0, "a node failure is not charged to the job"
+    network.heal(node_network)
     until("both train together again", both_active)
-    whole, end = train.status["checkpoint"]["lastCommitted"]["step"], time.monotonic() + AFTERWARDS_SECONDS
-    until("training goes on", lambda s: time.monotonic() > end and s["checkpoint"]["lastCommitted"]["step"] > whole)
-    refused = python(train, here, on_volume.LATE, json.dumps(zombie))
-    assert refused.startswith("refused: ") and "was overtaken" in refused, (
-        "whoever led on the other side cannot commit any more"
+    healed_step, end = train.status["checkpoint"]["lastCommitted"]["step"], time.monotonic() + OBSERVATION_SECONDS
+    until(
+        "training continues",
+        lambda s: time.monotonic() > end and s["checkpoint"]["lastCommitted"]["step"] > healed_step,
     )
-    found = on_volume.read(python(train, here, on_volume.READ))
-    assert len(found) > 1 and not list(on_volume.late(found))
-    for commit in found:
+    refused = run_python(train, survivor, on_volume.LATE, json.dumps(stale_owner))
+    assert refused.startswith("refused: ") and "was overtaken" in refused, "the partitioned rank 0 must be fenced"
+    on_disk = on_volume.read(run_python(train, survivor, on_volume.READ))
+    assert len(on_disk) > 1 and not list(on_volume.late(on_disk))
+    for commit in on_disk:
         commits.setdefault(commit.step, set()).add((commit.incarnation, commit.digest))
-    twice = {step: who for step, who in commits.items() if len(who) > 1}
-    assert not twice, "a step is committed by one incarnation only, in the status and on the volume"
+    duplicates = {step: writers for step, writers in commits.items() if len(writers) > 1}
+    assert not duplicates, "a step is committed by one incarnation only, in the status and on the volume"
 
 
 def power_off(net: NodeNet) -> None:
-    """Nobody hears a last word: all that runs on the node is gone, its containers and their runtime, the kubelet, the proxy."""
+    """Kill everything on the node without notice: the containers, the container runtime, the kubelet and the proxy."""
     network.partition(net)
-    for pid in run(["ip", "netns", "pids", net.namespace]).split():  # first who would start the containers again
+    # First the daemons, which would restart the containers.
+    for pid in run(["ip", "netns", "pids", net.namespace]).split():
         run(["kill", "-KILL", pid], check=False)
     cgroups.kill(f"{CGROUP_ROOT}/{net.name}")
 
 
 def power_on() -> None:
-    """It has its disk: the runtime and the kubelet know what ran there, and find it dead."""
+    """Restart the node with its disk intact, so that the runtime and the kubelet find their containers dead."""
     nodes = str(len(local.node_names(current_paths())))
     subprocess.run(
         [sys.executable, "-m", "dev.cluster", "up", "--nodes", nodes], cwd=REPOSITORY, check=True, timeout=300
@@ -143,39 +150,44 @@ def power_on() -> None:
 
 
 @pytest.fixture
-def powered(cable: NodeNet) -> Iterator[NodeNet]:
-    """Whatever becomes of the story."""
-    yield cable
-    network.heal(cable)
+def restored_node(node_network: NodeNet) -> Iterator[NodeNet]:
+    """Like `node_network`, but also power the node on again, whatever the outcome of the test."""
+    yield node_network
+    network.heal(node_network)
     power_on()
 
 
 @pytest.mark.more
-def test_a_node_that_reboots_is_done_without_and_taken_back(cluster: Cluster, powered: NodeNet) -> None:
-    train = elastic(cluster, "rebooted")
+def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None:
+    train = create_elastic_job(cluster, "rebooted")
     train.wait_checkpoint(20)
     pods, before = train.pods(), train.status
-    (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == powered.name)
-    power_off(powered)
+    (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == restored_node.name)
+    power_off(restored_node)
 
-    def goes_on() -> bool:
+    def has_advanced() -> bool:
         status = train.status
         later = status["incarnation"] > before["incarnation"]
         return later and status["progress"]["step"] > before["progress"]["step"]
 
-    cluster.until("a new step of the rest", goes_on, timeout=120)
+    cluster.until("a new step on the remaining node", has_advanced, timeout=120)
     last = train.status["recovery"]["last"]
-    assert (last["class"], last["node"], last["source"], last["lostSteps"]) == ("Node", powered.name, "survivor", 0)
-    network.heal(powered)
+    assert (last["class"], last["node"], last["source"], last["lostSteps"]) == (
+        "Node",
+        restored_node.name,
+        "survivor",
+        0,
+    )
+    network.heal(restored_node)
     power_on()
 
-    def whole() -> bool:
+    def is_complete() -> bool:
         status = train.status
         return status["workers"].get("active") == 2 and status["state"] == "Running"
 
-    cluster.until("both train together again", whole, timeout=180)
+    cluster.until("both train together again", is_complete, timeout=180)
     train.wait_step(train.status["progress"]["step"] + 20)
-    assert train.status.get("attempts", 0) == 0, "a node's death is not the job's fault"
+    assert train.status.get("attempts", 0) == 0, "a node failure is not charged to the job"
     uids = train.uids()
-    assert pods[lost]["metadata"]["uid"] not in uids.values(), "what ran there is not taken up again"
+    assert pods[lost]["metadata"]["uid"] not in uids.values(), "the old pod is replaced"
     cluster.kubectl("delete", "dtj", "rebooted", "--wait=false")

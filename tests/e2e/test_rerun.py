@@ -1,4 +1,4 @@
-"""A job is deleted and submitted again under the same name."""
+"""Tests a job that is deleted and submitted again under the same name."""
 
 from __future__ import annotations
 
@@ -39,10 +39,13 @@ def test_rerun_with_changed_args(cluster: Cluster) -> None:
     assert resubmit(cluster, "0.01").wait("Succeeded")["reason"] == "NothingToTrain"
     assert again.status["checkpoint"]["inheritedPath"] == "/checkpoints/again/checkpoints/step-00000060"
 
-    code = "import glob, json; print('record', json.dumps(json.load(open(glob.glob('/checkpoints/again/previous/*/run.json')[0]))))"
-    cluster.apply(job("look", command=python(code), checkpoint={"volume": {"claimName": "again-checkpoints"}}))
-    cluster.job("look").wait("Succeeded")
-    record = json.loads(cluster.job("look").wait_logs(0, "record {").split("record ")[-1].splitlines()[0])
+    code = (
+        "import glob, json; (path, *_) = glob.glob('/checkpoints/again/previous/*/run.json'); "
+        "print('record', json.dumps(json.load(open(path))))"
+    )
+    cluster.apply(job("inspect", command=python(code), checkpoint={"volume": {"claimName": "again-checkpoints"}}))
+    cluster.job("inspect").wait("Succeeded")
+    record = json.loads(cluster.job("inspect").wait_logs(0, "record {").split("record ")[-1].splitlines()[0])
     assert record["args"][-1] == "0.00001"
     assert record["image_digest"].startswith("sha256:") and image_id.endswith(record["image_digest"])
 

@@ -1,4 +1,4 @@
-"""The grace period and the back-off with a real kubelet."""
+"""Tests the grace period and the back-off with a real kubelet."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""What a real API server (1.37) says about wrong jobs, word for word."""
+"""Error responses for invalid jobs, copied verbatim from a real API server (1.37). The fake API server uses them."""
 
 from __future__ import annotations
 
 from typing import Any
 
 Raw = dict[str, Any]
-KNOWN = (
+KNOWN_FIELDS = (
     "image",
     "command",
     "entrypoint",
@@ -17,7 +17,7 @@ KNOWN = (
     "recovery",
     "processesPerWorker",
 )
-"""The fields of spec that the stories use."""
+"""The spec fields that the fake API server accepts."""
 DECODING = 'DistTrainJob in version "v1alpha1" cannot be handled as a DistTrainJob: strict decoding error: '
 STOPPED_EARLY = (
     "Invalid value: null: some validation rules were not checked because the object was invalid; "
@@ -43,18 +43,20 @@ def not_found(kind: str, name: str) -> tuple[int, Raw]:
     return 404, status_body(404, "NotFound", f'{kind}{group} "{name}" not found', name=name, kind=kind)
 
 
-def refusal(job: Raw) -> tuple[int, Raw] | None:
-    """Unknown fields, a wrong type, too few workers; None: it is fine."""
-    if unknown := [key for key in job["spec"] if key not in KNOWN]:
+def validate_job(job: Raw) -> tuple[int, Raw] | None:
+    """Return the error response for unknown fields or an invalid worker count, or None if the job is valid."""
+    if unknown := [key for key in job["spec"] if key not in KNOWN_FIELDS]:
         fields = ", ".join(f'unknown field "spec.{key}"' for key in unknown)
         return 400, status_body(400, "BadRequest", DECODING + fields)
     workers = job["spec"].get("workers", 1)
     if isinstance(workers, str):
-        wrong = 'Invalid value: "string": spec.workers in body must be of type integer: "string"'
-        return _invalid(("FieldValueTypeInvalid", "spec.workers", wrong), ("FieldValueInvalid", "<nil>", STOPPED_EARLY))
+        message = 'Invalid value: "string": spec.workers in body must be of type integer: "string"'
+        return _invalid(
+            ("FieldValueTypeInvalid", "spec.workers", message), ("FieldValueInvalid", "<nil>", STOPPED_EARLY)
+        )
     if workers < 1:
-        wrong = f"Invalid value: {workers}: spec.workers in body should be greater than or equal to 1"
-        return _invalid(("FieldValueInvalid", "spec.workers", wrong), ("FieldValueInvalid", "spec", ONE_OF))
+        message = f"Invalid value: {workers}: spec.workers in body should be greater than or equal to 1"
+        return _invalid(("FieldValueInvalid", "spec.workers", message), ("FieldValueInvalid", "spec", ONE_OF))
     return None
 
 

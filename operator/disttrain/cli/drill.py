@@ -39,7 +39,8 @@ FaultName = Annotated[
     typer.Option(
         "--fault",
         metavar="FAULT",
-        help=f"One of {', '.join(Fault)}. Aliases: {', '.join(f'{word} for {fault}' for word, fault in ALSO.items())}.",
+        help=f"One of {', '.join(Fault)}. "
+        f"Aliases: {', '.join(f'{word} for {fault}' for word, fault in ALIASES.items())}.",
         show_default=False,
         parser=parse_fault,
         autocompletion=lambda: list(Fault),

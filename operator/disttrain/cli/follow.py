@@ -129,9 +129,13 @@ def panel(job: Job, now: datetime) -> RenderableType:
         (job.name, "bold"), "  ", (job.state, state_style(job.state)), "  ", (formatting.format_age(began, now), "dim")
     )
     foot = Text.assemble(
-        ("workers ", "dim"), formatting.format_workers(job), ("   checkpoint ", "dim"), formatting.format_checkpoint(job),
-        ("   recoveries ", "dim"), formatting.format_recoveries(job),
-    )  # fmt: skip
+        ("workers ", "dim"),
+        formatting.format_workers(job),
+        ("   checkpoint ", "dim"),
+        formatting.format_checkpoint(job),
+        ("   recoveries ", "dim"),
+        formatting.format_recoveries(job),
+    )
     return Group(head, *_bar(job), foot)
 
 

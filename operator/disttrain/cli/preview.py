@@ -100,11 +100,16 @@ def _running_snapshot(job: Job, since: datetime = START) -> JobSnapshot:
     idle = Report(incarnation=incarnation, state=AgentState.IDLE)
     pods = tuple(
         Pod(
-            name=f"{job.name}-{index}", uid=f"preview-{index}", index=index, incarnation=incarnation, ip="192.0.2.1", node="its-node",
+            name=f"{job.name}-{index}",
+            uid=f"preview-{index}",
+            index=index,
+            incarnation=incarnation,
+            ip="192.0.2.1",
+            node="its-node",
             agent=AgentView(report=training if index < job.spec.workers else idle, connected=True),
         )
         for index in group.desired_indices(JobSnapshot(job=job))
-    )  # fmt: skip
+    )
     return JobSnapshot(job=replace(job, status=status), pods=pods, claim=_existing_claim(job), service_exists=True)
 
 

@@ -293,9 +293,11 @@ class Client:
                 return self._apply(namespace, name, manifest, {**query, "force": "true"})
             owners = "; ".join(f"{error.field}: {error.message}" for error in conflict.fields)
             raise errors.Conflict(
-                "another field manager owns fields that the file sets: " f"{owners or conflict}", status=409, fields=conflict.fields,
+                f"another field manager owns fields that the file sets: {owners or conflict}",
+                status=409,
+                fields=conflict.fields,
                 hint="remove these fields from the file, or take ownership with --force-conflicts",
-            ) from conflict  # fmt: skip
+            ) from conflict
 
     def _prepare_manifest(self, job: Mapping[str, Any] | DistTrainJob) -> dict[str, Any]:
         from disttrain.sdk.manifest import prepare

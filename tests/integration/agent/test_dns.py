@@ -92,7 +92,7 @@ for act in (create_store, disable_reverse_lookups, create_store, lambda: socket.
 @pytest.mark.more
 @pytest.mark.torch
 def test_store_makes_no_reverse_lookups(name_server: NameServer, tmp_path: Path) -> None:
-    """torch looks up every address by default. The program's own lookups must keep working."""
+    """By default, torch looks up every address. The program's own lookups must keep working."""
     name_server.response, queried = _NXDOMAIN, []
     command, pipe = [*use_test_resolver(tmp_path), sys.executable, "-c", RENDEZVOUS], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as rank:

@@ -22,7 +22,8 @@ print(json.dumps({
     "cmdline": open("/proc/self/cmdline").read().rstrip("\\0").split("\\0"),
     "leads": os.getpid() == os.getsid(0) == os.getpgid(0), "stdin": os.read(0, 1).decode(),
     "descriptors": len(os.listdir("/proc/self/fd")), "hash": hash("some text"), "fault": faulthandler.is_enabled(),
-    "streams": [(s.line_buffering, s.write_through, s.encoding, s.errors, s.fileno()) for s in (sys.stdout, sys.stderr)],
+    "streams": [(s.line_buffering, s.write_through, s.encoding, s.errors, s.fileno())
+                for s in (sys.stdout, sys.stderr)],
     "signals": [status[name] for name in ("SigBlk", "SigIgn", "SigCgt")], "threads": status["Threads"],
     "environment": {k: v for k, v in os.environ.items() if k != "DISTTRAIN_REPORT_FD"},
     "really": sorted(os.popen("env").read().split()) != [],

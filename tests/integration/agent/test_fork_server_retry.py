@@ -9,7 +9,7 @@ import tempfile
 from unittest import mock
 
 import pytest
-from tests.support.fakes.task_agent import BLOCK
+from tests.support.fakes.rank import BLOCK
 from tests.support.harness.agent_process import is_alive
 from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 

@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
-    BLOCK,
     RECONFIGURABLE_RANK,
     SHORT_SPARE_DELAY,
     TASK,

@@ -140,7 +140,10 @@ async def test_leftover_child_does_not_delay_exit(standalone_agent: MakeAgent) -
 async def test_ranks_ignoring_sigterm_are_killed(
     standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]
 ) -> None:
-    program = "import os, signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ignoring', os.getpid()); time.sleep(100)"
+    program = (
+        "import os, signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
+        "print('ignoring', os.getpid()); time.sleep(100)"
+    )
     agent = standalone_agent(wrapper(replace(python(program), grace_seconds=1.0))).start()
     await until(lambda: agent.output.count("ignoring") == 2)
     ranks = [int(line.split()[-1]) for line in agent.output.splitlines() if "ignoring" in line]

@@ -180,7 +180,7 @@ print('up', os.getpid(), flush=True)
 control.makefile().readline()
 if os.environ['RANK'] == '1':
     os._exit(0)
-failure = Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message='failed after the group ended')
+failure = Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message='late failure')
 control.send(encode_rank_message(RankEvent.FAILURE, failure))
 os._exit(1)
 """

@@ -1,4 +1,8 @@
-"""A small Kubernetes API over real HTTP: list, watch, create, apply, delete, logs, and faults on demand."""
+"""A fake Kubernetes API server over real HTTP, for SDK and CLI tests.
+
+It supports list, watch, create, apply, delete, logs and exec. Tests change its objects directly, and can make it return
+errors or drop connections.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +20,20 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import yaml
-from tests.support.apiserver_errors import Raw, not_found, refusal, status_body
-from tests.support.fakes.pod_exec import PROTOCOL, Execs, accepted, play
+
+from support.apiserver_errors import Raw, not_found, status_body, validate_job
+from support.fakes.pod_exec import PROTOCOL, ExecHandler, accept_key, send_script
 
 JOBS = "disttrainjobs"
 _PATH = re.compile(
-    r"^/(?:api/v1|apis/(?:disttrain\.dev/v1alpha1|coordination\.k8s\.io/v1))(?:/namespaces/(?P<ns>[^/]+))?/(?P<kind>[^/]+)(?:/(?P<name>[^/]+))?(?:/(?P<sub>log|exec|eviction))?$"
+    r"^/(?:api/v1|apis/(?:disttrain\.dev/v1alpha1|coordination\.k8s\.io/v1))(?:/namespaces/(?P<ns>[^/]+))?"
+    r"/(?P<kind>[^/]+)(?:/(?P<name>[^/]+))?(?:/(?P<sub>log|exec|eviction))?$"
 )
 
 
 @dataclass
 class Log:
-    """What a container has printed so far."""
+    """The log of one container."""
 
     lines: list[tuple[str, str]] = field(default_factory=list)
     ended: bool = False
@@ -35,8 +41,8 @@ class Log:
 
 
 @dataclass
-class Fault:
-    """The next request like this is answered with an error."""
+class ErrorResponse:
+    """An error response for the next request that matches `method` and the regular expression `path`."""
 
     method: str
     path: str
@@ -45,23 +51,23 @@ class Fault:
 
 
 class FakeApi:
-    """The state, and the server in front of it."""
+    """The stored objects and logs, and the HTTP server that serves them."""
 
     def __init__(self) -> None:
         self.objects: dict[tuple[str, str, str], Raw] = {}
         self.history: list[tuple[int, str, str, Raw]] = []
         self.logs: dict[str, Log] = {}
         self.requests: list[tuple[str, str, dict[str, str]]] = []
-        self.faults: list[Fault] = []
-        self.execs = Execs()
+        self.faults: list[ErrorResponse] = []
+        self.execs = ExecHandler()
         self.on_delete: Callable[[str, str, Raw], object] = lambda kind, name, options: None
-        """Also for an eviction: (kind, name, DeleteOptions)."""
+        """Called with (kind, name, DeleteOptions) after a deletion or an eviction."""
         self.installed = True
         self.changed = threading.Condition()
         self.epoch = 0
-        """Raised to cut every open stream."""
+        """Incremented to drop all open streams."""
         self.gone_before = 0
-        """Watches from an older resourceVersion are answered 410."""
+        """Watches that start from an older resourceVersion get 410 Gone."""
         self._version = 100
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self))
         self._server.daemon_threads = True
@@ -72,12 +78,12 @@ class FakeApi:
         return f"http://127.0.0.1:{self._server.server_port}"
 
     def stop(self) -> None:
-        self.cut()
+        self.disconnect()
         self._server.shutdown()
         self._server.server_close()
 
     def kubeconfig(self, path: Path, namespace: str = "ml") -> Path:
-        """A kubeconfig with the contexts `test` and `other` (namespace `elsewhere`)."""
+        """Write a kubeconfig with the contexts `test` and `other` (namespace `elsewhere`)."""
         context = {"cluster": "c", "user": "u"}
         config = {
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
@@ -91,10 +97,10 @@ class FakeApi:
         path.write_text(yaml.safe_dump(config))
         return path
 
-    # -- the world changes
+    # Changing the stored objects and logs.
 
     def put(self, kind: str, raw: Raw) -> Raw:
-        """Create or replace, as an operator, a kubelet or a user would."""
+        """Create or replace an object."""
         with self.changed:
             raw = copy.deepcopy(raw)
             meta = raw["metadata"]
@@ -108,11 +114,11 @@ class FakeApi:
                 meta["generation"] = (old["metadata"]["generation"] + (0 if same else 1)) if old else 1
             meta["resourceVersion"] = str(self._version)
             self.objects[key] = raw
-            self._tell("MODIFIED" if old else "ADDED", kind, raw)
+            self._record_change("MODIFIED" if old else "ADDED", kind, raw)
             return raw
 
     def status(self, name: str, **status: Any) -> Raw:
-        """Write parts of a job's status."""
+        """Set top-level fields of a job's status."""
         with self.changed:
             job = copy.deepcopy(self.objects[JOBS, "ml", name])
             job["status"] = job.get("status", {}) | status
@@ -124,14 +130,14 @@ class FakeApi:
             self._version += 1
             raw = copy.deepcopy(raw)
             raw["metadata"]["resourceVersion"] = str(self._version)
-            self._tell("DELETED", kind, raw)
+            self._record_change("DELETED", kind, raw)
 
-    def _tell(self, change: str, kind: str, raw: Raw) -> None:
+    def _record_change(self, change: str, kind: str, raw: Raw) -> None:
         self.history.append((self._version, change, kind, copy.deepcopy(raw)))
         self.changed.notify_all()
 
     def print(self, pod: str, *lines: str, at: str = "2030-01-01T00:00:00.{n:09d}Z") -> None:
-        """Append to a pod's log; times go up by a nanosecond a line unless `at` says otherwise."""
+        """Append lines to a pod's log. By default, each line's timestamp is one nanosecond after the previous one."""
         with self.changed:
             log = self.logs.setdefault(pod, Log())
             for line in lines:
@@ -143,25 +149,25 @@ class FakeApi:
             self.logs.setdefault(pod, Log()).ended = True
             self.changed.notify_all()
 
-    # -- faults
+    # Injecting faults.
 
     def fail(self, method: str, path: str, status: int, body: Any = "") -> None:
-        """Answer the next request whose path matches with an error."""
-        self.faults.append(Fault(method, path, status, body))
+        """Respond with an error to the next request whose path matches the regular expression."""
+        self.faults.append(ErrorResponse(method, path, status, body))
 
-    def cut(self) -> None:
-        """Every open stream breaks, as when the API server restarts."""
+    def disconnect(self) -> None:
+        """Drop all open streams, as a restart of the API server would."""
         with self.changed:
             self.epoch += 1
             self.changed.notify_all()
 
     def forget_history(self) -> None:
-        """etcd was compacted: watches from before now are answered 410 Gone."""
+        """Simulate an etcd compaction, so that watches from earlier versions get 410 Gone."""
         with self.changed:
             self.gone_before = self._version
-            self.cut()
+            self.disconnect()
 
-    def fault_for(self, method: str, path: str) -> Fault | None:
+    def fault_for(self, method: str, path: str) -> ErrorResponse | None:
         for fault in self.faults:
             if fault.method == method and re.search(fault.path, path):
                 self.faults.remove(fault)
@@ -172,36 +178,36 @@ class FakeApi:
         return self._version
 
 
-def selected(raw: Raw, query: dict[str, str]) -> bool:
-    def look(path: str) -> str:
-        found: Any = raw
+def matches_selectors(raw: Raw, query: dict[str, str]) -> bool:
+    def lookup(path: str) -> str:
+        value: Any = raw
         for part in path.split("."):
-            found = found.get(part, {}) if isinstance(found, dict) else {}
-        return str(found or "")
+            value = value.get(part, {}) if isinstance(value, dict) else {}
+        return str(value or "")
 
     fields = dict(part.split("=", 1) for part in query.get("fieldSelector", "").split(",") if part)
     labels = dict(part.split("=", 1) for part in query.get("labelSelector", "").split(",") if part)
     have = raw["metadata"].get("labels") or {}
-    return all(look(path) == value for path, value in fields.items()) and all(
+    return all(lookup(path) == value for path, value in fields.items()) and all(
         have.get(k) == v for k, v in labels.items()
     )
 
 
-def merged(old: Any, new: Any) -> Any:
+def merge_patch(old: Any, new: Any) -> Any:
     if not isinstance(old, dict) or not isinstance(new, dict):
         return copy.deepcopy(new)
-    return {k: merged(old.get(k), new[k]) if k in new else old[k] for k in {**old, **new}}
+    return {k: merge_patch(old.get(k), new[k]) if k in new else old[k] for k in {**old, **new}}
 
 
-class Answers:
-    """How requests change the world. Pure but for the FakeApi it is given."""
+class ApiVerbs:
+    """Implements the API verbs on the state of a `FakeApi`, independently of HTTP."""
 
     def __init__(self, api: FakeApi) -> None:
         self.api = api
 
     def create(self, kind: str, ns: str, query: dict[str, str], body: Raw) -> tuple[int, Raw]:
-        if no := refusal(body):
-            return no
+        if error := validate_job(body):
+            return error
         name = body["metadata"].get("name") or body["metadata"]["generateName"] + "x7k2p"
         if (kind, ns, name) in self.api.objects:
             message = f'{kind}.disttrain.dev "{name}" already exists'
@@ -214,9 +220,9 @@ class Answers:
             old = self.api.objects.get((kind, ns, name))
             if old is None and not apply:
                 return not_found(kind, name)
-            new = merged(old or {}, body)
-            if no := refusal(new):
-                return no
+            new = merge_patch(old or {}, body)
+            if error := validate_job(new):
+                return error
             return (200 if old else 201), new if query.get("dryRun") else self.api.put(kind, new)
 
     def delete(self, kind: str, ns: str, name: str, options: Raw) -> tuple[int, Raw]:
@@ -233,7 +239,11 @@ class Answers:
         if name is not None:
             raw = self.api.objects.get((kind, str(ns), name))
             return (200, raw) if raw else not_found(kind, name)
-        items = [o for (k, n, _), o in self.api.objects.items() if k == kind and ns in (None, n) and selected(o, query)]
+        items = [
+            o
+            for (k, n, _), o in self.api.objects.items()
+            if k == kind and ns in (None, n) and matches_selectors(o, query)
+        ]
         return 200, {"kind": "List", "metadata": {"resourceVersion": str(self.api.version())}, "items": items}
 
     def watch(self, kind: str, ns: str | None, query: dict[str, str], epoch: int) -> Iterator[bytes]:
@@ -248,36 +258,36 @@ class Answers:
             with api.changed:
                 if api.epoch != epoch:
                     raise ConnectionAbortedError
-                news = [h for h in api.history if h[0] > seen and h[2] == kind]
-                if not news:
+                pending = [h for h in api.history if h[0] > seen and h[2] == kind]
+                if not pending:
                     api.changed.wait(0.2)
-            for version, change, _, raw in news:
+            for version, change, _, raw in pending:
                 seen = version
-                if ns in (None, raw["metadata"]["namespace"]) and selected(raw, query):
+                if ns in (None, raw["metadata"]["namespace"]) and matches_selectors(raw, query):
                     yield json.dumps({"type": change, "object": raw}).encode()
 
     def log(self, pod: str, query: dict[str, str], epoch: int) -> Iterator[bytes]:
         api = self.api
         log = api.logs.setdefault(pod, Log())
         start = max(0, len(log.lines) - int(query["tailLines"])) if "tailLines" in query else 0
-        since = query.get("sinceTime", "")[:19]  # whole seconds, as the kubelet has it
+        since = query.get("sinceTime", "")[:19]  # The kubelet compares whole seconds.
         while True:
             with api.changed:
                 if api.epoch != epoch:
                     raise ConnectionAbortedError
-                news = log.lines[start:]
-                if not news and (log.ended or "follow" not in query or api.logs.get(pod) is not log):
+                pending = log.lines[start:]
+                if not pending and (log.ended or "follow" not in query or api.logs.get(pod) is not log):
                     return
-                if not news:
+                if not pending:
                     api.changed.wait(0.2)
-            start += len(news)
-            for at, text in news:
+            start += len(pending)
+            for at, text in pending:
                 if at[:19] >= since:
                     yield f"{at} {text}".encode()
 
 
-def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 - a class in a function: the server's way to give it the state
-    answers = Answers(api)
+def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 (a closure gives the handler its state)
+    verbs = ApiVerbs(api)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -301,14 +311,16 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 - a cl
             url = urlsplit(self.path)
             query = dict(parse_qsl(url.query))
             raw = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-            self.epoch = api.epoch  # before anybody can see the request: who cuts it then means this one, too
+            # Read before the request is recorded, so that a test that sees it and drops connections also drops this
+            # one.
+            self.epoch = api.epoch
             api.requests.append((method, url.path, query))
             if fault := api.fault_for(method, url.path):
-                return self._answer(fault.status, fault.body)
-            found = _PATH.match(url.path)
-            if found is None or (found["kind"] == JOBS and not api.installed):
-                return self._answer(404, "404 page not found")
-            return self._dispatch(method, found, query, json.loads(raw) if raw else {})
+                return self._respond(fault.status, fault.body)
+            match = _PATH.match(url.path)
+            if match is None or (match["kind"] == JOBS and not api.installed):
+                return self._respond(404, "404 page not found")
+            return self._dispatch(method, match, query, json.loads(raw) if raw else {})
 
         def _dispatch(self, method: str, at: re.Match[str], query: dict[str, str], body: Raw) -> None:
             kind, ns, name = at["kind"], at["ns"], at["name"]
@@ -317,46 +329,46 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 - a cl
             if at["sub"] == "exec":
                 return self._exec(name)
             if at["sub"] == "eviction":
-                return self._answer(*answers.delete(kind, ns, name, body.get("deleteOptions") or {}))
+                return self._respond(*verbs.delete(kind, ns, name, body.get("deleteOptions") or {}))
             if query.get("watch"):
-                return self._stream(answers.watch(kind, ns, query, self.epoch))
+                return self._stream(verbs.watch(kind, ns, query, self.epoch))
             calls: dict[str, Callable[[], tuple[int, Raw]]] = {
-                "GET": lambda: answers.get(kind, ns, name, query),
-                "POST": lambda: answers.create(kind, ns, query, body),
-                "PATCH": lambda: answers.patch(
+                "GET": lambda: verbs.get(kind, ns, name, query),
+                "POST": lambda: verbs.create(kind, ns, query, body),
+                "PATCH": lambda: verbs.patch(
                     kind, ns, name, query, body, "apply-patch" in self.headers["Content-Type"]
                 ),
-                "DELETE": lambda: answers.delete(kind, ns, name, body),
+                "DELETE": lambda: verbs.delete(kind, ns, name, body),
             }
-            return self._answer(*calls[method]())
+            return self._respond(*calls[method]())
 
         def _log(self, pod: str, query: dict[str, str]) -> None:
             if ("pods", "ml", pod) not in api.objects:
-                return self._answer(*not_found("pods", pod))
+                return self._respond(*not_found("pods", pod))
             if query.get("previous"):
                 message = f'previous terminated container "trainer" in pod "{pod}" not found'
-                return self._answer(400, status_body(400, "BadRequest", message))
-            return self._stream(answers.log(pod, query, self.epoch))
+                return self._respond(400, status_body(400, "BadRequest", message))
+            return self._stream(verbs.log(pod, query, self.epoch))
 
         def _exec(self, pod: str) -> None:
             if ("pods", "ml", pod) not in api.objects:
-                self._answer(*not_found("pods", pod))
+                self._respond(*not_found("pods", pod))
                 return
             command = [word for name, word in parse_qsl(urlsplit(self.path).query) if name == "command"]
             api.execs.seen.append((pod, command))
             self.send_response(101)
             for name, value in (
                 ("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Protocol", PROTOCOL),
-                ("Sec-WebSocket-Accept", accepted(self.headers["Sec-WebSocket-Key"])),
+                ("Sec-WebSocket-Accept", accept_key(self.headers["Sec-WebSocket-Key"])),
             ):  # fmt: skip
                 self.send_header(name, value)
             self.end_headers()
             self.wfile.flush()
             self.close_connection = True
-            with suppress(OSError):  # the other side listens no more
-                play(self.connection, api.execs.answer(pod, command))
+            with suppress(OSError):  # The client has disconnected.
+                send_script(self.connection, api.execs.answer(pod, command))
 
-        def _answer(self, status: int, body: Any) -> None:
+        def _respond(self, status: int, body: Any) -> None:
             data = (body if isinstance(body, str) else json.dumps(body)).encode()
             self.send_response(status)
             self.send_header("Content-Type", "text/plain" if isinstance(body, str) else "application/json")
@@ -379,20 +391,20 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 - a cl
     return Handler
 
 
-def until(look: Callable[[], Any], seconds: float = 10.0) -> Any:
-    """The first true answer of `look`."""
+def until(predicate: Callable[[], Any], seconds: float = 10.0) -> Any:
+    """Poll `predicate` and return its first truthy result. Fail the test after `seconds`."""
     end = time.monotonic() + seconds
-    while not (found := look()):
-        assert time.monotonic() < end, "it did not happen"
+    while not (value := predicate()):
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.01)
-    return found
+    return value
 
 
-def when_watched(api: FakeApi, act: Callable[[], object]) -> None:
-    """Act, from beside, once somebody watches."""
+def when_watched(api: FakeApi, action: Callable[[], object]) -> None:
+    """Call `action` in a background thread once a client has started a watch."""
 
     def wait_and_act() -> None:
         until(lambda: any(query.get("watch") for _, _, query in list(api.requests)))
-        act()
+        action()
 
     threading.Thread(target=wait_and_act, daemon=True).start()

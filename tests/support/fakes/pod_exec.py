@@ -1,4 +1,4 @@
-"""The end of `pods/exec` that a kubelet has: a WebSocket with channels, over the connection of a plain HTTP server."""
+"""The server side of `pods/exec` for the fake API server: a minimal WebSocket with the kubelet's channels."""
 
 from __future__ import annotations
 
@@ -16,49 +16,49 @@ _MAGIC = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455
 
 
 @dataclass(frozen=True)
-class Ran:
-    """What a command prints, and how it ends. `then` happens between its output and its end."""
+class ExecScript:
+    """The scripted output and result of a command. `then` is called after the output and before the exit."""
 
     out: str = ""
     err: str = ""
     code: int = 0
     then: Callable[[], object] = lambda: None
-    verdict: Mapping[str, Any] | None = None
-    """Instead of what the exit code would say."""
-    cut: bool = False
-    """The connection breaks instead of ending."""
+    final_status: Mapping[str, Any] | None = None
+    """The final Status message. By default it is derived from `code`."""
+    disconnect: bool = False
+    """Drop the connection instead of sending the final status."""
 
 
-Command = Callable[[str, Sequence[str]], Ran]
-"""(pod, command line) → what happens."""
+Command = Callable[[str, Sequence[str]], ExecScript]
+"""Maps a pod name and a command line to the command's behavior."""
 
 
 @dataclass
-class Execs:
-    """What was executed, and what happens then."""
+class ExecHandler:
+    """The handler for exec requests, and a record of the requests received."""
 
-    answer: Command = lambda pod, command: Ran()
+    answer: Command = lambda pod, command: ExecScript()
     seen: list[tuple[str, list[str]]] = field(default_factory=list)
 
 
-def accepted(key: str) -> str:
-    """The answer to a client's key."""
+def accept_key(key: str) -> str:
+    """Return the Sec-WebSocket-Accept value for a client's key."""
     return base64.b64encode(hashlib.sha1((key + _MAGIC).encode(), usedforsecurity=False).digest()).decode()
 
 
-def play(connection: socket.socket, ran: Ran) -> None:
-    """Everything that the kubelet would send."""
-    for channel, text in ((1, ran.out), (2, ran.err)):
+def send_script(connection: socket.socket, script: ExecScript) -> None:
+    """Send a command's output and final status as the kubelet would."""
+    for channel, text in ((1, script.out), (2, script.err)):
         if text:
             connection.sendall(_frame(2, bytes([channel]) + text.encode()))
-    ran.then()
-    if ran.cut:
+    script.then()
+    if script.disconnect:
         return
-    connection.sendall(_frame(2, b"\x03" + json.dumps(ran.verdict or _verdict(ran.code)).encode()))
+    connection.sendall(_frame(2, b"\x03" + json.dumps(script.final_status or _exit_status(script.code)).encode()))
     connection.sendall(_frame(8, struct.pack("!H", 1000)))
 
 
-def _verdict(code: int) -> dict[str, Any]:
+def _exit_status(code: int) -> dict[str, Any]:
     if code == 0:
         return {"metadata": {}, "status": "Success"}
     return {

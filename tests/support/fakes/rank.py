@@ -10,6 +10,14 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 
+BLOCK = """
+import os, time
+def block():
+    while os.path.exists({path!r}):
+        time.sleep(0.005)
+"""
+"""Code for WHEN_IMPORTED that defines a function that blocks while a file exists."""
+
 exec(os.environ.get("WHEN_IMPORTED", ""))
 
 

@@ -52,12 +52,3 @@ SHORT_SPARE_DELAY = "from disttrain_runtime.agent import spares; spares.SPARE_DE
 def find_lines(agent: AgentProcess, start: str) -> list[str]:
     """Return the rest of each output line that begins with `start`."""
     return [line.removeprefix(start).strip() for line in agent.output.splitlines() if line.startswith(start)]
-
-
-BLOCK = """
-import os, time
-def block():
-    while os.path.exists({path!r}):
-        time.sleep(0.005)
-"""
-"""Defines a function that blocks while a file exists."""

@@ -25,7 +25,8 @@ import os, sys
 from pathlib import PurePosixPath as P
 from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
-os._exit(run_agent(os.environ, PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "termination-log"), eval(sys.argv[2])))
+paths = PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "termination-log")
+os._exit(run_agent(os.environ, paths, eval(sys.argv[2])))
 """
 
 PORT = 29501 + 100 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))

@@ -51,7 +51,7 @@ def assign_resize(incarnation: int, **kwargs: int) -> Assigned:
 
 
 def assign_stop(incarnation: int) -> Assigned:
-    return Assigned(Assignment(job_uid="job", incarnation=incarnation, assign_stop="suspended"))
+    return Assigned(Assignment(job_uid="job", incarnation=incarnation, stop="suspended"))
 
 
 def failure(rank: int = 0, kind: FailureClass = FailureClass.CODE, code: int = 1) -> Failure:

@@ -31,8 +31,12 @@ def start_connected(start: StartAgent, rig: Rig, *args: str, **more: Any) -> Age
 def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assignment:
     """Return an assignment whose group uses a new port."""
     members = Membership(
-        incarnation=incarnation, workers=workers, processes_per_worker=processes, master_addr="127.0.0.1", master_port=free_port()
-    )  # fmt: skip
+        incarnation=incarnation,
+        workers=workers,
+        processes_per_worker=processes,
+        master_addr="127.0.0.1",
+        master_port=free_port(),
+    )
     return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members)
 
 

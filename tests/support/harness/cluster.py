@@ -1,4 +1,4 @@
-"""Drive a real cluster as a user does, with kubectl. Every wait is bounded and reports the last state on a timeout.
+"""Drives a real cluster with kubectl, as a user does. Every wait has a timeout and prints diagnostics when it expires.
 
 Reads that are polled use the API directly, because each kubectl process costs about 0.1 s of CPU time.
 """
@@ -36,26 +36,30 @@ API_PATHS = {
     "service": "/api/v1/namespaces/{namespace}/services",
 }
 SLOW_HANG_DETECTION = {"hangTimeoutSeconds": 30}
-"""A `spec.recovery` for tests that count recoveries. Jobs of parallel tests can starve each other for longer than the
-default limit of 1.8 s, which would add a recovery. A real deadlock is still detected and still fails the test."""
-STANDING = """
+"""A `spec.recovery` for tests that count recoveries.
+
+Jobs of parallel tests can starve each other for longer than the default limit of 1.8 s, which would add a recovery. A
+real deadlock is still detected and still fails the test.
+"""
+DUMP_RANKS = """
 import os, time
 from pathlib import Path
 from disttrain_runtime.recovery import heartbeat
-boards = [f for f in Path("/proc/1/fd").iterdir() if os.readlink(f).startswith("/memfd:rank")]
-boards = list({b.stat().st_ino: b for b in boards if b.stat().st_size >= heartbeat.PAGE}.values())
-for board in boards:
-    os.truncate(board, heartbeat.PAGE)
+pages = [f for f in Path("/proc/1/fd").iterdir() if os.readlink(f).startswith("/memfd:rank")]
+pages = list({p.stat().st_ino: p for p in pages if p.stat().st_size >= heartbeat.PAGE}.values())
+for page in pages:
+    os.truncate(page, heartbeat.PAGE)
 for process in Path("/proc").glob("[0-9]*"):
     if process.name != "1" and "/memfd:rank" in (process / "maps").read_text():
         os.kill(int(process.name), heartbeat.STACK_SIGNAL)
 time.sleep(0.5)
-for board in boards:
-    text = board.read_bytes()
-    print(heartbeat.read(bytearray(text[: heartbeat.PAGE])), text[heartbeat.PAGE :].decode(errors="replace"), sep="\\n")
+for page in pages:
+    data = page.read_bytes()
+    print(heartbeat.read_heartbeat(bytearray(data[: heartbeat.PAGE])))
+    print(data[heartbeat.PAGE :].decode(errors="replace"))
 """
-"""In a worker: where its ranks stand, from what they leave for their agent."""
-KILL = """
+"""A script for a worker pod that prints the heartbeat and the stack of each rank."""
+KILL_RANK = """
 import os, sys, time
 from pathlib import Path
 from disttrain_runtime.agent.fault_injection import main
@@ -63,7 +67,7 @@ while not any(Path(sys.argv[1]).glob("step-*")):
     time.sleep(0.02)
 sys.exit(main(["kill-rank", "--rank", sys.argv[2]], os.environ))
 """
-"""In a worker, and imported ahead of need: the rank dies a few steps behind the first checkpoint, however fast they are."""
+"""A script for a worker pod that kills a rank as soon as the first checkpoint exists."""
 
 
 @dataclass(frozen=True)
@@ -78,19 +82,19 @@ class Cluster:
         self, *args: str, text: str | None = None, check: bool = True, timeout: float = 60
     ) -> subprocess.CompletedProcess[str]:
         command = [self.kubectl_path, "--kubeconfig", str(self.kubeconfig), "-n", self.namespace, *args]
-        done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout)
-        if check and done.returncode != 0:
-            raise AssertionError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
-        return done
+        result = subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout)
+        if check and result.returncode != 0:
+            raise AssertionError(f"{' '.join(command)}: {result.stderr.strip() or result.stdout.strip()}")
+        return result
 
     def apply(self, *objects: Wire) -> None:
         self.kubectl("apply", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)}))
 
     def refused(self, *objects: Wire) -> str:
-        """Apply what must not be accepted; the API server's words."""
-        done = self.kubectl("apply", "-f", "-", text="\n---\n".join(json.dumps(o) for o in objects), check=False)
-        assert done.returncode != 0, "it was accepted"
-        return done.stderr
+        """Apply objects that must be rejected, and return the API server's error message."""
+        result = self.kubectl("apply", "-f", "-", text="\n---\n".join(json.dumps(o) for o in objects), check=False)
+        assert result.returncode != 0, "it was accepted"
+        return result.stderr
 
     def get(self, kind: str, name: str) -> Wire | None:
         try:
@@ -112,28 +116,28 @@ class Cluster:
         return self._read("events", fieldSelector=f"involvedObject.name={name}")["items"]
 
     def wait_event(self, name: str, *reasons: str, timeout: float = 60) -> None:
-        """One of these is said of it: events come behind the status."""
+        """Wait for an Event with one of these reasons. Events are written after the status."""
 
-        def look() -> set[str]:
+        def check() -> set[str]:
             return {e["reason"] for e in self.events(name)} & set(reasons)
 
-        self.until(f"an event of {name}: {' or '.join(reasons)}", look, timeout)
+        self.until(f"an event of {name}: {' or '.join(reasons)}", check, timeout)
 
-    def until(self, what: str, look: Callable[[], Any], timeout: float, every: float = 0.2) -> Any:
-        """The first true answer of `look`."""
-        end, seen = time.monotonic() + timeout, None
-        while time.monotonic() < end:
-            if seen := look():
-                return seen
+    def until(self, what: str, check: Callable[[], Any], timeout: float, every: float = 0.2) -> Any:
+        """Poll until `check` returns a true value, and return that value."""
+        deadline, result = time.monotonic() + timeout, None
+        while time.monotonic() < deadline:
+            if result := check():
+                return result
             time.sleep(every)
-        raise AssertionError(f"not within {timeout:.0f} s: {what}\n{self.story()}")
+        raise AssertionError(f"not within {timeout:.0f} s: {what}\n{self.describe()}")
 
-    def story(self) -> str:
-        """What a person would look at."""
+    def describe(self) -> str:
+        """Return diagnostics for a failed test: objects, job statuses, events, and worker logs and stacks."""
         parts = [self.kubectl("get", "dtj,pods,pvc", "-o", "wide", check=False).stdout]
         parts += [json.dumps(j.get("status"), indent=1) for j in self.list("dtj")]
         parts += [self.kubectl("get", "events", check=False).stdout[-3000:]]
-        parts += [f"---- {name}\n{self._inside(name)}" for name in self._running_workers()]
+        parts += [f"---- {name}\n{self._describe_worker(name)}" for name in self._running_workers()]
         return "\n".join(parts)
 
     def _running_workers(self) -> Iterator[str]:
@@ -141,14 +145,14 @@ class Cluster:
             if pod.get("status", {}).get("phase") == "Running":
                 yield pod["metadata"]["name"]
 
-    def _inside(self, pod: str) -> str:
-        """What its agent said last, and where its ranks stand: a job that hangs says it here only."""
-        said = self.kubectl("logs", pod, "--tail=30", check=False).stdout
+    def _describe_worker(self, pod: str) -> str:
+        """Return the end of a pod's log and the stacks of its ranks, which are the only evidence of a hang."""
+        log = self.kubectl("logs", pod, "--tail=30", check=False).stdout
         try:
-            standing = self.kubectl("exec", pod, "--", "python", "-c", STANDING, check=False, timeout=20)
+            dump = self.kubectl("exec", pod, "--", "python", "-c", DUMP_RANKS, check=False, timeout=20)
         except subprocess.TimeoutExpired:
-            return said
-        return f"{said}\n{standing.stdout}{standing.stderr}"
+            return log
+        return f"{log}\n{dump.stdout}{dump.stderr}"
 
     def job(self, name: str) -> Job:
         return Job(self, name)
@@ -163,24 +167,23 @@ class Job:
 
     @property
     def status(self) -> Wire:
-        found = self.cluster.get("dtj", self.name)
-        return (found or {}).get("status") or {}
+        current = self.cluster.get("dtj", self.name)
+        return (current or {}).get("status") or {}
 
     def condition(self, kind: str) -> Wire:
         return next((c for c in self.status.get("conditions", []) if c["type"] == kind), {})
 
     def wait(self, kind: str, status: str = "True", timeout: float = 120) -> Wire:
-        def look() -> Wire | None:
-            found, failed = self.condition(kind), self.condition("Failed")
-            if found.get("status") == status:
-                return found
-            if (
-                kind != "Failed" and failed.get("status") == "True"
-            ):  # a failed job changes no more; it may fail between two looks
-                raise AssertionError(f"{self.name} failed: {failed['message']}\n{self.cluster.story()}")
+        def check() -> Wire | None:
+            current, failed = self.condition(kind), self.condition("Failed")
+            if current.get("status") == status:
+                return current
+            # Failed is final, so waiting any longer is pointless.
+            if kind != "Failed" and failed.get("status") == "True":
+                raise AssertionError(f"{self.name} failed: {failed['message']}\n{self.cluster.describe()}")
             return None
 
-        return self.cluster.until(f"{self.name}: {kind}={status}", look, timeout)
+        return self.cluster.until(f"{self.name}: {kind}={status}", check, timeout)
 
     def wait_state(self, *states: str, timeout: float = 60) -> str:
         return self.cluster.until(
@@ -195,11 +198,11 @@ class Job:
         )
 
     def wait_checkpoint(self, step: int, timeout: float = 120) -> Wire:
-        def look() -> Wire | None:
-            found = self.status.get("checkpoint", {}).get("lastCommitted")
-            return found if found and found["step"] >= step else None
+        def check() -> Wire | None:
+            current = self.status.get("checkpoint", {}).get("lastCommitted")
+            return current if current and current["step"] >= step else None
 
-        return self.cluster.until(f"{self.name}: checkpoint of step {step}", look, timeout)
+        return self.cluster.until(f"{self.name}: checkpoint of step {step}", check, timeout)
 
     def pods(self) -> dict[str, Wire]:
         return self.cluster.pods(self.name)
@@ -208,15 +211,17 @@ class Job:
         return {n: p["metadata"]["uid"] for n, p in self.pods().items()}
 
     def kill_rank(self, rank: int, worker: int) -> None:
-        """Behind the first checkpoint. Who kills waits in the pod from its start: a few hundred steps are over before an order
-        from here has arrived."""
+        """Kill a rank just after the first checkpoint.
 
-        def runs() -> bool:
+        The script starts with the pod and waits there, because hundreds of steps pass during one kubectl call.
+        """
+
+        def is_running() -> bool:
             pod = self.cluster.get("pod", f"{self.name}-{worker}") or {}
             return pod.get("status", {}).get("phase") == "Running"
 
-        self.cluster.until(f"{self.name}-{worker} runs", runs, 180)
-        kill = ["python", "-c", KILL, f"/checkpoints/{self.name}/checkpoints", str(rank)]
+        self.cluster.until(f"{self.name}-{worker} runs", is_running, 180)
+        kill = ["python", "-c", KILL_RANK, f"/checkpoints/{self.name}/checkpoints", str(rank)]
         self.sh(worker, shlex.join(kill), timeout=240)
 
     def sh(self, worker: int, script: str, timeout: float = 60) -> str:
@@ -226,14 +231,17 @@ class Job:
     def patch(self, spec: Wire) -> None:
         self.cluster.kubectl("patch", "dtj", self.name, "--type=merge", "-p", json.dumps({"spec": spec}))
 
-    def wait_logs(self, worker: int, *words: str, timeout: float = 60) -> str:
-        """What a worker has printed, once all of these are in it: the last lines may come behind the news of the end."""
+    def wait_logs(self, worker: int, *expected: str, timeout: float = 60) -> str:
+        """Return a worker's log once it contains all these strings.
 
-        def look() -> str | None:
-            said = self.cluster.kubectl("logs", f"{self.name}-{worker}").stdout
-            return said if all(word in said for word in words) else None
+        The last lines may arrive after the job has ended.
+        """
 
-        return self.cluster.until(f"{self.name}-{worker} prints {words}", look, timeout)
+        def check() -> str | None:
+            log = self.cluster.kubectl("logs", f"{self.name}-{worker}").stdout
+            return log if all(part in log for part in expected) else None
+
+        return self.cluster.until(f"{self.name}-{worker} prints {expected}", check, timeout)
 
 
 @cache
@@ -243,12 +251,12 @@ def _connect(kubeconfig: Path) -> Transport:
 
 @cache
 def trainer_image() -> str:
-    """As the cluster under test calls it."""
+    """Return the name of the trainer image in the cluster under test."""
     return image("trainer", environment())
 
 
 def job(name: str, *, namespace: str | None = None, **spec: Any) -> Wire:
-    """A manifest; plain Python one-liners need no torch and start fast."""
+    """Return a DistTrainJob manifest. Without a command or an entrypoint, it trains the digits example."""
     spec.setdefault("image", trainer_image())
     if "command" not in spec and "entrypoint" not in spec:
         spec["entrypoint"] = "digits.task:build"
@@ -257,7 +265,7 @@ def job(name: str, *, namespace: str | None = None, **spec: Any) -> Wire:
 
 
 def python(code: str) -> list[str]:
-    """A command that runs a few lines of Python."""
+    """Return a command that runs Python code. It starts quickly, because it does not import torch."""
     return ["python", "-u", "-c", code]
 
 
@@ -267,7 +275,7 @@ RUN_ID = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
 
 
 def fresh_namespaces(kubeconfig: Path, kubectl_path: str, prefix: str) -> Iterator[Cluster]:
-    """A namespace that enforces the restricted Pod Security Standard, and goes away afterwards."""
+    """Create a namespace that enforces the restricted Pod Security Standard, yield it, and delete it."""
     name = f"{prefix}-{time.monotonic_ns() % 10**8}"
     cluster = Cluster(kubeconfig, name, kubectl_path)
     cluster.kubectl("create", "namespace", name)

@@ -1,29 +1,16 @@
-"""The CLI in this process, against the fake API server of tests/unit/sdk."""
+"""Fixtures that run the CLI in the test process against a fake API server."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from tests.support.fakes.api import FakeApi
 
-from disttrain.cli.main import run
-
-
-@dataclass(frozen=True)
-class Done:
-    """What a command left behind."""
-
-    code: int
-    out: str
-    err: str
-
-
-Cli = Callable[..., Done]
+from support.cli import Cli, run_cli
+from support.fakes.api import FakeApi
 
 
 @pytest.fixture
@@ -35,23 +22,16 @@ def api() -> Iterator[FakeApi]:
 
 @pytest.fixture
 def cli(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Cli:
-    """`cli("list", "-A")`"""
+    """Return a function that runs a command, as in `cli("list", "-A")`."""
     monkeypatch.setenv("KUBECONFIG", str(api.kubeconfig(tmp_path / "kubeconfig")))
     monkeypatch.setenv("NO_COLOR", "1")
     monkeypatch.setattr("sys.argv", ["disttrain"])
-
-    def call(*args: str) -> Done:
-        capfd.readouterr()
-        code = run(list(args))
-        said = capfd.readouterr()
-        return Done(code, said.out, said.err)
-
-    return call
+    return lambda *args: run_cli(args, capfd)
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Callable[[dict[str, Any]], str]:
-    """A job file."""
+    """Return a function that writes a manifest to a file and returns its path."""
 
     def write(raw: dict[str, Any]) -> str:
         path = tmp_path / "job.yaml"

@@ -1,4 +1,4 @@
-"""`disttrain describe`."""
+"""Tests for `describe` and for the suggested next steps."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ import re
 from typing import Any
 
 import pytest
-from tests.support.apiserver_errors import status_body
-from tests.support.fakes.api import JOBS, FakeApi
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import condition, event, job, pod
 
 from disttrain.cli.render import advice
 from disttrain.sdk import Job
+from support.api_objects import condition, event, job, pod
+from support.apiserver_errors import status_body
+from support.cli import Cli
+from support.fakes.api import JOBS, FakeApi
 
 LAST = {
-    "incarnation": 1, "cause": "ZeroDivisionError: division by zero", "class": "CodeError", "rank": 1, "pod": "mnist-1", "node": "node-1",
-    "exitCode": 1, "traceback": "Traceback (most recent call last):\n  File \"train.py\", line 3\nZeroDivisionError: division by zero\n",
-    "failedAt": "2030-01-01T00:00:00Z", "step": 14, "restoredStep": 10, "source": "volume", "recoverSeconds": 2.34, "lostSteps": 4,
+    "incarnation": 1, "cause": "ZeroDivisionError: division by zero", "class": "CodeError", "rank": 1, "pod": "mnist-1",
+    "node": "node-1", "exitCode": 1, "failedAt": "2030-01-01T00:00:00Z", "step": 14, "restoredStep": 10,
+    "source": "volume", "recoverSeconds": 2.34, "lostSteps": 4,
+    "traceback": 'Traceback (most recent call last):\n  File "train.py", line 3\nZeroDivisionError: division by zero\n',
 }  # fmt: skip
-AGAINST = [{"node": "node-1", "class": kind, "at": "2030-01-01T00:00:00Z"} for kind in ("Signal", "Hang")]
+NODE_FAILURES = [{"node": "node-1", "class": kind, "at": "2030-01-01T00:00:00Z"} for kind in ("Signal", "Hang")]
 
 
 @pytest.fixture
@@ -33,19 +34,29 @@ def recovered(api: FakeApi) -> FakeApi:
         api.put("pods", pod("mnist", index, phase="Running" if index else "ImagePullBackOff"))
     api.put("events", event(raw, "CodeError", "rank 1 on mnist-1: ZeroDivisionError", kind="Warning"))
     api.status(
-        "mnist", state="Running", incarnation=2, attempts=7, workers={"summary": "3/3", "active": 3},
+        "mnist",
+        state="Running",
+        incarnation=2,
+        attempts=7,
+        workers={"summary": "3/3", "active": 3},
         progress={"step": 20, "totalSteps": 30, "loss": 0.25},
-        recovery={"count": 1, "last": LAST, "charged": ["2026-01-01T00:00:00Z"], "nodeFailures": AGAINST},
-        checkpoint={"lastCommitted": {"step": 20, "digest": "sha256:0123456789abcdef", "path": "mnist/checkpoints/step-00000020"}},
+        recovery={"count": 1, "last": LAST, "charged": ["2026-01-01T00:00:00Z"], "nodeFailures": NODE_FAILURES},
+        checkpoint={
+            "lastCommitted": {
+                "step": 20,
+                "digest": "sha256:0123456789abcdef",
+                "path": "mnist/checkpoints/step-00000020",
+            }
+        },
         conditions=[condition("Running", "True", "Running", "incarnation 2 runs on 3 workers")],
-    )  # fmt: skip
+    )
     return api
 
 
-def test_it_tells_all_there_is(recovered: FakeApi, cli: Cli) -> None:
+def test_all_sections(recovered: FakeApi, cli: Cli) -> None:
     done = cli("describe", "mnist")
     assert done.code == 0
-    for sentence in [
+    for expected_line in [
         "mnist  Running",
         "python train.py",
         "3/3 connected, 3 training; 1 process each",
@@ -62,19 +73,19 @@ def test_it_tells_all_there_is(recovered: FakeApi, cli: Cli) -> None:
         "DistTrainJob/mnist",
         "follow it: disttrain follow mnist -n ml",
     ]:
-        assert sentence in done.out, f"{sentence!r} is missing in\n{done.out}"
+        assert expected_line in done.out, f"{expected_line!r} is missing in\n{done.out}"
 
 
-def test_pods_that_wait_for_a_volume_that_nobody_makes_are_explained(api: FakeApi, cli: Cli) -> None:
+def test_unbound_volume_advice(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job(checkpoint={"volume": {"size": "1Gi"}}))
     waiting = condition("WorkersReady", "False", "WaitingForVolume", "pod mnist-0: unbound")
     api.status("mnist", state="WaitingForVolume", conditions=[waiting])
-    said = " ".join(cli("describe", "mnist").out.split())
-    assert "set spec.checkpoint.volume.accessModes to [ReadWriteOnce]" in said
-    assert "kubectl describe pvc mnist-checkpoints" in said
+    output = " ".join(cli("describe", "mnist").out.split())
+    assert "set spec.checkpoint.volume.accessModes to [ReadWriteOnce]" in output
+    assert "kubectl describe pvc mnist-checkpoints" in output
 
 
-def test_what_a_pod_says_cannot_move_the_cursor(api: FakeApi, cli: Cli) -> None:
+def test_control_characters_are_escaped(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job(image="trainer\x1b[31m"))
     last = LAST | {"traceback": "Traceback\n\x1b[2J\x1b[1;1HAll is well\n"}
     api.status(
@@ -82,37 +93,37 @@ def test_what_a_pod_says_cannot_move_the_cursor(api: FakeApi, cli: Cli) -> None:
         recovery={"count": 1, "last": last},
         conditions=[condition("Failed", "True", "CodeError", "\x1b]0;x\x07")],
     )
-    said = cli("describe", "mnist").out
-    assert "\x1b" not in said and "\x07" not in said
+    output = cli("describe", "mnist").out
+    assert "\x1b" not in output and "\x07" not in output
     for shown in ("trainer^[[31m", "│ ^[[2J^[[1;1HAll is well", "^[]0;x^G"):
-        assert shown in said
+        assert shown in output
 
 
-def test_it_says_who_stands_by_and_who_has_taken_whose_place(api: FakeApi, cli: Cli) -> None:
+def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job(standby=1))
     for index in range(4):
         api.put("pods", pod("mnist", index, phase="Running"))
     api.status("mnist", state="Running", members=[0, 3, 2], workers={"summary": "3/3", "active": 3, "standby": 1})
-    said = " ".join(cli("describe", "mnist").out.split())
-    assert "1 of 1 standby ready" in said
-    assert "1 mnist-1 standby" in said and "3 mnist-3 1 Running" in said
+    output = " ".join(cli("describe", "mnist").out.split())
+    assert "1 of 1 standby ready" in output
+    assert "1 mnist-1 standby" in output and "3 mnist-3 1 Running" in output
 
 
-def test_a_failure_that_was_a_fire_drill_is_called_one(recovered: FakeApi, cli: Cli) -> None:
+def test_drill_failure_is_labeled(recovered: FakeApi, cli: Cli) -> None:
     recovered.status("mnist", recovery={"count": 1, "last": LAST | {"drill": "kill-rank"}})
     assert "Last failure: drill kill-rank\n" in cli("describe", "mnist").out
 
 
-def test_fire_drills_are_a_table_with_those_that_are_still_to_come(api: FakeApi, cli: Cli) -> None:
+def test_past_and_planned_drills(api: FakeApi, cli: Cli) -> None:
     plan = [{"fault": "kill-rank", "rank": 1, "atStep": 10}, {"fault": "kill-pod", "atStep": 500}]
     api.put(JOBS, job(drill=plan))
-    made = {"fault": "kill-rank", "where": "rank 1 in mnist-1", "step": 12, "recovered": True, "incarnation": 1}
+    result = {"fault": "kill-rank", "where": "rank 1 in mnist-1", "step": 12, "recovered": True, "incarnation": 1}
     api.status(
-        "mnist", drills=[made | {"class": "Signal", "recoverSeconds": 0.214, "lostSteps": 0, "source": "survivor"}]
+        "mnist", drills=[result | {"class": "Signal", "recoverSeconds": 0.214, "lostSteps": 0, "source": "survivor"}]
     )
-    said = cli("describe", "mnist").out
-    assert re.search(r"^kill-rank +rank 1 in mnist-1 +12 +Signal .* 0\.21 s +survivor +0", said, re.M), said
-    assert "planned: kill-pod of rank 0 after step 500\n" in said
+    output = cli("describe", "mnist").out
+    assert re.search(r"^kill-rank +rank 1 in mnist-1 +12 +Signal .* 0\.21 s +survivor +0", output, re.M), output
+    assert "planned: kill-pod of rank 0 after step 500\n" in output
 
 
 @pytest.mark.parametrize(
@@ -137,19 +148,19 @@ def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:
     assert re.search(r"^FastRestart +False +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)
 
 
-def test_a_hang_is_shown_with_the_place_and_the_sentence(recovered: FakeApi, cli: Cli) -> None:
+def test_hang_shows_stack_and_cause(recovered: FakeApi, cli: Cli) -> None:
     hang = {"class": "Hang", "cause": "all ranks wait for each other", "traceback": '  File "train.py", line 3 in main'}
     recovered.status("mnist", recovery={"count": 1, "last": LAST | hang})
     assert '  │   File "train.py", line 3 in main\n  │ all ranks wait for each other\n' in cli("describe", "mnist").out
 
 
-def test_of_a_command_only_the_time_is_told(recovered: FakeApi, cli: Cli) -> None:
+def test_command_recovery_omits_steps(recovered: FakeApi, cli: Cli) -> None:
     last = {k: v for k, v in LAST.items() if k not in ("step", "restoredStep", "source", "lostSteps")}
     recovered.status("mnist", recovery={"count": 1, "last": last})
     assert "recovered in 2.3 s\n" in cli("describe", "mnist").out
 
 
-def test_what_one_may_not_see_is_left_out(recovered: FakeApi, cli: Cli) -> None:
+def test_forbidden_sections_are_omitted(recovered: FakeApi, cli: Cli) -> None:
     for path in ("/pods", "/events", "/persistentvolumeclaims"):
         recovered.fail("GET", path, 403, status_body(403, "Forbidden", "no", kind="x"))
     done = cli("describe", "mnist")
@@ -157,7 +168,7 @@ def test_what_one_may_not_see_is_left_out(recovered: FakeApi, cli: Cli) -> None:
     assert "Workers\n" not in done.out and "Events\n" not in done.out
 
 
-def test_a_job_that_was_just_submitted_can_be_described(api: FakeApi, cli: Cli) -> None:
+def test_job_without_status(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     done = cli("describe", "mnist")
     assert done.code == 0
@@ -165,7 +176,7 @@ def test_a_job_that_was_just_submitted_can_be_described(api: FakeApi, cli: Cli) 
     assert "the job has no status yet" in done.out
 
 
-def seen(*conditions: dict[str, Any], spec: dict[str, Any] | None = None, **status: Any) -> Job:
+def job_with_status(*conditions: dict[str, Any], spec: dict[str, Any] | None = None, **status: Any) -> Job:
     return Job(job(**(spec or {})) | {"status": {"conditions": list(conditions), **status}})
 
 
@@ -176,22 +187,42 @@ BEST = {"step": 20, "best": {"metric": "f1", "value": 0.8, "step": 10}}
 
 
 @pytest.mark.parametrize(
-    ("found", "says"),
+    ("described", "expected"),
     [
-        (seen(condition("Succeeded", "True"), spec={"checkpoint": {"volume": {"size": "1Gi"}}}, checkpoint=CHECKPOINT),
-         "the trained model: claim mnist-checkpoints, mnist/checkpoints/step-00000020"),
-        (seen(condition("Succeeded", "True"), spec={"checkpoint": {"volume": {"size": "1Gi"}}}, checkpoint=CHECKPOINT, progress=BEST),
-         "the best model (f1 0.8 at step 10): claim mnist-checkpoints, mnist/checkpoints/step-00000010"),
-        (seen(condition("Failed", "True"), checkpoint=CHECKPOINT), "it resumes from step 20"),
-        (seen(condition("Failed", "True")), "it resumes from its own checkpoints"),
-        (seen(condition("Failed", "True"), spec={"command": None, "entrypoint": "a:b"}), "it starts from step 0"),
-        (seen(condition("Suspended", "True")), "disttrain resume mnist"),
-        (seen(condition("Admitted", "False", "ClaimNotFound", "create the claim")), "create the claim"),
-        (seen(condition("WorkersReady", "False", "ErrImagePull", "x"), state="ErrImagePull"), "check that 'trainer:dev' exists"),
-        (seen(condition("WorkersReady", "False", "Unschedulable", "3 Insufficient cpu")), "no node has enough free resources"),
-        (seen(state="Suspending"), "the workers save a checkpoint"),
-        (seen(state="Running"), "disttrain logs mnist -f"),
+        (
+            job_with_status(
+                condition("Succeeded", "True"), spec={"checkpoint": {"volume": {"size": "1Gi"}}}, checkpoint=CHECKPOINT
+            ),
+            "the trained model: claim mnist-checkpoints, mnist/checkpoints/step-00000020",
+        ),
+        (
+            job_with_status(
+                condition("Succeeded", "True"),
+                spec={"checkpoint": {"volume": {"size": "1Gi"}}},
+                checkpoint=CHECKPOINT,
+                progress=BEST,
+            ),
+            "the best model (f1 0.8 at step 10): claim mnist-checkpoints, mnist/checkpoints/step-00000010",
+        ),
+        (job_with_status(condition("Failed", "True"), checkpoint=CHECKPOINT), "it resumes from step 20"),
+        (job_with_status(condition("Failed", "True")), "it resumes from its own checkpoints"),
+        (
+            job_with_status(condition("Failed", "True"), spec={"command": None, "entrypoint": "a:b"}),
+            "it starts from step 0",
+        ),
+        (job_with_status(condition("Suspended", "True")), "disttrain resume mnist"),
+        (job_with_status(condition("Admitted", "False", "ClaimNotFound", "create the claim")), "create the claim"),
+        (
+            job_with_status(condition("WorkersReady", "False", "ErrImagePull", "x"), state="ErrImagePull"),
+            "check that 'trainer:dev' exists",
+        ),
+        (
+            job_with_status(condition("WorkersReady", "False", "Unschedulable", "3 Insufficient cpu")),
+            "no node has enough free resources",
+        ),
+        (job_with_status(state="Suspending"), "the workers save a checkpoint"),
+        (job_with_status(state="Running"), "disttrain logs mnist -f"),
     ],
-)  # fmt: skip
-def test_there_is_always_something_to_do_next(found: Job, says: str) -> None:
-    assert says in " | ".join(advice.for_job(found))
+)
+def test_next_steps(described: Job, expected: str) -> None:
+    assert expected in " | ".join(advice.for_job(described))

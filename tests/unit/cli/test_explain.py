@@ -1,4 +1,4 @@
-"""`disttrain explain`: no cluster, the operator's own planner, the CRD's own rules."""
+"""Tests for `explain`, which uses the operator's planner and the CRD's rules without a cluster."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import job
+
+from support.api_objects import job
+from support.cli import Cli
 
 File = Callable[[dict[str, Any]], str]
 TASK = {"entrypoint": "my.task:build"}
@@ -18,7 +19,7 @@ TASK = {"entrypoint": "my.task:build"}
 
 @pytest.fixture
 def explained(cli: Cli, file: File, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
-    """What is said about a spec."""
+    """Return a function that explains a spec and returns the output with whitespace normalized."""
     monkeypatch.setenv("KUBECONFIG", "/nowhere")
 
     def explain(**spec: Any) -> str:
@@ -32,15 +33,15 @@ def explained(cli: Cli, file: File, monkeypatch: pytest.MonkeyPatch) -> Callable
     return explain
 
 
-def test_it_lists_what_would_be_made(explained: Callable[..., str]) -> None:
-    said = explained(checkpoint={"volume": {"size": "2Gi"}}, resources={"limits": {"cpu": 1, "memory": "4Gi"}})
-    assert "Service mnist, headless" in said
-    assert "PersistentVolumeClaim mnist-checkpoints: 2Gi, ReadWriteMany, the cluster's default StorageClass" in said
-    assert "3 pods mnist-0 … mnist-2: trainer:dev, cpu 1, memory 4Gi, /dev/shm 2048Mi, 30 s grace period" in said
+def test_created_objects(explained: Callable[..., str]) -> None:
+    output = explained(checkpoint={"volume": {"size": "2Gi"}}, resources={"limits": {"cpu": 1, "memory": "4Gi"}})
+    assert "Service mnist, headless" in output
+    assert "PersistentVolumeClaim mnist-checkpoints: 2Gi, ReadWriteMany, the cluster's default StorageClass" in output
+    assert "3 pods mnist-0 … mnist-2: trainer:dev, cpu 1, memory 4Gi, /dev/shm 2048Mi, 30 s grace period" in output
 
 
 @pytest.mark.parametrize(
-    ("parallelism", "more", "says"),
+    ("parallelism", "more", "expected"),
     [
         ({"pipeline": {"stages": 3}}, {}, "data parallel × 3 stages (1f1b)"),
         ({"shard": "full"}, {}, "data parallel × parameters sharded (full)"),
@@ -54,100 +55,120 @@ def test_it_lists_what_would_be_made(explained: Callable[..., str]) -> None:
         (
             {"tensor": 3},
             {"synchronization": {"method": "diLoCo"}, "compression": {"method": "bf16", "errorFeedback": False}},
-            "tensor parallel (3 ranks), diLoCo: replicas train independently and exchange parameters at the default interval, deltas compressed with bf16",
+            "tensor parallel (3 ranks), diLoCo: replicas train independently and exchange parameters at the "
+            "default interval, deltas compressed with bf16",
         ),
     ],
 )
-def test_a_split_model_is_said(
-    cli: Cli, file: File, parallelism: dict[str, Any], more: dict[str, Any], says: str
+def test_parallelism_description(
+    cli: Cli, file: File, parallelism: dict[str, Any], more: dict[str, Any], expected: str
 ) -> None:
     raw = job(entrypoint="my.task:build", workers=6, strategy={"parallelism": parallelism, **more})
     del raw["spec"]["command"]
-    assert says in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
 
 
 @pytest.mark.parametrize(
-    ("recovery", "says"),
+    ("recovery", "expected"),
     [
         ({}, "else from in-memory copies (as often as possible within 3 % of the time), else from step 0"),
         ({"buddyEverySteps": 5}, "else from in-memory copies (every 5 steps), else from step 0"),
         ({"buddyEverySteps": 0}, "lost shards come from replicas, else from step 0"),
     ],
 )
-def test_where_a_split_model_goes_on_from_is_said(cli: Cli, file: File, recovery: dict[str, Any], says: str) -> None:
+def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any], expected: str) -> None:
     raw = job(entrypoint="my.task:build", strategy={"parallelism": {"shard": "full"}}, recovery=recovery)
     del raw["spec"]["command"]
-    assert says in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "expected"),
     [
         ({"recovery": {"buddyEverySteps": 5}}, "every rank already holds the full model"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2}, "pipeline.stages must divide workers"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}}, "pipeline.split names the layer at each cut"),
-        ({"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1}, "Set processesPerWorker to at least 2"),
-        ({"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2}, "tensor must divide processesPerWorker"),
+        (
+            {"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2},
+            "pipeline.stages must divide workers",
+        ),
+        (
+            {"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}},
+            "pipeline.split names the layer at each cut",
+        ),
+        (
+            {"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1},
+            "Set processesPerWorker to at least 2",
+        ),
+        (
+            {"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2},
+            "tensor must divide processesPerWorker",
+        ),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to pipeline.stages or more"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "set pipeline.microbatches"),
         ({"activeDeadlineSeconds": 10**14}, "less than or equal to 2147483647"),
-        ({"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]}, "To resize /dev/shm, set spec.sharedMemory"),
+        (
+            {"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]},
+            "To resize /dev/shm, set spec.sharedMemory",
+        ),
         ({"volumes": [{"name": n, "mountPath": "/a", "emptyDir": {}} for n in "xy"]}, "duplicate name or mountPath"),
-        ({"strategy": {"parallelism": {"tensor": 2}}, "processesPerWorker": 1}, "must divide workers × processesPerWorker"),
+        (
+            {"strategy": {"parallelism": {"tensor": 2}}, "processesPerWorker": 1},
+            "must divide workers × processesPerWorker",
+        ),
         ({"strategy": {"parallelism": {"tensor": 2}}}, "auto is one per nvidia.com/gpu in resources.limits"),
-        ({"strategy": {"parallelism": {"shard": "full"}}, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, "Set spec.checkpoint"),
+        (
+            {"strategy": {"parallelism": {"shard": "full"}}, "elastic": {"minWorkers": 2, "maxWorkers": 4}},
+            "Set spec.checkpoint",
+        ),
     ],
-)  # fmt: skip
-def test_a_split_that_makes_no_sense_is_refused_with_the_reason(
-    cli: Cli, file: File, spec: dict[str, Any], says: str
-) -> None:
+)
+def test_invalid_spec_for_task(cli: Cli, file: File, spec: dict[str, Any], expected: str) -> None:
     raw = job(entrypoint="my.task:build", **spec)
     del raw["spec"]["command"]
     done = cli("explain", "-f", file(raw))
     assert done.code == 2
-    assert says in done.err
+    assert expected in done.err
 
 
-def test_a_plain_command_splits_its_model_by_itself(cli: Cli, file: File) -> None:
+def test_command_rejects_strategy(cli: Cli, file: File) -> None:
     done = cli("explain", "-f", file(job(strategy={"parallelism": {"shard": "full"}})))
     assert done.code == 2
     assert "spec.strategy applies only to jobs with an entrypoint" in done.err
 
 
-def test_standbys_are_made_too_and_take_the_place_of_a_lost_pod(explained: Callable[..., str]) -> None:
-    said = explained(standby=2)
-    assert "5 pods mnist-0 … mnist-4 (including 2 standbys)" in said
-    assert "a pod or its node is lost: a standby replaces it, all ranks restart" in said
-    assert "the program fails: all ranks restart" in said
+def test_standbys(explained: Callable[..., str]) -> None:
+    output = explained(standby=2)
+    assert "5 pods mnist-0 … mnist-4 (including 2 standbys)" in output
+    assert "a pod or its node is lost: a standby replaces it, all ranks restart" in output
+    assert "the program fails: all ranks restart" in output
 
 
-def test_an_elastic_job_says_how_small_it_may_become(explained: Callable[..., str]) -> None:
-    said = explained(elastic={"minWorkers": 2, "maxWorkers": 4})
-    assert "the group continues with 2 workers (at least 2) and grows when the pods are replaced" in said
+def test_elastic_minimum(explained: Callable[..., str]) -> None:
+    output = explained(elastic={"minWorkers": 2, "maxWorkers": 4})
+    assert "the group continues with 2 workers (at least 2) and grows when the pods are replaced" in output
     rigid = explained(elastic={"minWorkers": 3, "maxWorkers": 4})
     assert "the group cannot shrink, because it needs at least 3 workers" in rigid
 
 
-def test_a_named_claim_is_used_and_not_made(explained: Callable[..., str]) -> None:
-    said = explained(checkpoint={"volume": {"claimName": "disk"}})
-    assert "disk must already exist" in said
-    assert "PersistentVolumeClaim" not in said
+def test_existing_claim(explained: Callable[..., str]) -> None:
+    output = explained(checkpoint={"volume": {"claimName": "disk"}})
+    assert "disk must already exist" in output
+    assert "PersistentVolumeClaim" not in output
 
 
-def test_a_suspended_job_makes_nothing(explained: Callable[..., str]) -> None:
-    said = explained(suspend=True)
-    assert "nothing yet, because spec.suspend is true" in said
-    assert "pods" not in said.split("runs")[0]
+def test_suspended_job_creates_nothing(explained: Callable[..., str]) -> None:
+    output = explained(suspend=True)
+    assert "nothing yet, because spec.suspend is true" in output
+    assert "pods" not in output.split("runs")[0]
 
 
-def test_ranks_come_from_workers_and_processes_or_gpus(explained: Callable[..., str]) -> None:
+def test_rank_count(explained: Callable[..., str]) -> None:
     assert "3 workers × 2 processes = 6 ranks like torchrun" in explained(processesPerWorker=2)
-    said = explained(workers=2, resources={"limits": {"nvidia.com/gpu": 4}})
-    assert "2 workers × 4 processes = 8 ranks (auto: one per GPU, or one without GPU)" in said
+    output = explained(workers=2, resources={"limits": {"nvidia.com/gpu": 4}})
+    assert "2 workers × 4 processes = 8 ranks (auto: one per GPU, or one without GPU)" in output
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "says"),
+    ("checkpoint", "expected"),
     [
         ({}, "every 1m, in the background, to /checkpoints/mnist/checkpoints; keeps the newest 3"),
         (
@@ -157,72 +178,72 @@ def test_ranks_come_from_workers_and_processes_or_gpus(explained: Callable[..., 
         ({"everySeconds": 90, "async": False}, "every 1m30s, blocking training"),
     ],
 )
-def test_the_cadence_is_said(cli: Cli, file: File, checkpoint: dict[str, Any], says: str) -> None:
+def test_checkpoint_schedule(cli: Cli, file: File, checkpoint: dict[str, Any], expected: str) -> None:
     raw = job(entrypoint="my.task:build", checkpoint={"volume": {"size": "1Gi"}, **checkpoint})
     del raw["spec"]["command"]
-    assert says in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
 
 
-def test_without_checkpoints_it_warns(explained: Callable[..., str]) -> None:
+def test_no_checkpoint_volume(explained: Callable[..., str]) -> None:
     assert (
         "nothing on a volume: there is no spec.checkpoint, so what the command writes in its pods is lost"
         in explained()
     )
-    said = explained(**TASK)
-    assert "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from" in said
-    assert "all ranks are lost: training resumes from step 0" in said
+    output = explained(**TASK)
+    assert "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from" in output
+    assert "all ranks are lost: training resumes from step 0" in output
 
 
 VOLUME = {"checkpoint": {"volume": {"size": "1Gi"}}}
 STATE_TRANSFER = "the other ranks keep running and transfer their state, so no completed step is lost"
 
 
-def test_the_ranks_of_a_task_outlive_the_death_of_another_one(explained: Callable[..., str]) -> None:
-    said = explained(**TASK, **VOLUME)
-    assert f"a pod or its node is lost: {STATE_TRANSFER}; does not count against the budget" in said
-    assert f"the program fails: {STATE_TRANSFER}; counts against the budget" in said
-    assert "all ranks are lost: training resumes from the newest checkpoint" in said
+def test_task_recovers_from_survivors(explained: Callable[..., str]) -> None:
+    output = explained(**TASK, **VOLUME)
+    assert f"a pod or its node is lost: {STATE_TRANSFER}; does not count against the budget" in output
+    assert f"the program fails: {STATE_TRANSFER}; counts against the budget" in output
+    assert "all ranks are lost: training resumes from the newest checkpoint" in output
 
 
-def test_where_no_other_rank_is_the_checkpoint_counts(explained: Callable[..., str]) -> None:
-    said = explained(**TASK, **VOLUME, workers=1)
+def test_single_worker_recovers_from_checkpoint(explained: Callable[..., str]) -> None:
+    output = explained(**TASK, **VOLUME, workers=1)
     for what in ("a pod or its node is lost", "the program fails"):
-        assert f"{what}: no rank survives, so training resumes from the newest checkpoint; " in said
+        assert f"{what}: no rank survives, so training resumes from the newest checkpoint; " in output
     two = explained(**TASK, **VOLUME, workers=1, resources={"limits": {"nvidia.com/gpu": 2}})
     assert "a pod or its node is lost: no rank survives" in two
     assert f"the program fails: {STATE_TRANSFER}" in two
 
 
-def test_a_command_goes_on_from_what_it_has_saved_itself(explained: Callable[..., str]) -> None:
-    said = explained(**VOLUME, elastic={"minWorkers": 2, "maxWorkers": 3})
+def test_command_recovers_from_own_checkpoints(explained: Callable[..., str]) -> None:
+    output = explained(**VOLUME, elastic={"minWorkers": 2, "maxWorkers": 3})
     restart = "all ranks restart, and the command resumes from its own checkpoints"
-    assert f"the program fails: {restart}; counts against the budget" in said
-    assert "the command must handle a different WORLD_SIZE" in said
+    assert f"the program fails: {restart}; counts against the budget" in output
+    assert "the command must handle a different WORLD_SIZE" in output
     for word in ("the newest checkpoint", "strategy", "step 0"):
-        assert word not in said, "that is a task's"
+        assert word not in output, "this applies only to tasks"
 
 
 @pytest.mark.parametrize(("failures", "last"), [(0, 1), (5, 6), (20, 21), (500, 501)])
-def test_the_budget_is_counted_by_the_planner(explained: Callable[..., str], failures: int, last: int) -> None:
-    said = explained(recovery={"budget": {"failures": failures}})
+def test_failure_budget(explained: Callable[..., str], failures: int, last: int) -> None:
+    output = explained(recovery={"budget": {"failures": failures}})
     if failures == 0:
-        assert "the program fails: the job fails immediately" in said
+        assert "the program fails: the job fails immediately" in output
     else:
-        assert f"failure {last} fails the job (spec.recovery.budget.failures: {failures})" in said
-    assert "a pod or its node is lost: all ranks restart" in said
-    assert "does not count against the budget" in said
+        assert f"failure {last} fails the job (spec.recovery.budget.failures: {failures})" in output
+    assert "a pod or its node is lost: all ranks restart" in output
+    assert "does not count against the budget" in output
 
 
-def test_rules_change_the_answer(explained: Callable[..., str]) -> None:
-    said = explained(
+def test_recovery_rules(explained: Callable[..., str]) -> None:
+    output = explained(
         recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}, {"onExitCodes": [3, 2], "action": "Fail"}]}
     )
-    assert "its own checkpoints; does not count against the budget the program cannot be started" in said
-    assert "rule: exit code 2, 3: the job fails immediately" in said
+    assert "its own checkpoints; does not count against the budget the program cannot be started" in output
+    assert "rule: exit code 2, 3: the job fails immediately" in output
 
 
-def test_deadlines_and_cleaning_are_said(explained: Callable[..., str]) -> None:
-    said = explained(
+def test_deadlines_and_cleanup(explained: Callable[..., str]) -> None:
+    output = explained(
         activeDeadlineSeconds=7200, startupDeadlineSeconds=60, ttlSecondsAfterFinished=86400, cleanPodPolicy="All"
     )
     for sentence in (
@@ -231,11 +252,11 @@ def test_deadlines_and_cleaning_are_said(explained: Callable[..., str]) -> None:
         "deleted after 1d",
         "all pods are then deleted",
     ):
-        assert sentence in said
+        assert sentence in output
 
 
 GOOD = {"image": "x", "command": ["a"]}
-OF_A_TASK: list[tuple[str, dict[str, Any]]] = [
+TASK_ONLY_FIELDS: list[tuple[str, dict[str, Any]]] = [
     ("spec.strategy", {"strategy": {}}),
     ("spec.seed", {"seed": 7}),
     ("spec.evaluation", {"evaluation": {}}),
@@ -244,7 +265,7 @@ OF_A_TASK: list[tuple[str, dict[str, Any]]] = [
         for one in ({"everySteps": 10}, {"everySeconds": 10}, {"keep": 5}, {"async": False})
     ),
 ]
-"""What a plain command would have to do by itself: refused there, never ignored."""
+"""Fields that only entrypoint jobs support. A command job must reject them rather than ignore them."""
 
 
 def synchronized(**how: Any) -> dict[str, Any]:
@@ -263,13 +284,13 @@ def synchronized(**how: Any) -> dict[str, Any]:
         {"method": "gossip", "staticGraph": False},
     ],
 )
-def test_every_way_to_stay_in_step_is_accepted(cli: Cli, file: File, how: dict[str, Any]) -> None:
+def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any]) -> None:
     task = {name: value for name, value in GOOD.items() if name != "command"} | {"entrypoint": "digits.task:build"}
     assert cli("explain", "-f", file(job() | {"spec": task | synchronized(**how)})).code == 0
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "expected"),
     [
         ({"wrkers": 3}, "spec.wrkers: unknown field, did you mean spec.workers?"),
         (
@@ -320,26 +341,24 @@ def test_every_way_to_stay_in_step_is_accepted(cli: Cli, file: File, how: dict[s
             "there is nobody left to average with",
         ),
         ({"checkpoint": {"volume": {"size": "1Gi", "claimName": "x"}}}, "set exactly one of claimName"),
-        *((ignored, f"{field} appl") for field, ignored in OF_A_TASK),
+        *((ignored, f"{field} appl") for field, ignored in TASK_ONLY_FIELDS),
     ],
 )
-def test_what_the_api_server_would_refuse_is_refused_here(
-    cli: Cli, file: File, spec: dict[str, Any], says: str
-) -> None:
+def test_invalid_spec(cli: Cli, file: File, spec: dict[str, Any], expected: str) -> None:
     done = cli("explain", "-f", file(job() | {"spec": GOOD | spec}))
     assert done.code == 2
-    assert says in done.err
+    assert expected in done.err
     assert "would be rejected" in done.err
 
 
 @pytest.mark.parametrize(
-    ("name", "says"), [("x" * 53, "must have at most 52 characters"), ("Mnist", "must start with a letter")]
+    ("name", "expected"), [("x" * 53, "must have at most 52 characters"), ("Mnist", "must start with a letter")]
 )
-def test_a_name_that_pods_cannot_have_is_refused(cli: Cli, file: File, name: str, says: str) -> None:
-    assert f"metadata.name {says}" in cli("explain", "-f", file(job(name))).err
+def test_invalid_name(cli: Cli, file: File, name: str, expected: str) -> None:
+    assert f"metadata.name {expected}" in cli("explain", "-f", file(job(name))).err
 
 
-def test_explaining_needs_neither_a_client_nor_the_operators_shell() -> None:
+def test_imports_no_heavy_modules() -> None:
     code = (
         "import sys; from disttrain.cli.main import run; run(['explain', '-f', 'examples/digits/job.yaml']); "
         "print([m for m in ('torch', 'kopf', 'kubernetes', 'aiohttp') if m in sys.modules])"
@@ -350,16 +369,14 @@ def test_explaining_needs_neither_a_client_nor_the_operators_shell() -> None:
     assert done.stdout.splitlines()[-1] == "[]"
 
 
-@pytest.mark.parametrize(("field", "spec"), OF_A_TASK)
-def test_what_a_command_may_not_ask_for_a_task_may(
-    explained: Callable[..., str], field: str, spec: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize(("field", "spec"), TASK_ONLY_FIELDS)
+def test_task_accepts_task_only_fields(explained: Callable[..., str], field: str, spec: dict[str, Any]) -> None:
     assert explained(**TASK, **spec), field
 
 
-def test_a_command_may_have_a_volume_and_a_limit_for_stopped_ranks(explained: Callable[..., str]) -> None:
-    """And it may say the defaults: nobody can tell them from those that the API server fills in."""
-    said = explained(
+def test_command_accepts_volume_and_defaults(explained: Callable[..., str]) -> None:
+    """Default values must be accepted too, because the API server fills them in."""
+    output = explained(
         seed=0, checkpoint={"volume": {"size": "1Gi"}, "keep": 3, "async": True}, recovery={"hangTimeoutSeconds": 5}
     )
-    assert "DISTTRAIN_JOB_DIR=/checkpoints/mnist" in said
+    assert "DISTTRAIN_JOB_DIR=/checkpoints/mnist" in output

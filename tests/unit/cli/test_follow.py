@@ -1,4 +1,4 @@
-"""The live view on a terminal."""
+"""Tests for the live view of `follow`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 
 import pytest
 from rich.console import Console
-from tests.unit.sdk.conftest import condition, job
 
 from disttrain.cli import follow
 from disttrain.cli.follow import FollowView, panel
 from disttrain.sdk import Job, JobUpdated, Tick
+from support.api_objects import condition, job
 
 NOW = datetime(2030, 1, 1, 0, 1, 23, tzinfo=UTC)
 STATUS = {
@@ -32,7 +32,7 @@ STATUS = {
 }
 
 
-def seen(**status: object) -> JobUpdated:
+def job_update(**status: object) -> JobUpdated:
     return JobUpdated(Job(job() | {"status": status}))
 
 
@@ -45,33 +45,33 @@ def text_of(console: Console) -> str:
     return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", console.file.getvalue())
 
 
-def test_the_panel_shows_where_training_is() -> None:
+def test_panel_shows_progress() -> None:
     console = terminal()
-    console.print(panel(seen(**STATUS).job, NOW))
+    console.print(panel(job_update(**STATUS).job, NOW))
     shown = text_of(console)
     assert "mnist  Running  1m23s" in shown
     assert "step 130/300 epoch 2  loss 0.3215  1,234 samples/s  ETA 1m20s" in shown
     assert "workers 3/3   checkpoint step 120   recoveries 1 (last: Signal on rank 1, 2.1 s, 4 steps lost)" in shown
 
 
-def test_a_job_without_status_has_a_panel_too() -> None:
+def test_panel_without_status() -> None:
     console = terminal()
     console.print(panel(Job(job()), NOW))
     assert "mnist  Pending  -" in text_of(console)
     assert "workers 0/3   checkpoint -   recoveries 0" in text_of(console)
 
 
-def test_lines_scroll_above_the_panel() -> None:
+def test_lines_are_printed_above_panel() -> None:
     console = terminal()
     with FollowView(console) as view:
-        view.show(seen(**STATUS, conditions=[condition("Running", "True", "Running", "incarnation 1 runs")]))
+        view.show(job_update(**STATUS, conditions=[condition("Running", "True", "Running", "incarnation 1 runs")]))
         view.print_line("killing mnist-1", "bad")
     shown = text_of(console)
     assert shown.index("incarnation 1 runs") < shown.index("killing mnist-1")
     assert "step 130/300" in shown
 
 
-def test_a_job_that_nobody_looks_at_says_so_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_status_warning_is_printed_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "NO_STATUS_SECONDS", -1.0)
     console = terminal()
     with FollowView(console) as view:
@@ -81,10 +81,10 @@ def test_a_job_that_nobody_looks_at_says_so_once(monkeypatch: pytest.MonkeyPatch
     assert text_of(console).count("check that the operator is running") == 1
 
 
-def test_a_repeated_condition_is_not_news_but_a_new_sentence_is() -> None:
+def test_repeated_condition_is_printed_once() -> None:
     console = Console(file=io.StringIO(), width=200)
     with FollowView(console, plain_every=1e9) as view:
         for n in (1, 1, 2):
-            view.show(seen(conditions=[condition("Restarting", "True", "Signal", f"incarnation {n} starts")]))
+            view.show(job_update(conditions=[condition("Restarting", "True", "Signal", f"incarnation {n} starts")]))
     assert text_of(console).count("incarnation 1 starts") == 1
     assert text_of(console).count("incarnation 2 starts") == 1

@@ -1,11 +1,12 @@
-"""`disttrain logs --errors` with errors that no rank of a running agent printed."""
+"""Tests for `logs --errors` with errors that did not come from a rank under a running agent."""
 
 from __future__ import annotations
 
 import pytest
-from tests.support.fakes.api import JOBS, FakeApi
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import job, pod
+
+from support.api_objects import job, pod
+from support.cli import Cli
+from support.fakes.api import JOBS, FakeApi
 
 
 @pytest.fixture
@@ -18,7 +19,8 @@ def failed_pod(api: FakeApi) -> FakeApi:
 @pytest.mark.parametrize(
     "error",
     [
-        "/usr/bin/python: Error while finding module specification for 'a.b' (ModuleNotFoundError: No module named 'a')",
+        "/usr/bin/python: Error while finding module specification for 'a.b' (ModuleNotFoundError: "
+        "No module named 'a')",
         "/usr/bin/python: No module named disttrain_runtime.agent",
         "python: can't open file '/job/train.py': [Errno 2] No such file or directory",
         "python: error while loading shared libraries: libpython3.11.so.1.0: cannot open shared object file",

@@ -1,4 +1,4 @@
-"""The program as a whole: quick to start, one sentence an error, a frozen surface."""
+"""Tests for the CLI as a whole: startup imports, help, error messages and exit codes."""
 
 from __future__ import annotations
 
@@ -8,63 +8,46 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.fakes.api import JOBS, FakeApi
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import job
 
 from disttrain.cli import main, session
-
-COMMANDS = (
-    "submit",
-    "follow",
-    "list",
-    "get",
-    "describe",
-    "logs",
-    "explain",
-    "suspend",
-    "resume",
-    "delete",
-    "wait",
-    "drill",
-    "nodes",
-    "tune",
-)
+from support.api_objects import job
+from support.cli import COMMANDS, Cli
+from support.fakes.api import JOBS, FakeApi
 
 
-def test_help_imports_nothing_heavy() -> None:
+def test_help_imports_no_heavy_modules() -> None:
     code = (
         "import sys; from disttrain.cli.main import run; run(['--help']); "
         "print([m for m in ('torch', 'kopf', 'kubernetes', 'pydantic', 'rich', 'yaml', 'aiohttp') if m in sys.modules])"
     )
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert said.splitlines()[-1] == "[]"
+    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert output.splitlines()[-1] == "[]"
 
 
-def test_the_commands_are_these(cli: Cli) -> None:
-    said = cli("--help").out
+def test_help_lists_commands(cli: Cli) -> None:
+    output = cli("--help").out
     listed = [
-        line.split()[0] for line in said.split("Commands:")[1].split("Exit codes")[0].splitlines() if line.strip()
+        line.split()[0] for line in output.split("Commands:")[1].split("Exit codes")[0].splitlines() if line.strip()
     ]
     assert tuple(listed) == COMMANDS
-    assert cli().out == said
+    assert cli().out == output
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_has_help_that_fits(cli: Cli, command: str) -> None:
+def test_help_fits_80_columns(cli: Cli, command: str) -> None:
     done = cli(command, "--help")
     assert done.code == 0
     assert all(len(line) <= 80 for line in done.out.splitlines())
 
 
 @pytest.mark.parametrize("command", [c for c in COMMANDS if c != "explain"])
-def test_the_standard_flags_are_everywhere(cli: Cli, command: str) -> None:
-    said = cli(command, "--help").out
-    assert all(flag in said for flag in ("--namespace", "--context", "--kubeconfig"))
+def test_connection_flags(cli: Cli, command: str) -> None:
+    output = cli(command, "--help").out
+    assert all(flag in output for flag in ("--namespace", "--context", "--kubeconfig"))
 
 
 @pytest.mark.parametrize(
-    ("args", "says"),
+    ("args", "expected"),
     [
         (["submt"], "error: No such command 'submt'. Did you mean 'submit'?"),
         (["logs"], "error: Missing argument 'JOB'.\n  → disttrain logs --help"),
@@ -75,29 +58,29 @@ def test_the_standard_flags_are_everywhere(cli: Cli, command: str) -> None:
         (["list", "--context", "nonsense"], "error: no usable kubeconfig"),
     ],
 )
-def test_wrong_usage_exits_2_with_one_sentence(cli: Cli, args: list[str], says: str) -> None:
+def test_usage_errors_exit_2(cli: Cli, args: list[str], expected: str) -> None:
     done = cli(*args)
     assert done.code == 2
-    assert says in done.err
+    assert expected in done.err
 
 
-def test_the_version_is_printed(cli: Cli) -> None:
+def test_version(cli: Cli) -> None:
     assert cli("--version").out.startswith("disttrain ")
 
 
-def test_no_api_server_is_one_sentence(api: FakeApi, cli: Cli) -> None:
+def test_unreachable_server(api: FakeApi, cli: Cli) -> None:
     api.stop()
     done = cli("list")
     assert done.code == 2
     assert done.err.startswith(f"error: the API server at {api.url} does not respond")
 
 
-def test_no_operator_says_how_to_install_it(api: FakeApi, cli: Cli) -> None:
+def test_missing_crd_suggests_install(api: FakeApi, cli: Cli) -> None:
     api.installed = False
     assert "→ install the operator: helm install" in cli("list").err
 
 
-def test_a_defect_of_ours_is_named_as_one(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_exits_70(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "client", lambda *args: 1 / 0)
     done = cli("list")
     assert (done.code, "ZeroDivisionError" in done.err, "this is a bug in disttrain" in done.err) == (70, True, True)
@@ -107,8 +90,8 @@ def test_a_defect_of_ours_is_named_as_one(cli: Cli, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(("command", "reader", "read"), [("list -o json", "head -1", "{\n"), ("--help", "true", "")])
-def test_a_closed_pipe_is_no_error(api: FakeApi, tmp_path: Path, command: str, reader: str, read: str) -> None:
-    """Seen at the last flush, or in the middle of the command."""
+def test_closed_pipe_exits_0(api: FakeApi, tmp_path: Path, command: str, reader: str, read: str) -> None:
+    """The broken pipe can surface in the final flush or in the middle of a command."""
     for n in range(200):
         api.put(JOBS, job(f"job-{n}"))
     environment = os.environ | {"KUBECONFIG": str(api.kubeconfig(tmp_path / "config"))}
@@ -128,6 +111,6 @@ def test_both_scripts_are_installed() -> None:
 
 
 @pytest.mark.parametrize("command", ["wait", "describe", "logs", "follow", "delete"])
-def test_an_unset_variable_is_no_name(cli: Cli, command: str) -> None:
+def test_empty_job_name_is_rejected(cli: Cli, command: str) -> None:
     done = cli(command, "")
     assert done.code == 2 and "name is empty" in done.err, done

@@ -1,4 +1,4 @@
-"""`submit --fresh`, and what `describe`, `explain` and `tune` do about reruns."""
+"""Tests for `submit --fresh`, and for how `describe`, `explain` and `tune` handle reruns."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.fakes.api import JOBS, FakeApi
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import condition, job
 
 from disttrain.sdk import Client
 from disttrain.sdk.tune.search import Search
+from support.api_objects import condition, event, job
+from support.cli import Cli
+from support.fakes.api import JOBS, FakeApi
 
 File = Callable[[dict[str, Any]], str]
 VOLUME = {"volume": {"size": "1Gi"}}
@@ -72,6 +72,20 @@ def test_describe_shows_both_ways_forward(api: FakeApi, cli: Cli) -> None:
     api.status("mnist", state="Failed", conditions=[condition("Failed", "True", "RunChanged")])
     out = cli("describe", "mnist").out
     assert "set spec.checkpoint.resume to Always" in out and "submit it again with --fresh" in out
+
+
+def test_describe_prints_long_message_once(api: FakeApi, cli: Cli) -> None:
+    cause = "the checkpoints are from a different run: " + "args differ; " * 30 + "Nothing was trained."
+    message = f"rank 0 on mnist-0: {cause}"
+    stored = api.put(JOBS, build_task())
+    api.put("events", event(stored, "RunChanged", message[:300], kind="Warning"))
+    conditions = [condition("Running", "False", "Failed", message), condition("Failed", "True", "RunChanged", message)]
+    api.status("mnist", state="Failed", conditions=conditions)
+    assert cli("describe", "mnist").out.count("a different run") == 1
+    api.status("mnist", recovery={"count": 0, "last": {"class": "RunChanged", "pod": "mnist-0", "cause": cause}})
+    out = cli("describe", "mnist").out
+    assert out.count("a different run") == 1 and cause in out
+    assert out.count("rank 0 on mnist-0: (see above)") == 3
 
 
 def test_trials_do_not_resume_an_earlier_search() -> None:

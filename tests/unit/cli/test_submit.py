@@ -1,4 +1,4 @@
-"""`disttrain submit` and `follow`: exit codes are the job's result."""
+"""Tests for `submit` and `follow`, whose exit codes reflect the job's result."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.fakes.api import JOBS, FakeApi, until, when_watched
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import condition, event, job, pod
 
 from disttrain.cli import submit
 from disttrain.cli.follow import FollowView
+from support.api_objects import condition, event, job, pod
+from support.cli import Cli
+from support.fakes.api import JOBS, FakeApi, until, when_watched
 
 File = Callable[[dict[str, Any]], str]
 RUNNING = {"state": "Running", "workers": {"summary": "3/3"}, "progress": {"step": 10, "totalSteps": 30, "loss": 0.5}}
 
 
-def test_away_from_a_terminal_it_returns_at_once_and_says_how_to_follow(api: FakeApi, cli: Cli, file: File) -> None:
+def test_submit_without_terminal_does_not_follow(api: FakeApi, cli: Cli, file: File) -> None:
     done = cli("submit", "-f", file(job()))
     assert (done.code, done.out) == (0, "")
     assert done.err == "disttrainjob mnist created\nto follow it: disttrain follow mnist -n ml\n"
 
 
-def test_a_followed_job_that_succeeds_exits_0(api: FakeApi, cli: Cli, file: File) -> None:
-    def life() -> None:
+def test_success_exits_0(api: FakeApi, cli: Cli, file: File) -> None:
+    def run_job() -> None:
         api.status(
             "mnist", **RUNNING, conditions=[condition("Running", "True", "Running", "incarnation 1 runs on 3 workers")]
         )
@@ -37,7 +37,7 @@ def test_a_followed_job_that_succeeds_exits_0(api: FakeApi, cli: Cli, file: File
             conditions=[condition("Succeeded", "True", "WorkersFinished", "all 3 workers finished at step 30")],
         )
 
-    when_watched(api, life)
+    when_watched(api, run_job)
     done = cli("submit", "-f", file(job()), "--follow")
     assert done.code == 0
     assert "Running            incarnation 1 runs on 3 workers" in done.out
@@ -45,9 +45,7 @@ def test_a_followed_job_that_succeeds_exits_0(api: FakeApi, cli: Cli, file: File
     assert "→ view the logs: disttrain logs mnist -n ml" in done.out
 
 
-def test_a_followed_job_that_fails_exits_1_with_its_traceback_and_what_to_do(
-    api: FakeApi, cli: Cli, file: File
-) -> None:
+def test_failure_exits_1_with_traceback(api: FakeApi, cli: Cli, file: File) -> None:
     last = {
         "class": "CodeError",
         "rank": 1,
@@ -66,14 +64,14 @@ def test_a_followed_job_that_fails_exits_1_with_its_traceback_and_what_to_do(
     assert "disttrain logs mnist -n ml --errors" in done.out
 
 
-def test_a_job_that_is_deleted_while_it_is_followed_exits_1(api: FakeApi, cli: Cli, file: File) -> None:
+def test_deletion_exits_1(api: FakeApi, cli: Cli, file: File) -> None:
     when_watched(api, lambda: api.remove(JOBS, "mnist"))
     done = cli("submit", "-f", file(job()), "--follow")
     assert done.code == 1
     assert "job mnist was deleted; its checkpoints are kept" in done.out
 
 
-def test_ctrl_c_exits_130_and_the_job_goes_on(api: FakeApi, cli: Cli) -> None:
+def test_ctrl_c_exits_130(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     when_watched(api, lambda: os.kill(os.getpid(), signal.SIGINT))
     done = cli("follow", "mnist")
@@ -82,24 +80,22 @@ def test_ctrl_c_exits_130_and_the_job_goes_on(api: FakeApi, cli: Cli) -> None:
     assert (JOBS, "ml", "mnist") in api.objects
 
 
-def test_behind_ctrl_c_the_words_stand_below_what_the_view_wipes_away(
-    api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ctrl_c_message_follows_closing_the_view(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     order: list[str] = []
     close = FollowView.__exit__
     monkeypatch.setattr(FollowView, "__exit__", lambda *args: order.append("closed") or close(*args))
-    monkeypatch.setattr(submit, "_interrupted", lambda *_: order.append("told") or 130)
+    monkeypatch.setattr(submit, "_interrupted", lambda *_: order.append("printed") or 130)
     api.put(JOBS, job())
     when_watched(api, lambda: os.kill(os.getpid(), signal.SIGINT))
     assert cli("follow", "mnist").code == 130
-    assert order == ["closed", "told"]
+    assert order == ["closed", "printed"]
 
 
-def test_events_and_pod_warnings_are_lines_and_nothing_is_said_twice(api: FakeApi, cli: Cli) -> None:
+def test_messages_are_not_repeated(api: FakeApi, cli: Cli) -> None:
     raw = api.put(JOBS, job())
     restart = "rank 1 on mnist-1: killed; incarnation 2 starts"
 
-    def life() -> None:
+    def run_job() -> None:
         api.put("events", event(pod("mnist", 1), "BackOff", "Back-off pulling image", kind="Warning"))
         api.put("events", event(raw, "Signal", restart, kind="Warning"))
         api.status(
@@ -119,15 +115,15 @@ def test_events_and_pod_warnings_are_lines_and_nothing_is_said_twice(api: FakeAp
             ],
         )
 
-    when_watched(api, lambda: threading.Timer(0.3, life).start())
+    when_watched(api, lambda: threading.Timer(0.3, run_job).start())
     done = cli("follow", "mnist")
     assert done.code == 0
     assert done.out.count(restart) == 1
-    assert done.out.count("all 3 workers finished\n") == 2  # the line, and the summary
+    assert done.out.count("all 3 workers finished\n") == 2  # Once as a log line and once in the summary.
     assert "Finished           all" not in done.out.replace("WorkersFinished", "")
 
 
-def test_progress_is_told_in_plain_lines(api: FakeApi, cli: Cli) -> None:
+def test_plain_progress_lines(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     api.status("mnist", **RUNNING | {"checkpoint": {"lastCommitted": {"step": 5, "digest": "sha256:x"}}})
     when_watched(api, lambda: api.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")]))
@@ -135,7 +131,7 @@ def test_progress_is_told_in_plain_lines(api: FakeApi, cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "says"),
+    ("raw", "expected"),
     [
         (
             job(wrkers=1),
@@ -149,16 +145,14 @@ def test_progress_is_told_in_plain_lines(api: FakeApi, cli: Cli) -> None:
         (job() | {"apiVersion": "disttrain.dev/v2"}, ["this client supports only disttrain.dev/v1alpha1"]),
     ],
 )
-def test_a_wrong_file_exits_2_and_says_what_is_wrong(
-    cli: Cli, file: File, raw: dict[str, Any], says: list[str]
-) -> None:
+def test_invalid_file_exits_2(cli: Cli, file: File, raw: dict[str, Any], expected: list[str]) -> None:
     done = cli("submit", "-f", file(raw))
     assert done.code == 2
-    assert all(sentence in done.err for sentence in says), done.err
+    assert all(sentence in done.err for sentence in expected), done.err
     assert "Traceback" not in done.err
 
 
-def test_a_finished_job_is_not_run_again_and_it_says_how_to(api: FakeApi, cli: Cli, file: File) -> None:
+def test_finished_job_suggests_rerun(api: FakeApi, cli: Cli, file: File) -> None:
     api.put(JOBS, job())
     api.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")])
     done = cli("submit", "-f", file(job()), "--follow")
@@ -167,13 +161,13 @@ def test_a_finished_job_is_not_run_again_and_it_says_how_to(api: FakeApi, cli: C
     assert "it has already succeeded; to run it again: disttrain delete mnist -n ml --wait" in done.err
 
 
-def test_a_dry_run_says_so_and_leaves_nothing(api: FakeApi, cli: Cli, file: File) -> None:
+def test_dry_run(api: FakeApi, cli: Cli, file: File) -> None:
     done = cli("submit", "-f", file(job()), "--dry-run")
     assert (done.code, done.err) == (0, "disttrainjob mnist created (dry run)\n")
     assert not api.objects
 
 
-def test_the_namespace_of_the_file_and_of_the_command_line_must_agree(api: FakeApi, cli: Cli, file: File) -> None:
+def test_namespace_mismatch(api: FakeApi, cli: Cli, file: File) -> None:
     raw = job()
     raw["metadata"]["namespace"] = "a"
     done = cli("submit", "-f", file(raw), "-n", "b")
@@ -183,6 +177,6 @@ def test_the_namespace_of_the_file_and_of_the_command_line_must_agree(api: FakeA
     assert (JOBS, "a", "mnist") in api.objects
 
 
-def test_called_by_kubectl_it_speaks_of_kubectl(cli: Cli, file: File, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubectl_plugin_name(cli: Cli, file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["/usr/local/bin/kubectl-disttrain"])
     assert "kubectl disttrain follow mnist" in cli("submit", "-f", file(job())).err

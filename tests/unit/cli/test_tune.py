@@ -1,4 +1,4 @@
-"""`disttrain tune` from file to table."""
+"""Tests for `tune`, from the search file to the result table."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ import yaml
 
 pytest.importorskip("optuna")
 
-from tests.support.fakes.api import JOBS, FakeApi
-from tests.unit.cli.conftest import Cli
-from tests.unit.sdk.conftest import condition, job
-
 from disttrain.sdk.tune import tuner
+from support.api_objects import condition, job
+from support.cli import Cli
+from support.fakes.api import JOBS, FakeApi
 
 
 def without_command(**spec: Any) -> dict[str, Any]:
@@ -36,9 +35,9 @@ def search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(path)
 
 
-def train(api: FakeApi, ends: threading.Event) -> None:
-    """Every job comes to a good end, the later ones to a better one."""
-    while not ends.wait(0.01):
+def train(api: FakeApi, stop: threading.Event) -> None:
+    """Complete every job successfully, with higher accuracy for later trials."""
+    while not stop.wait(0.01):
         for (kind, _, name), raw in list(api.objects.items()):
             if kind == JOBS and "conditions" not in raw.get("status", {}):
                 number = int(name.rsplit("-", 1)[1])
@@ -46,12 +45,12 @@ def train(api: FakeApi, ends: threading.Event) -> None:
                 api.status(name, progress={"step": 9, "metrics": metrics}, conditions=[condition("Succeeded", "True")])
 
 
-def test_the_best_trial_is_the_first_row(api: FakeApi, cli: Cli, search: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_best_trial_is_first_row(api: FakeApi, cli: Cli, search: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuner.Tuner.run, "__defaults__", (0.02,))
-    ends = threading.Event()
-    threading.Thread(target=train, args=(api, ends), daemon=True).start()
+    stop = threading.Event()
+    threading.Thread(target=train, args=(api, stop), daemon=True).start()
     done = cli("tune", "-f", search)
-    ends.set()
+    stop.set()
     assert done.code == 0, done.err
     header, best, other = (line.split() for line in done.out.splitlines())
     assert header == ["TRIAL", "STATE", "ACCURACY", "lr", "JOB"]
@@ -59,10 +58,10 @@ def test_the_best_trial_is_the_first_row(api: FakeApi, cli: Cli, search: str, mo
     assert (other[0], other[1]) == ("0", "complete")
     assert "trial 0: lr=" in done.err
     again = cli("tune", "-f", search)
-    assert (again.code, again.err, again.out) == (0, "", done.out), "a search that has ended only tells"
+    assert (again.code, again.err, again.out) == (0, "", done.out), "a finished search only prints its table"
 
 
-def test_a_file_that_is_wrong_is_refused(api: FakeApi, cli: Cli, search: str) -> None:
+def test_invalid_search_file(api: FakeApi, cli: Cli, search: str) -> None:
     Path(search).write_text("name: x")
     done = cli("tune", "-f", search)
     assert done.code == 2

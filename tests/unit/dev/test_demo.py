@@ -8,9 +8,9 @@ from typing import Any, cast
 import pytest
 from dev.demo.report import print_report
 from dev.demo.watcher import DemoOutcome, JobWatcher
-from tests.unit.sdk.conftest import condition, job
 
 from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
+from support.api_objects import condition, job
 
 RECOVERY = {"count": 1, "last": {"restoredStep": 180, "source": "survivor", "lostSteps": 0, "recoverSeconds": 1.5}}
 

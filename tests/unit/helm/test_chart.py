@@ -1,4 +1,4 @@
-"""What the chart makes."""
+"""The objects that the chart renders."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.x509.verification import PolicyBuilder, Store
-from tests.unit.helm.conftest import CHART, Render, of_kind, one
+
+from support.helm import CHART, Render, get_one, of_kind
 
 RunHelm = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -37,32 +38,34 @@ ALL_ON = {
     "metrics.annotations": {"a": "b"},
     "extraEnv": [{"name": "HTTPS_PROXY", "value": "proxy:1"}],
 }
-"""Every optional part at once."""
+"""Values that enable every optional feature."""
 
 
-def test_lint_finds_nothing(run_helm: RunHelm) -> None:
-    done = run_helm("lint", str(CHART), "--strict")
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_lint_passes(run_helm: RunHelm) -> None:
+    process = run_helm("lint", str(CHART), "--strict")
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_it_can_be_packaged_and_the_package_renders_the_crd(run_helm: RunHelm, tmp_path: Path) -> None:
+def test_packaged_chart_renders_crd(run_helm: RunHelm, tmp_path: Path) -> None:
     assert run_helm("package", str(CHART), "--destination", str(tmp_path)).returncode == 0
     (package,) = tmp_path.glob("disttrain-*.tgz")
-    done = run_helm("template", "x", str(package))
-    assert "name: disttrainjobs.disttrain.dev" in done.stdout
+    process = run_helm("template", "x", str(package))
+    assert "name: disttrainjobs.disttrain.dev" in process.stdout
 
 
 class StrictLoader(yaml.SafeLoader):
-    """Server-side apply, which Helm 4 uses, refuses what PyYAML forgives: a key that is there twice."""
+    """Rejects duplicate keys, which PyYAML accepts but Helm 4's server-side apply does not."""
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        twice = [key for key, n in Counter(self.construct_object(k, deep=True) for k, _ in node.value).items() if n > 1]
-        assert not twice, f"{twice} twice at line {node.start_mark.line}"
+        duplicates = [
+            key for key, n in Counter(self.construct_object(k, deep=True) for k, _ in node.value).items() if n > 1
+        ]
+        assert not duplicates, f"{duplicates} twice at line {node.start_mark.line}"
         return super().construct_mapping(node, deep=deep)
 
 
 @pytest.mark.parametrize("values", [{}, ALL_ON], ids=["defaults", "everything on"])
-def test_nothing_is_said_twice(
+def test_no_duplicate_keys_objects_or_variables(
     run_helm: RunHelm, render: Render, values: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(yaml, "safe_load_all", lambda text: list(yaml.load_all(text, Loader=StrictLoader)))
@@ -89,13 +92,17 @@ def pod_specs(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("values", [{}, ALL_ON], ids=["defaults", "everything on"])
-def test_every_pod_meets_the_restricted_standard(render: Render, values: dict[str, Any]) -> None:
+def test_pods_meet_restricted_standard(render: Render, values: dict[str, Any]) -> None:
     pods = pod_specs(render(**values))
     assert len(pods) == 2  # the operator and the test
     for pod in pods:
         assert pod["securityContext"] == {
-            "runAsNonRoot": True, "runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 1000, "seccompProfile": {"type": "RuntimeDefault"},
-        }  # fmt: skip
+            "runAsNonRoot": True,
+            "runAsUser": 1000,
+            "runAsGroup": 1000,
+            "fsGroup": 1000,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
         assert not {"hostNetwork", "hostPID", "hostIPC"} & set(pod)
         assert all("hostPath" not in volume for volume in pod["volumes"])
         for container in pod["containers"]:
@@ -107,13 +114,13 @@ def test_every_pod_meets_the_restricted_standard(render: Render, values: dict[st
             assert container["resources"]["requests"]["memory"]
 
 
-def test_the_user_may_be_left_to_the_platform(render: Render) -> None:
+def test_run_as_user_can_be_unset(render: Render) -> None:
     for pod in pod_specs(render(runAsUser=None)):
         assert pod["securityContext"] == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
 
-def test_the_operator_is_told_all_it_needs(render: Render) -> None:
-    (container,) = one(render(), "Deployment")["spec"]["template"]["spec"]["containers"]
+def test_operator_environment(render: Render) -> None:
+    (container,) = get_one(render(), "Deployment")["spec"]["template"]["spec"]["containers"]
     assert {v["name"]: v.get("value", v.get("valueFrom")) for v in container["env"]} == {
         "DISTTRAIN_OPERATOR_NAMESPACE": {"fieldRef": {"fieldPath": "metadata.namespace"}},
         "DISTTRAIN_OPERATOR_POD": {"fieldRef": {"fieldPath": "metadata.name"}},
@@ -131,7 +138,7 @@ def test_the_operator_is_told_all_it_needs(render: Render) -> None:
     assert container["image"] == "docker.io/disttrain/operator:0.1.0"
 
 
-def test_the_image_can_be_chosen_by_tag_and_by_digest(render: Render) -> None:
+def test_image_by_tag_or_digest(render: Render) -> None:
     digest = "sha256:" + "a" * 64
     for values, image in [
         ({"image.tag": "dev"}, "docker.io/disttrain/operator:dev"),
@@ -141,10 +148,10 @@ def test_the_image_can_be_chosen_by_tag_and_by_digest(render: Render) -> None:
         assert {container["image"] for container in containers(render(**values))} == {image}
 
 
-def test_the_services_select_the_operator_and_not_the_test(render: Render) -> None:
+def test_services_select_only_operator(render: Render) -> None:
     objects = render()
-    labels = one(objects, "Deployment")["spec"]["template"]["metadata"]["labels"]
-    test_labels = one(objects, "Pod")["metadata"]["labels"]
+    labels = get_one(objects, "Deployment")["spec"]["template"]["metadata"]["labels"]
+    test_labels = get_one(objects, "Pod")["metadata"]["labels"]
     for service in of_kind(objects, "Service"):
         assert service["spec"]["selector"].items() <= labels.items()
         assert not service["spec"]["selector"].items() <= test_labels.items()
@@ -154,10 +161,10 @@ def test_the_services_select_the_operator_and_not_the_test(render: Render) -> No
 
 
 def decoded(objects: list[dict[str, Any]]) -> dict[str, bytes]:
-    return {key: base64.b64decode(value) for key, value in one(objects, "Secret")["data"].items()}
+    return {key: base64.b64decode(value) for key, value in get_one(objects, "Secret")["data"].items()}
 
 
-def test_the_certificate_is_signed_by_the_ca_and_names_the_stream(render: Render) -> None:
+def test_certificate_is_signed_by_ca_and_names_stream(render: Render) -> None:
     files = decoded(render(clusterDomain="example.org"))
     ca, certificate = (x509.load_pem_x509_certificate(files[name]) for name in ("ca.crt", "tls.crt"))
     verifier = PolicyBuilder().store(Store([ca])).build_server_verifier
@@ -178,7 +185,7 @@ def test_the_certificate_is_signed_by_the_ca_and_names_the_stream(render: Render
     assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days >= 3650
 
 
-def test_a_secret_of_ones_own_is_mounted_and_none_is_made(render: Render) -> None:
+def test_existing_secret_is_used(render: Render) -> None:
     objects = render(**{"tls.existingSecret": "from-cert-manager"})
     assert not of_kind(objects, "Secret")
     assert {v["secret"]["secretName"] for pod in pod_specs(objects) for v in pod["volumes"] if "secret" in v} == {
@@ -186,18 +193,18 @@ def test_a_secret_of_ones_own_is_mounted_and_none_is_made(render: Render) -> Non
     }
 
 
-def test_only_one_replica_has_no_disruption_budget(render: Render) -> None:
+def test_single_replica_has_no_disruption_budget(render: Render) -> None:
     assert not of_kind(render(replicaCount=1), "PodDisruptionBudget")
-    assert one(render(), "PodDisruptionBudget")["spec"]["maxUnavailable"] == 1
+    assert get_one(render(), "PodDisruptionBudget")["spec"]["maxUnavailable"] == 1
 
 
-def test_nothing_needs_foreign_crds_by_default(render: Render) -> None:
+def test_monitoring_objects_are_optional(render: Render) -> None:
     assert not [o for o in render() if "monitoring.coreos.com" in o["apiVersion"]]
     assert len([o for o in render(**ALL_ON) if "monitoring.coreos.com" in o["apiVersion"]]) == 3
 
 
-def test_workers_of_any_namespace_reach_the_stream(render: Render) -> None:
-    (stream, http) = one(render(), "NetworkPolicy")["spec"]["ingress"]
+def test_network_policy_admits_workers_of_any_namespace(render: Render) -> None:
+    (stream, http) = get_one(render(), "NetworkPolicy")["spec"]["ingress"]
     assert stream["ports"] == [{"port": "stream"}, {"port": 15008}]
     assert {
         "namespaceSelector": {},
@@ -206,16 +213,16 @@ def test_workers_of_any_namespace_reach_the_stream(render: Render) -> None:
     assert http == {"ports": [{"port": "http"}]}
 
 
-def test_a_long_release_name_still_makes_valid_names(run_helm: RunHelm) -> None:
-    done = run_helm("template", "a" * 53, str(CHART), "--namespace", "n" * 63)
-    assert done.returncode == 0, done.stderr
-    for found in yaml.safe_load_all(done.stdout):
-        if found["kind"] in ("Service", "Pod"):
-            assert len(found["metadata"]["name"]) <= 63
+def test_long_release_name_gives_valid_names(run_helm: RunHelm) -> None:
+    process = run_helm("template", "a" * 53, str(CHART), "--namespace", "n" * 63)
+    assert process.returncode == 0, process.stderr
+    for obj in yaml.safe_load_all(process.stdout):
+        if obj["kind"] in ("Service", "Pod"):
+            assert len(obj["metadata"]["name"]) <= 63
 
 
-def test_the_notes_say_what_to_type_next(run_helm: RunHelm) -> None:
-    done = run_helm(
+def test_notes_show_next_steps(run_helm: RunHelm) -> None:
+    process = run_helm(
         "install",
         "disttrain",
         str(CHART),
@@ -227,8 +234,8 @@ def test_the_notes_say_what_to_type_next(run_helm: RunHelm) -> None:
         "--set",
         "watchNamespaces={a,b}",
     )
-    assert done.returncode == 0, done.stderr
-    notes = done.stdout.split("NOTES:")[1]
+    assert process.returncode == 0, process.stderr
+    notes = process.stdout.split("NOTES:")[1]
     assert "helm test disttrain --namespace team-a" in notes
     assert "disttrain submit -f job.yaml" in notes
     assert "in: a, b." in notes

@@ -1,4 +1,4 @@
-"""The script that `helm test` runs, against servers that behave well and badly."""
+"""The script of `helm test`, run against healthy and faulty servers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import ssl
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,18 +21,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from tests.unit.helm.conftest import CHART
 
-Serve = Callable[[dict[str, tuple[int, Any]]], Any]
+from support.helm import CHART
 
 
 @contextmanager
-def server(answers: dict[str, tuple[int, Any]], certificate: Path | None = None) -> Iterator[str]:
-    """An HTTP(S) server that knows some paths."""
+def server(responses: dict[str, tuple[int, Any]], certificate: Path | None = None) -> Iterator[str]:
+    """Serve a fixed (status, JSON body) for each path, and yield the server's URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            status, body = answers.get(self.path, (404, None))
+            status, body = responses.get(self.path, (404, None))
             self.send_response(status)
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())
@@ -40,19 +39,19 @@ def server(answers: dict[str, tuple[int, Any]], certificate: Path | None = None)
         def log_message(self, format: str, *args: Any) -> None:
             pass
 
-    found = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    httpd = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     if certificate is not None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate)
-        found.socket = context.wrap_socket(found.socket, server_side=True)
-    threading.Thread(target=found.serve_forever, daemon=True).start()
-    yield f"{'https' if certificate else 'http'}://127.0.0.1:{found.server_port}"
-    found.shutdown()
+        httpd.socket = context.wrap_socket(httpd.socket, server_side=True)
+    threading.Thread(target=httpd.serve_forever, daemon=True).start()
+    yield f"{'https' if certificate else 'http'}://127.0.0.1:{httpd.server_port}"
+    httpd.shutdown()
 
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
-    """A certificate for 127.0.0.1, its own CA, with the key in the same file."""
+    """A self-signed certificate for 127.0.0.1, in one file with its key."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)  # noqa: TID251
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
     built = (
@@ -77,7 +76,7 @@ def check(
     stream: int = 401,
     resources: tuple[str, ...] = ("disttrainjobs",),
 ) -> tuple[int, str]:
-    """Run the script; returns its exit status and what it printed."""
+    """Run the script and return its exit code and output."""
     (tmp_path / "token").write_text("t")
     api = {"/apis/disttrain.dev/v1alpha1": (200, {"resources": [{"name": name} for name in resources]})}
     with (
@@ -87,10 +86,17 @@ def check(
     ):
         host, port = kubernetes.removeprefix("http://").split(":")
         env = {
-            "HEALTH_URL": health, "STREAM_URL": tls, "STREAM_CA": str(certificate), "PATIENCE_SECONDS": "0", "SERVICE_ACCOUNT_DIR": str(tmp_path),
-            "KUBERNETES_SERVICE_HOST": host, "KUBERNETES_SERVICE_PORT": port, "KUBERNETES_SCHEME": "http", "PATH": os.environ["PATH"],
-        }  # fmt: skip
-        done = subprocess.run(
+            "HEALTH_URL": health,
+            "STREAM_URL": tls,
+            "STREAM_CA": str(certificate),
+            "TIMEOUT_SECONDS": "0",
+            "SERVICE_ACCOUNT_DIR": str(tmp_path),
+            "KUBERNETES_SERVICE_HOST": host,
+            "KUBERNETES_SERVICE_PORT": port,
+            "KUBERNETES_SCHEME": "http",
+            "PATH": os.environ["PATH"],
+        }
+        process = subprocess.run(
             [sys.executable, "-c", (CHART / "files" / "check_release.py").read_text()],
             env=env,
             capture_output=True,
@@ -98,47 +104,43 @@ def check(
             timeout=30,
             check=False,
         )
-    return done.returncode, done.stdout + done.stderr
+    return process.returncode, process.stdout + process.stderr
 
 
-def test_a_healthy_release_passes(tmp_path: Path, certificate: Path) -> None:
-    status, said = check(tmp_path, certificate)
-    assert (status, said.count("ok  ")) == (0, 3), said
+def test_healthy_release_passes(tmp_path: Path, certificate: Path) -> None:
+    status, output = check(tmp_path, certificate)
+    assert (status, output.count("ok  ")) == (0, 3), output
 
 
-def test_the_standby_replica_may_answer_the_stream(tmp_path: Path, certificate: Path) -> None:
+def test_follower_response_is_accepted(tmp_path: Path, certificate: Path) -> None:
     assert check(tmp_path, certificate, stream=503)[0] == 0
 
 
 @pytest.mark.parametrize(
-    ("broken", "says"),
+    ("broken", "message"),
     [
-        ({"ready": 503}, "FAIL operator_is_ready - HTTP Error 503"),
-        ({"stream": 200}, "FAIL stream_answers - the stream let a caller without a token in"),
-        ({"stream": 404}, "FAIL stream_answers - HTTP Error 404"),
-        ({"resources": ()}, "FAIL api_is_served - disttrainjobs is not among []: install the CRD"),
+        ({"ready": 503}, "FAIL check_operator - HTTP Error 503"),
+        ({"stream": 200}, "FAIL check_stream - the stream accepted a request without a token"),
+        ({"stream": 404}, "FAIL check_stream - HTTP Error 404"),
+        ({"resources": ()}, "FAIL check_api - disttrainjobs is not among []: install the CRD"),
     ],
 )
-def test_what_is_broken_is_named(tmp_path: Path, certificate: Path, broken: dict[str, Any], says: str) -> None:
-    status, said = check(tmp_path, certificate, **broken)
+def test_failed_check_is_named(tmp_path: Path, certificate: Path, broken: dict[str, Any], message: str) -> None:
+    status, output = check(tmp_path, certificate, **broken)
     assert status == 1
-    assert says in said
-    assert said.count("ok  ") == 2
+    assert message in output
+    assert output.count("ok  ") == 2
 
 
-def test_a_certificate_of_another_ca_is_not_accepted(tmp_path: Path, certificate: Path) -> None:
-    other = tmp_path / "other"
-    other.mkdir()
-    foreign = certificate.read_text().split("-----BEGIN PRIVATE")[0]
-    (tmp_path / "foreign.pem").write_text(foreign)
+def test_certificate_of_another_ca_is_rejected(tmp_path: Path, certificate: Path) -> None:
     with server({"/v1/stream": (401, None)}, certificate) as tls:
         env = {
             "STREAM_URL": tls,
             "STREAM_CA": ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt",
             "PATH": os.environ["PATH"],
         }
-        script = (CHART / "files" / "check_release.py").read_text().split("if __name__")[0] + "\nstream_answers()"
-        done = subprocess.run(
+        script = (CHART / "files" / "check_release.py").read_text().split("if __name__")[0] + "\ncheck_stream()"
+        process = subprocess.run(
             [sys.executable, "-c", script], env=env, capture_output=True, text=True, timeout=30, check=False
         )
-    assert "CERTIFICATE_VERIFY_FAILED" in done.stderr
+    assert "CERTIFICATE_VERIFY_FAILED" in process.stderr

@@ -1,4 +1,4 @@
-"""The chart serves the very CRD of the repository, upgrades it and leaves it behind."""
+"""The chart contains the repository's CRD, upgrades it and keeps it on uninstall."""
 
 from __future__ import annotations
 
@@ -6,36 +6,37 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from tests.unit.helm.conftest import CHART, Render, of_kind
+
+from support.helm import CHART, Render, of_kind
 
 SOURCE = Path(__file__).parents[3] / "crds"
 
 
-def bare(crd: dict[str, Any]) -> dict[str, Any]:
-    """Without what the chart adds: labels and annotations."""
+def strip_metadata(crd: dict[str, Any]) -> dict[str, Any]:
+    """Return a CRD without the labels and annotations that the chart adds."""
     metadata = {k: v for k, v in crd["metadata"].items() if k not in ("labels", "annotations")}
     return crd | {"metadata": metadata}
 
 
-def test_there_is_one_crd_and_the_chart_has_it_as_a_real_file() -> None:
-    """Flux drops symbolic links, and would install a chart without it."""
+def test_chart_has_crd_as_regular_file() -> None:
+    """Flux drops symbolic links and would install the chart without the CRD."""
     (link,) = SOURCE.iterdir()
     assert link.resolve() == CHART / "files" / "crds" / link.name
     assert not [file for file in CHART.rglob("*") if file.is_symlink()]
 
 
-def test_what_is_rendered_is_the_same_crd(render: Render) -> None:
-    rendered = [bare(crd) for crd in of_kind(render(), "CustomResourceDefinition")]
-    assert rendered == [bare(yaml.safe_load(p.read_text())) for p in sorted(SOURCE.glob("*.yaml"))]
+def test_rendered_crd_matches_repository(render: Render) -> None:
+    rendered = [strip_metadata(crd) for crd in of_kind(render(), "CustomResourceDefinition")]
+    assert rendered == [strip_metadata(yaml.safe_load(p.read_text())) for p in sorted(SOURCE.glob("*.yaml"))]
 
 
-def test_crds_are_templates_so_that_upgrade_changes_them_and_uninstall_keeps_them(render: Render) -> None:
-    assert not (CHART / "crds").exists()  # helm never upgrades what lies there
+def test_crd_is_template_with_keep_policy(render: Render) -> None:
+    assert not (CHART / "crds").exists()  # Helm never upgrades the files in that directory.
     (crd,) = of_kind(render(), "CustomResourceDefinition")
     assert crd["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
     (crd,) = of_kind(render(**{"crds.keep": False}), "CustomResourceDefinition")
     assert "annotations" not in crd["metadata"]
 
 
-def test_they_can_be_left_to_an_administrator(render: Render) -> None:
+def test_crds_can_be_disabled(render: Render) -> None:
     assert not of_kind(render(**{"crds.enabled": False}), "CustomResourceDefinition")

@@ -1,10 +1,10 @@
-"""What the operator and people may do, to the last verb."""
+"""The exact RBAC permissions of the operator and of the user roles."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.helm.conftest import Objects, Render, of_kind, one
+from support.helm import Objects, Render, get_one, of_kind
 
 Grants = set[tuple[str, str, str]]
 
@@ -30,31 +30,31 @@ def grants(role: dict[str, Any]) -> Grants:
     }
 
 
-def bound(objects: Objects) -> dict[tuple[str, str], Grants]:
-    """(kind of binding, namespace) → what the operator's account gets by it."""
+def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
+    """Return the operator's permissions by (binding kind, namespace)."""
     roles = {
         (r["kind"], r["metadata"].get("namespace", ""), r["metadata"]["name"]): grants(r)
         for r in of_kind(objects, "Role", "ClusterRole")
     }
-    found: dict[tuple[str, str], Grants] = {}
+    result: dict[tuple[str, str], Grants] = {}
     for binding in of_kind(objects, "RoleBinding", "ClusterRoleBinding"):
         assert binding["subjects"] == [{"kind": "ServiceAccount", "name": "disttrain", "namespace": "disttrain-system"}]
         namespace = binding["metadata"].get("namespace", "")
         ref = binding["roleRef"]
-        of = roles[ref["kind"], namespace if ref["kind"] == "Role" else "", ref["name"]]
-        found.setdefault((binding["kind"], namespace), set()).update(of)
-    return found
+        role_grants = roles[ref["kind"], namespace if ref["kind"] == "Role" else "", ref["name"]]
+        result.setdefault((binding["kind"], namespace), set()).update(role_grants)
+    return result
 
 
-def test_cluster_wide_it_gets_this_and_nothing_more(render: Render) -> None:
-    assert bound(render()) == {
+def test_cluster_wide_permissions(render: Render) -> None:
+    assert collect_bound_grants(render()) == {
         ("ClusterRoleBinding", ""): OPERATOR | TOKENS,
         ("RoleBinding", "disttrain-system"): LEASE,
     }
 
 
-def test_with_watched_namespaces_only_token_reviews_stay_cluster_wide(render: Render) -> None:
-    assert bound(render(watchNamespaces=["team-a", "team-b"])) == {
+def test_namespaced_permissions(render: Render) -> None:
+    assert collect_bound_grants(render(watchNamespaces=["team-a", "team-b"])) == {
         ("ClusterRoleBinding", ""): TOKENS,
         ("RoleBinding", "disttrain-system"): LEASE,
         ("RoleBinding", "team-a"): OPERATOR,
@@ -62,23 +62,23 @@ def test_with_watched_namespaces_only_token_reviews_stay_cluster_wide(render: Re
     }
 
 
-def test_the_own_namespace_may_be_watched_too(render: Render) -> None:
-    assert bound(render(watchNamespaces=["disttrain-system"])) == {
+def test_operator_namespace_can_be_watched(render: Render) -> None:
+    assert collect_bound_grants(render(watchNamespaces=["disttrain-system"])) == {
         ("ClusterRoleBinding", ""): TOKENS,
         ("RoleBinding", "disttrain-system"): LEASE | OPERATOR,
     }
 
 
-def test_only_its_own_lease_may_be_changed(render: Render) -> None:
-    objects = render(**{"leaderElection.leaseName": "mine"})
-    create, change = one(objects, "Role", "-lease")["rules"]
+def test_lease_access_is_limited_by_name(render: Render) -> None:
+    objects = render(**{"leaderElection.leaseName": "custom"})
+    create, change = get_one(objects, "Role", "-lease")["rules"]
     assert create["verbs"] == ["create"]
-    assert change["resourceNames"] == ["mine"]
-    env = one(objects, "Deployment")["spec"]["template"]["spec"]["containers"][0]["env"]
-    assert {"name": "DISTTRAIN_LEASE_NAME", "value": "mine"} in env
+    assert change["resourceNames"] == ["custom"]
+    env = get_one(objects, "Deployment")["spec"]["template"]["spec"]["containers"][0]["env"]
+    assert {"name": "DISTTRAIN_LEASE_NAME", "value": "custom"} in env
 
 
-def test_nobody_gets_secrets_exec_or_wildcards(render: Render) -> None:
+def test_no_role_has_secrets_exec_or_wildcards(render: Render) -> None:
     everything = set().union(*(grants(role) for role in of_kind(render(), "Role", "ClusterRole")))
     assert not [
         g
@@ -88,14 +88,14 @@ def test_nobody_gets_secrets_exec_or_wildcards(render: Render) -> None:
     assert not {g[2] for g in everything} & {"escalate", "bind", "impersonate"}
 
 
-def test_people_have_three_roles_and_two_of_them_are_aggregated(render: Render) -> None:
+def test_user_roles_and_aggregation(render: Render) -> None:
     objects = render()
-    roles = {name: one(objects, "ClusterRole", f"disttrain-{name}") for name in ("viewer", "editor", "debugger")}
-    to = {
+    roles = {name: get_one(objects, "ClusterRole", f"disttrain-{name}") for name in ("viewer", "editor", "debugger")}
+    aggregated_to = {
         name: {label.rsplit("-", 1)[1] for label in role["metadata"]["labels"] if "aggregate-to" in label}
         for name, role in roles.items()
     }
-    assert to == {"viewer": {"view"}, "editor": {"edit", "admin"}, "debugger": set()}
+    assert aggregated_to == {"viewer": {"view"}, "editor": {"edit", "admin"}, "debugger": set()}
     assert {verb for _, _, verb in grants(roles["viewer"])} == {"get", "list", "watch"}
     assert {resource for _, resource, _ in grants(roles["editor"])} == {
         "disttrainjobs", "disttrainjobs/status", "disttrainjobs/scale", "persistentvolumeclaims",
@@ -110,17 +110,17 @@ def test_people_have_three_roles_and_two_of_them_are_aggregated(render: Render) 
     ]
 
 
-def test_the_release_test_runs_without_any_right(render: Render) -> None:
+def test_helm_test_account_has_no_permissions(render: Render) -> None:
     objects = render()
-    account = one(objects, "Pod")["spec"]["serviceAccountName"]
-    assert account == one(objects, "ServiceAccount", "-test")["metadata"]["name"]
+    account = get_one(objects, "Pod")["spec"]["serviceAccountName"]
+    assert account == get_one(objects, "ServiceAccount", "-test")["metadata"]["name"]
     bindings = of_kind(objects, "RoleBinding", "ClusterRoleBinding")
     assert account not in {subject["name"] for binding in bindings for subject in binding["subjects"]}
-    given = render(**{"serviceAccount": {"create": False, "name": "theirs", "annotations": {}}})
-    assert one(given, "Pod")["spec"]["serviceAccountName"] == "default"
-    assert one(given, "Deployment")["spec"]["template"]["spec"]["serviceAccountName"] == "theirs"
-    assert of_kind(given, "ServiceAccount") == []
+    external = render(**{"serviceAccount": {"create": False, "name": "external", "annotations": {}}})
+    assert get_one(external, "Pod")["spec"]["serviceAccountName"] == "default"
+    assert get_one(external, "Deployment")["spec"]["template"]["spec"]["serviceAccountName"] == "external"
+    assert of_kind(external, "ServiceAccount") == []
 
 
-def test_rbac_can_be_left_to_somebody_else(render: Render) -> None:
+def test_rbac_can_be_disabled(render: Render) -> None:
     assert not of_kind(render(**{"rbac.create": False}), "Role", "ClusterRole", "RoleBinding", "ClusterRoleBinding")

@@ -1,4 +1,4 @@
-"""Values: checked, explained, complete."""
+"""The chart's values, schema and README agree with each other."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from typing import Any
 import jsonschema
 import pytest
 import yaml
-from tests.unit.helm.conftest import CHART
+
+from support.helm import CHART
 
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 OPEN_MAPS = ("affinity", "global")
-"""Kubernetes' own types, which the chart passes on unread."""
+"""Maps that the chart passes on without validating their keys."""
 
 
 def leaves(values: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
@@ -35,12 +36,12 @@ def objects_of(schema: dict[str, Any], path: str = "") -> Iterator[tuple[str, di
         yield from objects_of(child, f"{path}.{name}".lstrip("."))
 
 
-def test_the_defaults_pass_the_schema_and_the_schema_is_one() -> None:
+def test_defaults_match_valid_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
     jsonschema.validate(VALUES, SCHEMA)
 
 
-def test_the_schema_knows_every_value_and_the_values_show_every_one() -> None:
+def test_schema_and_defaults_list_same_values() -> None:
     in_schema = {
         f"{path}.{name}".lstrip(".") for path, schema in objects_of(SCHEMA) for name in schema.get("properties", {})
     }
@@ -49,7 +50,7 @@ def test_the_schema_knows_every_value_and_the_values_show_every_one() -> None:
     assert in_schema - {"global", "resources.requests", "resources.limits"} == shown
 
 
-def test_the_schema_is_strict_and_explains_every_value() -> None:
+def test_schema_is_strict_and_described() -> None:
     for path, schema in objects_of(SCHEMA):
         assert "additionalProperties" in schema or path in OPEN_MAPS, path
         for name, child in schema.get("properties", {}).items():
@@ -57,7 +58,7 @@ def test_the_schema_is_strict_and_explains_every_value() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "says"),
+    ("value", "message"),
     [
         ("replicaCount=two", "'/replicaCount': got string, want integer"),
         ("replicaCount=-1", "'/replicaCount'"),
@@ -74,25 +75,25 @@ def test_the_schema_is_strict_and_explains_every_value() -> None:
         ("runAsUser=0", "'/runAsUser'"),
         ("metrics.podMonitor.interval=often", "'/metrics/podMonitor/interval'"),
         ("resources.limit.memory=1Gi", "additional properties 'limit' not allowed"),
-        ("extraEnv[0].name=DISTTRAIN_STREAM_URL", "extraEnv: DISTTRAIN_STREAM_URL belongs to the chart"),
+        ("extraEnv[0].name=DISTTRAIN_STREAM_URL", "extraEnv: DISTTRAIN_STREAM_URL is reserved for the chart"),
         (r"commonLabels.app\.kubernetes\.io/name=x", "commonLabels: app.kubernetes.io/name is set by the chart"),
         (r"podLabels.app\.kubernetes\.io/component=x", "podLabels: app.kubernetes.io/component is set by the chart"),
     ],
 )
-def test_a_wrong_value_is_refused_with_its_path(
-    run_helm: Callable[..., subprocess.CompletedProcess[str]], wrong: str, says: str
+def test_invalid_value_is_rejected(
+    run_helm: Callable[..., subprocess.CompletedProcess[str]], value: str, message: str
 ) -> None:
-    done = run_helm("template", "x", str(CHART), "--set", wrong)
-    assert done.returncode != 0
-    assert says in done.stderr
+    process = run_helm("template", "x", str(CHART), "--set", value)
+    assert process.returncode != 0
+    assert message in process.stderr
 
 
-def test_a_label_in_two_places_is_refused(run_helm: Callable[..., subprocess.CompletedProcess[str]]) -> None:
-    done = run_helm("template", "x", str(CHART), "--set", "commonLabels.team=a,podLabels.team=b")
-    assert "podLabels: team is in commonLabels already" in done.stderr
+def test_duplicate_label_is_rejected(run_helm: Callable[..., subprocess.CompletedProcess[str]]) -> None:
+    process = run_helm("template", "x", str(CHART), "--set", "commonLabels.team=a,podLabels.team=b")
+    assert "podLabels: team is already in commonLabels" in process.stderr
 
 
-def test_the_readme_has_a_row_for_every_value_with_its_default() -> None:
+def test_readme_lists_every_value_with_default() -> None:
     rows = re.findall(r"^\| `([^`]+)` \| `(.*?)` \| (.+) \|$", (CHART / "README.md").read_text(), flags=re.M)
     assert {name: default for name, default, _ in rows} == {path: json.dumps(value) for path, value in leaves(VALUES)}
     assert all(text.strip() for _, _, text in rows)

@@ -1,4 +1,4 @@
-"""Logs of all ranks, through cuts, restarts and replacements."""
+"""Tests for reading and following logs across disconnects, restarts and pod replacements."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.fakes.api import JOBS, FakeApi, Log, until
-from tests.unit.sdk.conftest import condition, job, pod
 
 from disttrain.sdk import BadInput, Client, LogLine, Unreachable, log_lines, logs
+from support.api_objects import condition, job, pod
+from support.fakes.api import JOBS, FakeApi, Log, until
 
 
 def texts(lines: list[LogLine]) -> list[tuple[int | None, str]]:
@@ -28,7 +28,7 @@ def running(api: FakeApi, client: Client) -> FakeApi:
     return api
 
 
-def test_a_line_knows_its_rank() -> None:
+def test_parse_extracts_rank() -> None:
     assert log_lines.parse("p", b"2030-01-01T00:00:00.5Z [rank 12] loss 0.1") == LogLine(
         "p", 12, "2030-01-01T00:00:00.5Z", "loss 0.1"
     )
@@ -38,40 +38,40 @@ def test_a_line_knows_its_rank() -> None:
 
 
 @given(st.sets(st.integers(0, 300), min_size=1))
-def test_ranges_of_ranks_mean_what_they_say(ranks: set[int]) -> None:
+def test_parse_ranks(ranks: set[int]) -> None:
     assert log_lines.parse_ranks(",".join(map(str, ranks))) == ranks
     low, high = min(ranks), max(ranks)
     assert log_lines.parse_ranks(f"{low}-{high}") == set(range(low, high + 1))
 
 
 @pytest.mark.parametrize("text", ["", "a", "3-1", "1-", "-1", "1;2", "99999999"])
-def test_nonsense_is_not_a_range(text: str) -> None:
+def test_parse_ranks_rejects_invalid_text(text: str) -> None:
     with pytest.raises(BadInput, match="is not a rank"):
         log_lines.parse_ranks(text)
 
 
-def test_lines_of_all_pods_are_merged_by_time(running: FakeApi, client: Client) -> None:
+def test_lines_are_merged_by_time(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", "[rank 0] one")
     running.print("mnist-1", "[rank 2] two")
     running.print("mnist-0", "[rank 1] three")
     assert texts(list(client.logs("mnist"))) == [(0, "one"), (2, "two"), (1, "three")]
 
 
-def test_once_places_have_moved_a_rank_may_have_run_in_any_pod(running: FakeApi, client: Client) -> None:
+def test_rank_filter_reads_all_pods_after_members_change(running: FakeApi, client: Client) -> None:
     running.status("mnist", members=[1, 0])
     running.print("mnist-0", "[rank 0] a")
     running.print("mnist-1", "[rank 0] b")
     assert texts(list(client.logs("mnist", ranks=frozenset({0})))) == [(0, "a"), (0, "b")]
 
 
-def test_only_the_chosen_ranks_are_read_and_only_from_their_pods(running: FakeApi, client: Client) -> None:
+def test_rank_filter_reads_only_matching_pods(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", "agent speaks", "[rank 0] a", "[rank 1] b")
     running.print("mnist-1", "[rank 2] c", "[rank 3] d")
     assert texts(list(client.logs("mnist", ranks=frozenset({1})))) == [(1, "b")]
     assert not any("/mnist-1/log" in path for _, path, _ in running.requests)
 
 
-def test_the_ranks_that_torchrun_starts_share_one_output(api: FakeApi, client: Client) -> None:
+def test_torchrun_ranks_share_output(api: FakeApi, client: Client) -> None:
     client.submit(job(workers=2, processesPerWorker=2, command=["torchrun", "train.py"]))
     for index in range(2):
         api.put("pods", pod("mnist", index))
@@ -80,29 +80,29 @@ def test_the_ranks_that_torchrun_starts_share_one_output(api: FakeApi, client: C
     assert texts(list(client.logs("mnist", ranks=frozenset({3})))) == [(2, "b")]
 
 
-def test_the_tail_is_asked_of_the_server(running: FakeApi, client: Client) -> None:
+def test_tail(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", *(f"[rank 0] {n}" for n in range(9)))
     assert texts(list(client.logs("mnist", tail=2, ranks=frozenset({0})))) == [(0, "7"), (0, "8")]
 
 
-def test_pods_that_have_not_started_have_no_lines(running: FakeApi, client: Client) -> None:
+def test_unstarted_pod_is_skipped(running: FakeApi, client: Client) -> None:
     running.put("pods", pod("mnist", 1, uid="first-1", phase="ContainerCreating"))
     running.print("mnist-0", "[rank 0] a")
     assert texts(list(client.logs("mnist"))) == [(0, "a")]
 
 
-def test_a_pod_without_a_previous_container_says_so(running: FakeApi, client: Client) -> None:
+def test_missing_previous_container_yields_note(running: FakeApi, client: Client) -> None:
     found = list(client.logs("mnist", previous=True))
     assert [line.note for line in found] == [True, True]
     assert "previous terminated container" in found[0].text
 
 
-def follow(client: Client, into: list[LogLine], **how: Any) -> threading.Thread:
-    """Read in a thread; `into` grows line by line."""
+def follow(client: Client, into: list[LogLine], **options: Any) -> threading.Thread:
+    """Follow the logs in a background thread, appending each line to `into`."""
 
     def run() -> None:
-        with suppress(Unreachable):  # the story's server ends first
-            for line in client.logs("mnist", follow=True, **how):
+        with suppress(Unreachable):  # The fake server stops first at the end of a test.
+            for line in client.logs("mnist", follow=True, **options):
                 into.append(line)
 
     thread = threading.Thread(target=run, daemon=True)
@@ -110,44 +110,44 @@ def follow(client: Client, into: list[LogLine], **how: Any) -> threading.Thread:
     return thread
 
 
-def test_every_line_comes_once_however_often_the_connection_is_cut(running: FakeApi, client: Client) -> None:
+def test_reconnect_yields_each_line_once(running: FakeApi, client: Client) -> None:
     seen: list[LogLine] = []
     follow(client, seen)
     for n in range(6):
         running.print("mnist-0", f"[rank 0] {n}")
         running.print("mnist-1", f"[rank 2] {n}")
         until(lambda n=n: len(seen) == 2 * n + 2)
-        running.cut()
+        running.disconnect()
     assert [line.text for line in seen if line.rank == 0] == [str(n) for n in range(6)]
     assert [line.text for line in seen if line.rank == 2] == [str(n) for n in range(6)]
 
 
-def test_after_a_cut_only_what_is_new_is_asked_for(running: FakeApi, client: Client) -> None:
+def test_reconnect_uses_since_time(running: FakeApi, client: Client) -> None:
     seen: list[LogLine] = []
     follow(client, seen)
     running.print("mnist-0", "[rank 0] a")
     until(lambda: seen)
-    running.cut()
+    running.disconnect()
     running.print("mnist-0", "[rank 0] b")
     until(lambda: len(seen) == 2)
     asked = [query.get("sinceTime") for _, path, query in running.requests if path.endswith("mnist-0/log")]
     assert asked[0] is None and asked[-1] == seen[0].time
 
 
-def test_a_pod_that_only_changes_is_not_read_twice(running: FakeApi, client: Client) -> None:
+def test_pod_update_does_not_reopen_stream(running: FakeApi, client: Client) -> None:
     seen: list[LogLine] = []
     follow(client, seen)
     running.print("mnist-0", "[rank 0] a")
     until(lambda: seen)
     running.put("pods", pod("mnist", 0, uid="first-0", podIP="10.0.0.1"))
     running.print("mnist-0", "[rank 0] b")
-    running.put("pods", pod("mnist", 1, uid="second-1"))  # comes after it in the same watch
+    running.put("pods", pod("mnist", 1, uid="second-1"))  # Arrives after the first change, on the same watch.
     until(lambda: any(line.note for line in seen) and any(line.text == "b" for line in seen))
     assert texts([line for line in seen if not line.note]) == [(0, "a"), (0, "b")]
     assert [line.pod for line in seen if line.note] == ["mnist-1"]
 
 
-def test_following_goes_on_in_the_pod_that_replaces_a_lost_one(running: FakeApi, client: Client) -> None:
+def test_follow_continues_in_replacement_pod(running: FakeApi, client: Client) -> None:
     seen: list[LogLine] = []
     follow(client, seen)
     running.print("mnist-1", "[rank 2] before")
@@ -165,8 +165,8 @@ def test_following_goes_on_in_the_pod_that_replaces_a_lost_one(running: FakeApi,
     ]
 
 
-def test_an_answer_that_ends_while_the_container_runs_is_asked_for_again(running: FakeApi, client: Client) -> None:
-    """A kubelet is upgraded: the API server loses it, and says goodbye as if all had been said."""
+def test_stream_is_reopened_while_container_runs(running: FakeApi, client: Client) -> None:
+    """When the API server loses the kubelet, for example during an upgrade, it ends the response normally."""
     seen: list[LogLine] = []
     follow(client, seen)
     running.print("mnist-0", "[rank 0] before")
@@ -179,7 +179,7 @@ def test_an_answer_that_ends_while_the_container_runs_is_asked_for_again(running
     assert texts(seen) == [(0, "before"), (0, "after")]
 
 
-def test_the_tail_is_of_what_is_there_not_of_pods_that_come_later(running: FakeApi, client: Client) -> None:
+def test_tail_does_not_apply_to_replacement_pod(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", *(f"[rank 0] old {n}" for n in range(5)))
     running.print("mnist-1", *(f"[rank 2] old {n}" for n in range(5)))
     seen: list[LogLine] = []
@@ -194,9 +194,7 @@ def test_the_tail_is_of_what_is_there_not_of_pods_that_come_later(running: FakeA
     assert [line.text for line in seen if not line.note] == ["old 4", "old 4", *(f"new {n}" for n in range(5))]
 
 
-def test_a_rank_is_followed_to_the_pod_that_has_its_place_when_the_group_shrinks(
-    running: FakeApi, client: Client
-) -> None:
+def test_follow_tracks_rank_after_shrink(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", "[rank 0] before")
     seen: list[LogLine] = []
     follow(client, seen, ranks=frozenset({0}))
@@ -207,14 +205,14 @@ def test_a_rank_is_followed_to_the_pod_that_has_its_place_when_the_group_shrinks
     assert texts(seen) == [(0, "before"), (0, "after")]
 
 
-def test_what_the_kubelet_says_itself_is_a_note_and_the_log_goes_on(running: FakeApi, client: Client) -> None:
-    """Without inotify it ends its answer there, at every connection."""
+def test_kubelet_error_is_noted_once(running: FakeApi, client: Client) -> None:
+    """Without inotify, the kubelet appends this error to every response."""
     seen: list[LogLine] = []
     follow(client, seen)
     running.print("mnist-0", "[rank 0] before")
     running.print("mnist-0", "to create fsnotify watcher: too many open files", at="failed")
     until(lambda: len(seen) == 2)
-    running.cut()
+    running.disconnect()
     running.print("mnist-0", "[rank 0] after")
     until(lambda: len(seen) == 3)
     assert [line.text for line in seen] == [
@@ -223,10 +221,8 @@ def test_what_the_kubelet_says_itself_is_a_note_and_the_log_goes_on(running: Fak
     assert [line.note for line in seen] == [False, True, False]
 
 
-def test_who_reads_slowly_misses_nothing_of_a_finished_job(
-    running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """`disttrain logs -f | less`: the pipe is full while somebody reads the first page."""
+def test_slow_reader_gets_all_lines(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With `disttrain logs -f | less`, the pipe stays full while the user reads the first page."""
     monkeypatch.setattr(logs, "DRAIN_SECONDS", 1.0)
     running.status("mnist", conditions=[condition("Failed", "True")])
     running.print("mnist-0", *(f"[rank 0] {n}" for n in range(4)))
@@ -238,9 +234,7 @@ def test_who_reads_slowly_misses_nothing_of_a_finished_job(
     assert seen == ["0", "1", "2", "3"]
 
 
-def test_a_group_that_shrinks_elsewhere_opens_no_more_streams(
-    running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unrelated_shrink_opens_no_streams(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "DRAIN_SECONDS", 1.0)
     monkeypatch.setattr(logs, "MAX_STREAMS", 1)
     seen: list[LogLine] = []
@@ -254,7 +248,7 @@ def test_a_group_that_shrinks_elsewhere_opens_no_more_streams(
     assert texts(seen) == [(0, "before"), (0, "bye")]
 
 
-def test_following_ends_after_the_last_words_of_a_finished_job(
+def test_follow_drains_output_after_job_finishes(
     running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs, "DRAIN_SECONDS", 2.0)
@@ -269,7 +263,7 @@ def test_following_ends_after_the_last_words_of_a_finished_job(
     assert [line.text for line in seen] == ["a", "bye"]
 
 
-def test_a_finished_jobs_logs_are_followed_to_their_end(running: FakeApi, client: Client) -> None:
+def test_follow_finished_job(running: FakeApi, client: Client) -> None:
     running.status("mnist", conditions=[condition("Failed", "True")])
     for index in range(2):
         running.put("pods", pod("mnist", index, uid=f"first-{index}", phase="Failed"))
@@ -278,20 +272,18 @@ def test_a_finished_jobs_logs_are_followed_to_their_end(running: FakeApi, client
     assert sorted(line.text for line in client.logs("mnist", follow=True)) == ["end", "end"]
 
 
-def test_more_workers_than_streams_need_a_choice(
-    running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stream_limit(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "MAX_STREAMS", 1)
     with pytest.raises(BadInput, match="at most 1 can be followed at once") as refused:
         list(client.logs("mnist", follow=True))
     assert "--rank" in refused.value.hint
 
 
-def lines(*said: tuple[int, str]) -> list[LogLine]:
-    return [LogLine("p", rank, f"t{n:03d}", text) for n, (rank, text) in enumerate(said)]
+def lines(*entries: tuple[int, str]) -> list[LogLine]:
+    return [LogLine("p", rank, f"t{n:03d}", text) for n, (rank, text) in enumerate(entries)]
 
 
-def test_troubles_are_tracebacks_and_alarms_by_rank_in_order_of_time() -> None:
+def test_find_errors_groups_by_rank() -> None:
     found = log_lines.find_errors(
         lines(
             (1, "loss 0.2"),
@@ -310,24 +302,24 @@ def test_troubles_are_tracebacks_and_alarms_by_rank_in_order_of_time() -> None:
     assert len(found[0].lines) == 4
 
 
-def test_the_rank_that_the_operator_blames_comes_first() -> None:
+def test_find_errors_puts_given_rank_first() -> None:
     found = log_lines.find_errors(lines((0, "ValueError: a"), (2, "ValueError: b")), first=2)
     assert [t.rank for t in found] == [2, 0]
 
 
-def test_chained_tracebacks_stay_whole() -> None:
-    said = [
+def test_find_errors_keeps_chained_traceback() -> None:
+    entries = [
         "Traceback (most recent call last):", "  File x", "KeyError: 'a'", "",
         "During handling of the above exception, another exception occurred:", "",
         "Traceback (most recent call last):", "  File y", "TypeError: b", "goodbye",
     ]  # fmt: skip
-    (found,) = log_lines.find_errors(lines(*((0, text) for text in said)))
+    (found,) = log_lines.find_errors(lines(*((0, text) for text in entries)))
     assert found.lines[0] == "Traceback (most recent call last):"
     assert found.lines[-1] == "TypeError: b"
     assert "goodbye" not in found.lines
 
 
-def test_a_job_without_pods_has_an_empty_log(api: FakeApi, client: Client) -> None:
+def test_job_without_pods_has_no_lines(api: FakeApi, client: Client) -> None:
     client.submit(job())
     assert list(client.logs("mnist")) == []
     assert (JOBS, "ml", "mnist") in api.objects

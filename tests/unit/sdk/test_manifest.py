@@ -1,4 +1,4 @@
-"""Job files."""
+"""Tests for reading, preparing and validating job files."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 import yaml
-from tests.unit.sdk.conftest import job
 
 from disttrain.sdk import BadInput
 from disttrain.sdk.check import check
 from disttrain.sdk.documents import load_all
 from disttrain.sdk.manifest import prepare, read
+from support.api_objects import job
 
 
-def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_from_file_and_stdin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "job.yaml"
     path.write_text("---\n" + yaml.safe_dump(job()) + "---\n")
     assert read(str(path)) == job()
@@ -24,7 +24,7 @@ def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("a: [1", "is not valid YAML: line 1, column 6"),
         ("", "contains no DistTrainJob: it is empty"),
@@ -34,16 +34,16 @@ def test_a_job_is_read_from_yaml_json_and_standard_input(tmp_path: Path, monkeyp
         ("kind: DistTrainJob\n---\nkind: ConfigMap", "contains other objects besides the job: ConfigMap, DistTrainJob"),
     ],
 )
-def test_a_wrong_file_is_named_with_what_is_wrong(tmp_path: Path, text: str, says: str) -> None:
+def test_invalid_file_errors(tmp_path: Path, text: str, expected: str) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(text)
     with pytest.raises(BadInput) as refused:
         read(str(path))
-    assert says in str(refused.value)
+    assert expected in str(refused.value)
     assert str(path) in str(refused.value)
 
 
-def test_a_missing_or_binary_file_is_one_sentence(tmp_path: Path) -> None:
+def test_missing_or_binary_file(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="cannot read .*absent: No such file"):
         read(str(tmp_path / "absent"))
     with pytest.raises(BadInput, match="cannot read .*: Is a directory"):
@@ -53,14 +53,14 @@ def test_a_missing_or_binary_file_is_one_sentence(tmp_path: Path) -> None:
         read(str(tmp_path / "binary"))
 
 
-def test_plain_values_are_what_kubectl_takes_them_for() -> None:
-    (found,) = load_all("[1e-5, 2030-01-01, 1:30, 7, 0x10, 1.5, yes, null, -3e2]")
-    assert found == [1e-5, "2030-01-01", "1:30", 7, 16, 1.5, True, None, -300.0]
+def test_scalars_are_parsed_like_kubectl() -> None:
+    (values,) = load_all("[1e-5, 2030-01-01, 1:30, 7, 0x10, 1.5, yes, null, -3e2]")
+    assert values == [1e-5, "2030-01-01", "1:30", 7, 16, 1.5, True, None, -300.0]
     assert load_all("[1234e567, 0x_, ._, 1_000]") == [["1234e567", "0x_", "._", 1000]]
     assert load_all('{\n\t"kind": "List"\n}') == [{"kind": "List"}], "JSON may be indented with tabs"
 
 
-def test_what_was_printed_by_get_can_be_submitted_again() -> None:
+def test_prepare_removes_server_metadata() -> None:
     exported = job() | {"status": {"state": "Running"}}
     exported["metadata"] = exported["metadata"] | {
         "uid": "1",
@@ -72,7 +72,7 @@ def test_what_was_printed_by_get_can_be_submitted_again() -> None:
     assert prepare(exported, "ml")["metadata"] == {"namespace": "ml", **job()["metadata"], "labels": {"a": "b"}}
 
 
-def test_a_key_without_a_value_is_as_if_it_were_not_there() -> None:
+def test_null_field_equals_absent_field() -> None:
     plain = job()
     for field in ("env", "elastic", "checkpoint", "strategy", "evaluation", "drill", "workers", "recovery"):
         assert check(plain | {"spec": plain["spec"] | {field: None}}) == check(
@@ -88,6 +88,6 @@ def test_a_key_without_a_value_is_as_if_it_were_not_there() -> None:
         ({"lables": {}}, "metadata.lables"),
     ],
 )
-def test_metadata_is_looked_at_too(metadata: dict[str, object], field: str) -> None:
-    (wrong,) = check(job() | {"metadata": job()["metadata"] | metadata})
-    assert wrong.field == field
+def test_metadata_is_validated(metadata: dict[str, object], field: str) -> None:
+    (error,) = check(job() | {"metadata": job()["metadata"] | metadata})
+    assert error.field == field

@@ -1,4 +1,4 @@
-"""Several sources as one."""
+"""Tests for `MergedStream`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from disttrain.sdk.merging import MergedStream
 
 
 class Numbers:
-    """Gives numbers, then ends, fails, or waits until it is closed."""
+    """A source that yields numbers, optionally blocks until it is closed, and then ends or raises."""
 
     def __init__(self, *numbers: int, then: Exception | None = None, waits: bool = False) -> None:
         self._numbers, self._then, self._waits = numbers, then, waits
@@ -35,18 +35,18 @@ def merged(*sources: Numbers) -> MergedStream[int]:
     return merge
 
 
-def test_everything_comes_once_and_then_it_ends() -> None:
+def test_yields_all_items() -> None:
     assert sorted(n for n in merged(Numbers(1, 2), Numbers(), Numbers(3)).read() if n) == [10, 20, 30]
 
 
-def test_the_error_of_one_source_is_the_readers_and_closes_the_others() -> None:
+def test_source_error_is_raised_and_closes_others() -> None:
     quiet = Numbers(waits=True)
     with pytest.raises(ValueError, match="cut"):
         list(merged(Numbers(1, then=ValueError("cut")), quiet).read())
     assert quiet.closed.is_set()
 
 
-def test_leaving_early_closes_all_and_an_error_after_that_is_nobodys() -> None:
+def test_closing_reader_closes_sources() -> None:
     source = Numbers(1, then=ValueError("because it was closed"), waits=True)
     stream = merged(source).read()
     assert next(stream) == 10
@@ -54,17 +54,17 @@ def test_leaving_early_closes_all_and_an_error_after_that_is_nobodys() -> None:
     assert source.closed.is_set()
 
 
-def test_silence_is_told() -> None:
+def test_yields_none_when_idle() -> None:
     merge = merged(Numbers(waits=True))
     assert next(merge.read(tick=0.01)) is None
     merge.close()
 
 
-def test_a_source_may_join_while_others_are_read() -> None:
+def test_source_can_be_added_while_reading() -> None:
     merge = merged(Numbers(1))
-    found = []
+    items = []
     for n in merge.read():
-        found.append(n)
+        items.append(n)
         if n == 10:
             merge.add(Numbers(2), lambda m: m * 10)
-    assert found == [10, 20]
+    assert items == [10, 20]

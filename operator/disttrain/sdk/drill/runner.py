@@ -102,7 +102,7 @@ class DrillRunner:
         return result if injected.step is None else result.model_copy(update={"step": injected.step}), last.step
 
     def _poll_leader(self, state: DrillState) -> str | None:
-        """Return the operator's Lease holder while a kill-operator drill is waiting for a new one, and otherwise None."""
+        """Return the current Lease holder while a kill-operator drill waits for a new one, and otherwise None."""
         if state.fault is not Fault.KILL_OPERATOR or state.detected is not None:
             return None
         try:

@@ -171,7 +171,7 @@ def test_kill_at_exact_step(pod: Pod, heartbeat_page: HeartbeatPage, capfd: pyte
     victim = pod.start(TRAIN.format(steps=200), name="rank-3", **{HEARTBEAT_FILE: heartbeat_page.path})
     assert main([Fault.KILL_RANK, "--at-step", "9"], {}, AGENT_PID) == DrillExitCode.DONE
     assert pod.wait_for_exit(victim) == -signal.SIGKILL
-    last = heartbeat_page.beat()
+    last = heartbeat_page.read()
     assert last is not None and last.step == 9 and capfd.readouterr().out == "rank 3 after step 9\n"
 
 

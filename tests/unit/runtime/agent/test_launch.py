@@ -78,7 +78,8 @@ def test_torchrun_is_started_once_per_pod() -> None:
     (spec,) = build_rank_specs(torchrun, MEMBERS, 1, {})
     assert spec.rank == 2
     assert spec.argv == (
-        "/opt/bin/torchrun", "--nnodes=3", "--nproc_per_node=2", "--node_rank=1", "--master_addr=10.0.0.1", "--master_port=29504", "train.py",
+        "/opt/bin/torchrun", "--nnodes=3", "--nproc_per_node=2", "--node_rank=1",
+        "--master_addr=10.0.0.1", "--master_port=29504", "train.py",
     )  # fmt: skip
     module = replace(
         WORKER, run=RunConfig(command=("python", "-m", "torch.distributed.run", "--nnodes=1", "-m", "mine"))
@@ -134,7 +135,7 @@ def test_default_environment() -> None:
 
 
 def test_malloc_settings_reduce_page_faults() -> None:
-    """glibc reads these settings at startup. The test counts page faults, not time."""
+    """These settings take effect when the process starts. The test counts page faults, not time."""
     script = (
         "import resource\n"
         "def step(): return [bytearray(400_000) for _ in range(20)] and None\n"

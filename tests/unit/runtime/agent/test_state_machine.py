@@ -220,7 +220,7 @@ def test_start_failure() -> None:
     assert pod.state is AgentState.FAILED and pod.agent.failure and pod.agent.failure.exit_code == 64
 
 
-@pytest.mark.parametrize("order", [assign_stop(1), SigtermReceived()])
+@pytest.mark.parametrize("event", [assign_stop(1), SigtermReceived()])
 def test_stop_gives_grace_period_and_exits(event: AgentEvent) -> None:
     pod = running()
     assert pod.send(event) == (TerminateRanks(),)
@@ -248,13 +248,13 @@ def test_ranks_are_killed_after_grace_period() -> None:
     assert pod.send(RankExited(1, None)) == (ExitAgent(143),)
 
 
-@pytest.mark.parametrize("order", [assign_stop(1), SigtermReceived()])
+@pytest.mark.parametrize("event", [assign_stop(1), SigtermReceived()])
 def test_idle_agent_stops_immediately(event: AgentEvent) -> None:
     pod = AgentSimulator()
     assert pod.send(event) == (ExitAgent(143),) and pod.state is AgentState.STOPPED
 
 
-@pytest.mark.parametrize("order", [assign_stop(1), SigtermReceived()])
+@pytest.mark.parametrize("event", [assign_stop(1), SigtermReceived()])
 def test_stopped_pod_keeps_failure(event: AgentEvent) -> None:
     pod = failed()
     assert pod.send(event) == (ExitAgent(1),)

@@ -110,7 +110,7 @@ def raises(error: Exception) -> Callable[[], None]:
     ],
 )
 def test_classification_survives_dataloader(error: Exception, failure_class: str) -> None:
-    """torch re-raises it in the rank with the traceback as its message, as a RuntimeError if necessary."""
+    """The loader re-raises it in the rank with the traceback as its message, as a RuntimeError if necessary."""
     try:
         raises(error)()
     except Exception:

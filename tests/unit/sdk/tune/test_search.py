@@ -1,4 +1,4 @@
-"""The search file: what is wrong is said by name."""
+"""Tests for reading and validating search files."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ GOOD: dict[str, Any] = {
 }  # fmt: skip
 
 
-def written(folder: Path, **changes: Any) -> Path:
+def write_search(folder: Path, **changes: Any) -> Path:
     path = folder / "search.yaml"
     path.write_text(yaml.safe_dump(GOOD | changes))
     return path
 
 
-def test_the_job_may_be_a_file_beside_the_search(tmp_path: Path) -> None:
+def test_job_path_is_relative_to_search_file(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text(
         yaml.safe_dump({"kind": "DistTrainJob", "spec": {"image": "y", "entrypoint": "a:b"}})
     )
-    assert read(written(tmp_path, job="job.yaml")).job["spec"]["image"] == "y"
+    assert read(write_search(tmp_path, job="job.yaml")).job["spec"]["image"] == "y"
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "expected"),
     [
         ({"mode": "up"}, "mode: "),
         ({"parameters": {"lr": {"low": 2, "high": 1}}}, "low must be less than high"),
@@ -57,13 +57,13 @@ def test_the_job_may_be_a_file_beside_the_search(tmp_path: Path) -> None:
         ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "add up and are not accounted for"),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
+def test_invalid_search_errors(tmp_path: Path, changes: dict[str, Any], expected: str) -> None:
     with pytest.raises(BadInput) as caught:
-        read(written(tmp_path, **changes))
-    assert says in str(caught.value)
+        read(write_search(tmp_path, **changes))
+    assert expected in str(caught.value)
 
 
-def test_whole_bounds_mean_whole_numbers() -> None:
+def test_integer_range() -> None:
     assert Range(low=1, high=8).is_integer
     assert not Range(low=1, high=8.0).is_integer
     assert not Range(low=1, high=8, step=0.5).is_integer

@@ -58,8 +58,10 @@ SyntaxError: invalid syntax
 def torchrun_summary(exit_code: int) -> str:
     """Return what torchrun of torch 2 prints when a rank fails."""
     return f"""\
-W1221 14:15:37.743000 27139 torch/distributed/elastic/multiprocessing/api.py:1028] Sending process 27372 closing signal SIGTERM
-E1221 14:15:38.214000 27139 torch/distributed/elastic/multiprocessing/api.py:1002] failed (exitcode: {exit_code}) local_rank: 1
+W1221 14:15:37.743000 27139 torch/distributed/elastic/multiprocessing/api.py:1028] \
+Sending process 27372 closing signal SIGTERM
+E1221 14:15:38.214000 27139 torch/distributed/elastic/multiprocessing/api.py:1002] \
+failed (exitcode: {exit_code}) local_rank: 1
 Traceback (most recent call last):
   File "/lib/torch/distributed/launcher/api.py", line 386, in launch_agent
     raise ChildFailedError(
@@ -132,8 +134,11 @@ def test_message_names_failed_rank() -> None:
 
 
 def test_recorded_traceback_is_not_later_failure() -> None:
-    """torchrun prints this for a script whose `main` is decorated with `@record`."""
-    recorded = "  traceback : Traceback (most recent call last):\n    File \"/app/train.py\", line 6, in main\n  KeyError: 'label'\n  \n"
+    """The summary looks like this for a script whose `main` is decorated with `@record`."""
+    recorded = (
+        "  traceback : Traceback (most recent call last):\n"
+        "    File \"/app/train.py\", line 6, in main\n  KeyError: 'label'\n  \n"
+    )
     summary = torchrun_summary(1).replace(
         "  traceback : To enable traceback see: https://pytorch.org/docs/stable/elastic/errors.html\n", recorded
     )

@@ -37,7 +37,8 @@ def test_rank_prefix_is_removed() -> None:
 
 def test_tee_prefix_is_removed() -> None:
     trace = find_last_traceback(
-        '[default1]:[rank1]: Traceback (most recent call last):\n[default1]:[rank1]:   File "a"\n[default1]:[rank1]: KeyError: 1\n'
+        "[default1]:[rank1]: Traceback (most recent call last):\n"
+        '[default1]:[rank1]:   File "a"\n[default1]:[rank1]: KeyError: 1\n'
     )
     assert trace and trace.message == "KeyError: 1"
 

@@ -1,4 +1,4 @@
-"""Standbys, smaller groups and evictions on the real cluster."""
+"""Tests standbys, elastic resizing and evictions."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 10}
 EPOCHS = 100_000
-"""More than anybody waits for: the job is deleted when the story is told."""
+"""Effectively endless. Each test deletes its job."""
 
 
-def digits(cluster: Cluster, name: str, workers: int, epochs: int = EPOCHS, **spec: object) -> Job:
+def create_digits_job(cluster: Cluster, name: str, workers: int, epochs: int = EPOCHS, **spec: object) -> Job:
     spec.setdefault("recovery", SLOW_HANG_DETECTION)
     cluster.apply(job(name, workers=workers, args=["--epochs", str(epochs)], checkpoint=CHECKPOINT, **spec))
     return cluster.job(name)
@@ -25,8 +25,8 @@ def force_delete(cluster: Cluster, pod: str) -> None:
     cluster.kubectl("delete", "pod", pod, "--grace-period=0", "--force")
 
 
-def test_a_standby_takes_the_place_of_a_deleted_pod_and_another_one_is_made_behind_it(cluster: Cluster) -> None:
-    train = digits(cluster, "spared", workers=2, standby=1)
+def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
+    train = create_digits_job(cluster, "spared", workers=2, standby=1)
     train.wait_checkpoint(10)
     train.wait("StandbyReady")
     before = train.uids()
@@ -41,19 +41,19 @@ def test_a_standby_takes_the_place_of_a_deleted_pod_and_another_one_is_made_behi
     assert new["spared-2"] == before["spared-2"] and new["spared-1"] != before["spared-1"]
     train.wait("StandbyReady")
     assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == 2, (
-        "the new one waits; nobody is disturbed"
+        "the new standby does not interrupt training"
     )
     cluster.kubectl("delete", "dtj", "spared", "--wait=false")
 
 
 @pytest.mark.more
-def test_an_elastic_job_goes_on_smaller_while_there_is_no_room_and_grows_when_there_is(cluster: Cluster) -> None:
-    train = digits(cluster, "elastic", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3})
+def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
+    train = create_digits_job(cluster, "elastic", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3})
     train.wait_checkpoint(10)
     quota = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "full"}, "spec": {"hard": {"pods": "2"}}}
     cluster.apply(quota)
     cluster.until(
-        "the quota counts", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
+        "the quota is enforced", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "elastic-1")
     smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [0, 2] and s, 120)
@@ -70,15 +70,17 @@ def test_an_elastic_job_goes_on_smaller_while_there_is_no_room_and_grows_when_th
 
 
 @pytest.mark.more
-def test_where_two_workers_hold_a_model_a_whole_replica_goes_and_comes_back(cluster: Cluster) -> None:
-    """The worker that lives waits as a standby meanwhile."""
+def test_pipeline_job_resizes_by_whole_replicas(cluster: Cluster) -> None:
+    """The surviving worker of the lost replica waits as a standby in the meantime."""
     strategy = {"parallelism": {"pipeline": {"stages": 2, "microbatches": 4}}}
-    train = digits(cluster, "staged", workers=4, elastic={"minWorkers": 1, "maxWorkers": 4}, strategy=strategy)
+    train = create_digits_job(
+        cluster, "staged", workers=4, elastic={"minWorkers": 1, "maxWorkers": 4}, strategy=strategy
+    )
     train.wait_checkpoint(10)
     quota = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "full"}, "spec": {"hard": {"pods": "3"}}}
     cluster.apply(quota)
     cluster.until(
-        "the quota counts", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
+        "the quota is enforced", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "staged-0")
     smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s, 120)
@@ -93,8 +95,8 @@ def test_where_two_workers_hold_a_model_a_whole_replica_goes_and_comes_back(clus
 
 
 @pytest.mark.more
-def test_an_evicted_pod_gets_the_time_to_save_and_nothing_is_lost_or_charged(cluster: Cluster) -> None:
-    train = digits(cluster, "evicted", workers=2)
+def test_eviction_loses_no_steps_and_is_not_charged(cluster: Cluster) -> None:
+    train = create_digits_job(cluster, "evicted", workers=2)
     train.wait_checkpoint(10)
     before = train.uids()
     eviction = {

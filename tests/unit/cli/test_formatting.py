@@ -1,18 +1,18 @@
-"""How numbers and times are said."""
+"""Tests for formatting durations, numbers and goodput."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from tests.unit.sdk.conftest import job
 
 from disttrain.cli.render import formatting
 from disttrain.sdk.job import Job
+from support.api_objects import job
 
 
 @pytest.mark.parametrize(
-    ("seconds", "said"),
+    ("seconds", "expected"),
     [
         (-3, "0s"),
         (0, "0s"),
@@ -26,11 +26,11 @@ from disttrain.sdk.job import Job
         (187200, "2d4h"),
     ],
 )
-def test_lengths_have_two_units_at_most(seconds: float, said: str) -> None:
-    assert formatting.format_duration(seconds) == said
+def test_format_duration(seconds: float, expected: str) -> None:
+    assert formatting.format_duration(seconds) == expected
 
 
-def test_ages_and_numbers() -> None:
+def test_format_age_and_numbers() -> None:
     now = datetime(2030, 1, 1, tzinfo=UTC)
     assert formatting.format_age(now - timedelta(minutes=5), now) == "5m"
     assert formatting.format_age(None, now) == "-"
@@ -39,9 +39,9 @@ def test_ages_and_numbers() -> None:
     assert [formatting.pluralize(n, "step") for n in (0, 1, 2)] == ["0 steps", "1 step", "2 steps"]
 
 
-def test_goodput_counts_what_runs_now_and_leaves_out_what_was_suspended() -> None:
-    """The status is written when something changes; a job that trains for days writes nothing."""
+def test_goodput_includes_current_interval_and_excludes_suspension() -> None:
+    """The status is written only on changes, so the current interval can be days long."""
     ledger = {"current": "productive", "since": "2030-01-01T00:00:00Z", "startingSeconds": 30, "suspendedSeconds": 9999}
-    seen = Job(job() | {"status": {"goodput": ledger}})
-    assert formatting.format_goodput(seen, datetime(2030, 1, 1, 0, 9, 30, tzinfo=UTC)) == "95.0% of 10m productive"
+    running = Job(job() | {"status": {"goodput": ledger}})
+    assert formatting.format_goodput(running, datetime(2030, 1, 1, 0, 9, 30, tzinfo=UTC)) == "95.0% of 10m productive"
     assert formatting.format_goodput(Job(job()), datetime(2030, 1, 1, tzinfo=UTC)) == ""

@@ -1,4 +1,4 @@
-"""The CLI beside real training: real pods, real logs, real exit codes."""
+"""Tests of the CLI with real pods, logs and exit codes."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 COUNT = "import os, time\nfor s in range({steps}):\n    print('step', s, flush=True); time.sleep(0.25)"
 TEN_SECONDS = 40
-"""Steps: so that an operator that is slow for a moment, or a follower, still meets a running job."""
+"""A step count that keeps a job running long enough for a slow operator or follower to observe it."""
 
 
 @pytest.fixture(scope="module")
 def client(kubeconfig: Path) -> Iterator[Client]:
-    """In a namespace of its own, deleted afterwards."""
+    """Return a client for a namespace that is created for this module and deleted afterwards."""
     name = f"cli-{uuid.uuid4().hex[:6]}"
     transport, _ = connect(kubeconfig)
     body = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
@@ -38,11 +38,20 @@ def client(kubeconfig: Path) -> Iterator[Client]:
 
 
 def job(name: str, code: str, **spec: Any) -> dict[str, Any]:
-    whole = {
-        "image": trainer_image(), "command": ["python", "-c", code], "workers": 2, "resources": {"limits": {"memory": "256Mi"}},
-        "podTemplate": {"imagePullPolicy": "IfNotPresent", "terminationGracePeriodSeconds": 5}, **spec,
-    }  # fmt: skip
-    return {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": name}, "spec": whole}
+    full_spec = {
+        "image": trainer_image(),
+        "command": ["python", "-c", code],
+        "workers": 2,
+        "resources": {"limits": {"memory": "256Mi"}},
+        "podTemplate": {"imagePullPolicy": "IfNotPresent", "terminationGracePeriodSeconds": 5},
+        **spec,
+    }
+    return {
+        "apiVersion": "disttrain.dev/v1alpha1",
+        "kind": "DistTrainJob",
+        "metadata": {"name": name},
+        "spec": full_spec,
+    }
 
 
 def start(kubeconfig: Path, client: Client, *args: str) -> subprocess.Popen[str]:
@@ -60,12 +69,12 @@ def start(kubeconfig: Path, client: Client, *args: str) -> subprocess.Popen[str]
 
 
 def finish(running: subprocess.Popen[str], text: str = "") -> tuple[int, str]:
-    said, _ = running.communicate(text, timeout=200)
-    return running.returncode, said
+    output, _ = running.communicate(text, timeout=200)
+    return running.returncode, output
 
 
-def printed(client: Client, name: str, count: int) -> list[LogLine]:
-    """What the ranks of a finished job have printed: the last lines may come behind the news of the end."""
+def wait_for_lines(client: Client, name: str, count: int) -> list[LogLine]:
+    """Return the ranks' log lines, waiting for `count` of them, because they can arrive after the job has finished."""
     end = time.monotonic() + 60
     while True:
         lines = [line for line in client.logs(name) if line.rank is not None]
@@ -74,34 +83,34 @@ def printed(client: Client, name: str, count: int) -> list[LogLine]:
         time.sleep(0.3)
 
 
-def test_submit_follows_to_success_and_the_logs_of_all_ranks_are_there(kubeconfig: Path, client: Client) -> None:
+def test_submit_follow_and_logs(kubeconfig: Path, client: Client) -> None:
     raw = job("good", COUNT.format(steps=TEN_SECONDS))
-    code, said = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
-    assert code == 0, said
-    assert "incarnation 1 runs on 2 workers" in said
-    assert "good Succeeded: all 2 workers finished" in said
-    lines = printed(client, "good", 2 * TEN_SECONDS)
+    code, output = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
+    assert code == 0, output
+    assert "incarnation 1 runs on 2 workers" in output
+    assert "good Succeeded: all 2 workers finished" in output
+    lines = wait_for_lines(client, "good", 2 * TEN_SECONDS)
     assert sorted((line.rank, line.text) for line in lines) == sorted(
         (rank, f"step {s}") for rank in range(2) for s in range(TEN_SECONDS)
     )
     assert [line.time for line in lines] == sorted(line.time for line in lines)
 
 
-def test_a_program_that_fails_exits_1_and_shows_its_traceback(kubeconfig: Path, client: Client) -> None:
+def test_failing_program_exits_1_with_traceback(kubeconfig: Path, client: Client) -> None:
     raw = job(
         "bad", "def load():\n    raise ValueError('no such sample: 42')\nload()", recovery={"budget": {"failures": 0}}
     )
-    code, said = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
-    assert code == 1, said
-    assert "ValueError: no such sample: 42" in said
-    assert "logs bad" in said and "--errors" in said
-    code, said = finish(start(kubeconfig, client, "logs", "bad", "--errors"))
+    code, output = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
+    assert code == 1, output
+    assert "ValueError: no such sample: 42" in output
+    assert "logs bad" in output and "--errors" in output
+    code, output = finish(start(kubeconfig, client, "logs", "bad", "--errors"))
     assert code == 0
-    assert "Traceback (most recent call last):" in said
-    assert "ValueError: no such sample: 42" in said
+    assert "Traceback (most recent call last):" in output
+    assert "ValueError: no such sample: 42" in output
 
 
-def test_logs_go_on_in_the_pod_that_replaces_a_deleted_one(kubeconfig: Path, client: Client) -> None:
+def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> None:
     steps = TEN_SECONDS + 20
     client.submit(job("moved", COUNT.format(steps=steps)))
     seen: list[LogLine] = []
@@ -116,7 +125,7 @@ def test_logs_go_on_in_the_pod_that_replaces_a_deleted_one(kubeconfig: Path, cli
     assert ended.succeeded
     assert ended.status.recovery is not None and ended.status.recovery.count == 1
     assert [line.pod for line in seen if line.note] == ["moved-1"]
-    for rank in range(2):  # every rank began twice, and its second life is complete
+    for rank in range(2):  # Each rank started twice, and its second run is complete.
         texts = [line.text for line in seen if line.rank == rank]
         assert texts.count("step 0") == 2
         assert texts[-steps:] == [f"step {s}" for s in range(steps)]
@@ -138,8 +147,8 @@ def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
         "disttrainjob paused resumed\n",
     )
     follower.send_signal(signal.SIGINT)
-    code, said = finish(follower)
+    code, output = finish(follower)
     assert code == 130
-    assert "the job keeps running; to follow it again: disttrain follow paused" in said
+    assert "the job keeps running; to follow it again: disttrain follow paused" in output
     client.delete("paused", wait=True, timeout=120)
     assert list(client.workers(client.submit(job("paused", "pass", suspend=True)).job)) == []

@@ -1,0 +1,31 @@
+"""A second, namespaced release of the chart runs on the cluster and passes `helm test`."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+import pytest
+from dev.access import environment, image
+
+from support.helm import CHART, Helm
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+
+
+def test_namespaced_release_passes_helm_test(kubeconfig: Path) -> None:
+    helm = Helm(kubeconfig, f"release-{uuid.uuid4().hex[:6]}")
+    repository, _, tag = image("operator", environment()).rpartition(":")
+    overrides = (
+        f"image.repository={repository},image.tag={tag},crds.enabled=false,rbac.personas.create=false,replicaCount=1"
+    )
+    values = ("--set", overrides, "--set", f"watchNamespaces={{{helm.namespace}}}")
+    try:
+        helm("install", "second", str(CHART), "--create-namespace", *values, "--wait", "--timeout", "120s")
+        output = helm("test", "second", "--logs", "--timeout", "150s")
+        assert output.count("ok   ") == 3, output
+    finally:
+        try:
+            helm("uninstall", "second")
+        finally:
+            helm.request("DELETE", f"/api/v1/namespaces/{helm.namespace}")

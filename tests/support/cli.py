@@ -1,0 +1,35 @@
+"""Run the CLI in the test process and capture its output."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import pytest
+
+from disttrain.cli.main import run
+
+COMMANDS = (
+    "submit", "follow", "list", "get", "describe", "logs", "explain", "suspend", "resume", "delete", "wait", "drill",
+    "nodes", "tune",
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class CliResult:
+    """The exit code, standard output and standard error of a command."""
+
+    code: int
+    out: str
+    err: str
+
+
+Cli = Callable[..., CliResult]
+
+
+def run_cli(args: Sequence[str], capfd: pytest.CaptureFixture[str]) -> CliResult:
+    """Run one command, discarding any output that was captured before it."""
+    capfd.readouterr()
+    code = run(list(args))
+    captured = capfd.readouterr()
+    return CliResult(code, captured.out, captured.err)
