@@ -1,4 +1,4 @@
-"""The search file: what is wrong is said by name."""
+"""Tests for reading and validating search files."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ GOOD: dict[str, Any] = {
 }  # fmt: skip
 
 
-def written(folder: Path, **changes: Any) -> Path:
+def write_search(folder: Path, **changes: Any) -> Path:
     path = folder / "search.yaml"
     path.write_text(yaml.safe_dump(GOOD | changes))
     return path
 
 
-def test_the_job_may_be_a_file_beside_the_search(tmp_path: Path) -> None:
+def test_job_path_is_relative_to_search_file(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text(
         yaml.safe_dump({"kind": "DistTrainJob", "spec": {"image": "y", "entrypoint": "a:b"}})
     )
-    assert read(written(tmp_path, job="job.yaml")).job["spec"]["image"] == "y"
+    assert read(write_search(tmp_path, job="job.yaml")).job["spec"]["image"] == "y"
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "expected"),
     [
         ({"mode": "up"}, "mode: "),
         ({"parameters": {"lr": {"low": 2, "high": 1}}}, "low must be less than high"),
@@ -42,28 +42,28 @@ def test_the_job_may_be_a_file_beside_the_search(tmp_path: Path) -> None:
         ({"parameters": {}}, "parameters: "),
         ({"name": "Digits"}, "name: "),
         ({"trails": 3}, "trails: Extra inputs"),
-        ({"prune": {}}, "prune looks at evaluations while a trial trains, and there are none"),
+        ({"prune": {}}, "prune needs evaluations during training, but the job has none"),
         (
             {"job": {"spec": {"image": "x", "entrypoint": "a:b", "evaluation": {"metric": "accuracy"}}}},
             "spec.evaluation.mode of the job is min",
         ),
         (
             {"job": {"spec": {"image": "x", "entrypoint": "a:b", "args": "--epochs 5"}}},
-            "the job would be refused: spec.args",
+            "the job would be rejected: spec.args",
         ),
         ({"job": {"spec": [1]}}, "spec must be a map"),
-        ({"job": {"spec": {"ttlSecondsAfterFinished": 60}}}, "deletes a trial with its result"),
-        ({"job": {"spec": {"command": ["python", "train.py"]}}}, "of a job with a command nobody knows any"),
-        ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "tell more together"),
+        ({"job": {"spec": {"ttlSecondsAfterFinished": 60}}}, "could delete a trial before the tuner reads its result"),
+        ({"job": {"spec": {"command": ["python", "train.py"]}}}, "a command job reports none"),
+        ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "add up and are not accounted for"),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
+def test_invalid_search_errors(tmp_path: Path, changes: dict[str, Any], expected: str) -> None:
     with pytest.raises(BadInput) as caught:
-        read(written(tmp_path, **changes))
-    assert says in str(caught.value)
+        read(write_search(tmp_path, **changes))
+    assert expected in str(caught.value)
 
 
-def test_whole_bounds_mean_whole_numbers() -> None:
-    assert Range(low=1, high=8).whole
-    assert not Range(low=1, high=8.0).whole
-    assert not Range(low=1, high=8, step=0.5).whole
+def test_integer_range() -> None:
+    assert Range(low=1, high=8).is_integer
+    assert not Range(low=1, high=8.0).is_integer
+    assert not Range(low=1, high=8, step=0.5).is_integer

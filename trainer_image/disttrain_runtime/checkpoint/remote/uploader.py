@@ -43,7 +43,7 @@ class RemoteUploader:
     def flush(self) -> None:
         """Wait for the last upload, at the end of training."""
         if self._mirror is not None:
-            self._report(self._mirror.settle())
+            self._report(self._mirror.flush())
 
     def close(self) -> None:
         """Stop the mirror, because this process is no longer rank zero."""
