@@ -1,4 +1,4 @@
-"""`python -m disttrain_operator`: settings from the environment, signals, exit code."""
+"""The entry point `python -m disttrain_operator`: reads the settings, handles signals and runs the `Operator`."""
 
 from __future__ import annotations
 
@@ -16,61 +16,72 @@ from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings, SettingsError
 
-log = logging.getLogger("disttrain_operator")
+logger = logging.getLogger("disttrain_operator")
 
 EXIT_USAGE = 64
 
 
-DEEPEST = 11_000
-"""Objects of Kubernetes may nest 10,000 deep. One that Python's own limit refuses would end the watch, and the next one, for all jobs."""
+RECURSION_LIMIT = 11_000
+"""Kubernetes objects may nest 10,000 levels deep.
+
+One that exceeded Python's limit would break the watch for all jobs.
+"""
 
 
 def main() -> int:
-    """0 after SIGTERM; 1 when a part of the operator ended (the kubelet starts it again); 64 for bad settings."""
+    """Run the operator and return the process's exit code.
+
+    Returns:
+        0 after SIGTERM, 64 for invalid settings, or 1 if a component failed, so that the kubelet restarts it.
+    """
     try:
         settings = Settings.from_env(os.environ, pod=f"{socket.gethostname()}-{os.getpid()}")
     except SettingsError as error:
         print(f"disttrain-operator: {error}", file=sys.stderr)
         return EXIT_USAGE
-    sys.setrecursionlimit(DEEPEST)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # one for each agent; containers begin with 1,024
+    sys.setrecursionlimit(RECURSION_LIMIT)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # Each agent needs a socket, and containers start with a limit of 1,024.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     logs.configure(settings.log_level, settings.log_format)
     try:
         asyncio.run(serve(settings))
     except Exception as error:
-        log.error("ended: %s: %s", type(error).__name__, error, exc_info=log.isEnabledFor(logging.DEBUG))
+        logger.error("exiting: %s: %s", type(error).__name__, error, exc_info=logger.isEnabledFor(logging.DEBUG))
         return 1
-    log.info("stopped")
+    logger.info("stopped")
     return 0
 
 
 async def serve(settings: Settings) -> None:
-    """Until SIGTERM or SIGINT."""
+    """Run the operator until SIGTERM or SIGINT."""
     stop, started = asyncio.Event(), asyncio.Event()
-    _on_signals(stop)
+    _install_signal_handlers(stop)
     metrics = Metrics()
 
     def count(verb: str, resource: str, code: int) -> None:
         metrics.count("api_requests", verb, resource, str(code))
 
-    configuration = await cluster.load()
-    async with cluster.Cluster(configuration, count) as api, cluster.Cluster(configuration, count) as urgent:
-        operator = Operator(settings, api, urgent, metrics, now=SteadyClock())
-        again = asyncio.create_task(_signals_again(started, stop))
+    configuration = await cluster.load_configuration()
+    async with (
+        cluster.KubeClient(configuration, count) as api,
+        cluster.KubeClient(configuration, count) as priority_api,
+    ):
+        operator = Operator(settings, api, priority_api, metrics, now=SteadyClock())
+        reinstall = asyncio.create_task(_reinstall_signal_handlers(started, stop))
         await operator.run(stop, started)
-        again.cancel()
+        reinstall.cancel()
 
 
-def _on_signals(stop: asyncio.Event) -> None:
+def _install_signal_handlers(stop: asyncio.Event) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
 
 
-async def _signals_again(started: asyncio.Event, stop: asyncio.Event) -> None:
-    """kopf takes the signals for itself when it starts; the order in which things end is ours."""
+async def _reinstall_signal_handlers(started: asyncio.Event, stop: asyncio.Event) -> None:
+    """Take the signals back from kopf, which installs handlers at startup, so that we control the shutdown order."""
     await started.wait()
-    _on_signals(stop)
+    _install_signal_handlers(stop)
 
 
 if __name__ == "__main__":

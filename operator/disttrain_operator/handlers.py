@@ -1,5 +1,7 @@
-"""kopf keeps the watches (only this file and `watching` import it). Every handler puts what it sees into the cache and a key
-into the queue. No finalizer, no annotation, no event of kopf's own: nothing is written by this file."""
+"""The kopf handlers, which put each watch event into the cache and the job's key into the work queue.
+
+kopf is used only for its watches, and only here and in `kopf_settings`. It writes no finalizers, annotations or events.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,19 @@ from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.cluster import Credentials
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Watch:
-    """What the watches call. `on_pod_gone` is for the agents' hub, `on_event` for metrics, `on_relist` for the resync."""
+    """Handles the watch events of jobs and worker pods.
+
+    Args:
+        cache: The cache to update.
+        add: Queues a job's key.
+        on_pod_gone: Called with the UID of a deleted pod.
+        on_event: Called with the resource name for each event.
+        on_relist: Called for each object of a list, that is when a watch starts or restarts.
+    """
 
     def __init__(
         self,
@@ -37,82 +47,85 @@ class Watch:
         self._on_relist = on_relist
 
     async def job(self, event: kopf.RawEvent, **_: Any) -> None:
-        """A DistTrainJob was seen."""
-        found = self._told(labels.PLURAL, event)
-        key = (found["metadata"].get("namespace", ""), found["metadata"]["name"])
+        """Handle an event of a DistTrainJob."""
+        obj = self._unpack_event(labels.PLURAL, event)
+        key = (obj["metadata"].get("namespace", ""), obj["metadata"]["name"])
         if event["type"] == "DELETED":
-            self._cache.job_gone(found["metadata"].get("uid", ""))
+            self._cache.delete_job(obj["metadata"].get("uid", ""))
         else:
-            self._seen(JOBS, event, found, self._cache.job_seen)
+            self._update_cache(JOBS, event, obj, self._cache.update_job)
         self._add(key)
 
     async def pod(self, event: kopf.RawEvent, **_: Any) -> None:
-        """A worker pod was seen."""
-        found = self._told("pods", event)
+        """Handle an event of a worker pod."""
+        obj = self._unpack_event("pods", event)
         if event["type"] == "DELETED":
-            uid = found["metadata"].get("uid", "")
-            key = self._cache.pod_gone(uid)
+            uid = obj["metadata"].get("uid", "")
+            key = self._cache.delete_pod(uid)
             self._on_pod_gone(uid)
         else:
-            key = self._seen(PODS, event, found, self._cache.pod_seen)
+            key = self._update_cache(PODS, event, obj, self._cache.update_pod)
         if key is not None:
             self._add(key)
 
-    def _seen(
-        self, kind: Kind, event: kopf.RawEvent, found: dict[str, Any], take: Callable[[dict[str, Any]], Key | None]
+    def _update_cache(
+        self, kind: Kind, event: kopf.RawEvent, obj: dict[str, Any], update: Callable[[dict[str, Any]], Key | None]
     ) -> Key | None:
-        uid = found["metadata"].get("uid", "")
+        uid = obj["metadata"].get("uid", "")
         if event["type"] == "ADDED":
-            self._cache.back(uid)
+            self._cache.clear_tombstone(uid)
         try:
-            key = take(found)
-        except Exception:  # of one object; kopf would go on, and the resync wait for it for ever
-            log.exception("%s %s cannot be read", kind.plural, found["metadata"].get("name"))
-            self._cache.unreadable(kind, found)
+            key = update(obj)
+        except Exception:  # kopf would skip the object, and the initial sync would wait for it forever.
+            logger.exception("cannot parse %s %s", kind.plural, obj["metadata"].get("name"))
+            self._cache.mark_unreadable(kind, obj)
             return None
-        self._cache.readable(kind, uid)
+        self._cache.mark_readable(kind, uid)
         return key
 
-    def _told(self, resource: str, event: kopf.RawEvent) -> dict[str, Any]:
+    def _unpack_event(self, resource: str, event: kopf.RawEvent) -> dict[str, Any]:
         self._on_event(resource)
-        if event["type"] is None:  # part of a listing: the watch has begun, or begun anew
+        if event["type"] is None:  # kopf's marker for an object from a list.
             self._on_relist()
         return dict(event["object"])
 
 
-def registry(watch: Watch, credentials: Callable[[], Awaitable[Credentials]]) -> kopf.OperatorRegistry:
-    """Two event handlers and a login."""
-    made = kopf.OperatorRegistry()
+def build_registry(watch: Watch, credentials: Callable[[], Awaitable[Credentials]]) -> kopf.OperatorRegistry:
+    """Return a kopf registry with the two event handlers and a login handler."""
+    registry = kopf.OperatorRegistry()
 
     async def login(**_: Any) -> kopf.ConnectionInfo:
-        found = await credentials()
+        current = await credentials()
         return kopf.ConnectionInfo(
-            server=found.server,
-            ca_path=found.ca_path,
-            certificate_path=found.certificate_path,
-            private_key_path=found.private_key_path,
-            token=found.token,
-            insecure=found.insecure,
-            proxy_url=found.proxy,
+            server=current.server,
+            ca_path=current.ca_path,
+            certificate_path=current.certificate_path,
+            private_key_path=current.private_key_path,
+            token=current.token,
+            insecure=current.insecure,
+            proxy_url=current.proxy,
         )
 
-    kopf.on.login(registry=made, id="login")(login)
-    kopf.on.event(labels.GROUP, labels.VERSION, labels.PLURAL, registry=made, id="job")(watch.job)
-    kopf.on.event("", "v1", "pods", registry=made, id="pod")(watch.pod)
-    return made
+    kopf.on.login(registry=registry, id="login")(login)
+    kopf.on.event(labels.GROUP, labels.VERSION, labels.PLURAL, registry=registry, id="job")(watch.job)
+    kopf.on.event("", "v1", "pods", registry=registry, id="pod")(watch.pod)
+    return registry
 
 
 async def watch_forever(
-    made: kopf.OperatorRegistry,
+    registry: kopf.OperatorRegistry,
     namespaces: Sequence[str],
     *,
     started: asyncio.Event,
-    chosen: kopf.OperatorSettings,
+    settings: kopf.OperatorSettings,
 ) -> None:
-    """Until cancelled, or until a watch dies, which raises: an operator that sees nothing must not look alive."""
+    """Run the watches until cancelled.
+
+    A failed watch raises, so that an operator without data does not look healthy.
+    """
     await kopf.operator(
-        registry=made,
-        settings=chosen,
+        registry=registry,
+        settings=settings,
         standalone=True,
         clusterwide=not namespaces,
         namespaces=tuple(namespaces),

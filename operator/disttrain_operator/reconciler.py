@@ -1,7 +1,8 @@
-"""One pass over one job: observe, plan, write the status, say it, act. It knows the order and decides nothing.
+"""Reconciles one job: observe, plan, write the status, then record events and execute actions.
 
-The order makes a crash at any point harmless: the status is written first and only over the version that was planned from;
-what a plan asks for next to it can be asked for again by anybody who sees the same world.
+The work queue calls `Reconciler.reconcile`. All decisions are made by `core.plan`; this module only fixes the order of
+the I/O. That order makes a crash at any point harmless. The status is written first, and only if the job is unchanged
+since it was read. The actions are idempotent, and any later reconcile that sees the same state repeats them.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from http import HTTPStatus
 
 from disttrain_contract import labels
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
-from disttrain_operator.core.admission import OUR_NAME, as_granted
+from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.group import member_indices
@@ -23,36 +25,35 @@ from disttrain_operator.core.model import AgentView, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent
-from disttrain_operator.kube.apply import Applier, Postponed, Problem
-from disttrain_operator.kube.cache import Cache, Key, SeenJob
-from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Refused
+from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
+from disttrain_operator.kube.cache import Cache, CachedJob, Key
+from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import JOBS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
-from disttrain_operator.kube.pod_timers import Sights
-from disttrain_operator.kube.rate_limit import Allowance
+from disttrain_operator.kube.pod_timers import PodTimers
+from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.workqueue import backoff
 
-AT_ONCE = 0.0
-TOLD_SECONDS = 0.5
-"""Events are for people: a pass waits no longer for them, and agents wait for the pass."""
-_BROKEN = 500
+REQUEUE_NOW = 0.0
+EVENT_WAIT_SECONDS = 0.5
+"""How long a reconcile waits for its events to be written. Agents may be waiting for the next reconcile."""
 
 
-class NotLeading(ClusterError):
-    """The lease ran out while a pass was under way: this process may write nothing more."""
+class NotLeader(ClusterError):
+    """The lease expired during a reconcile, so this process must not write anything else."""
 
 
-class Unfinished(ClusterError):
-    """Some actions of a pass were not done: the pass is made again, with back-off."""
+class ActionsFailed(ClusterError):
+    """Some actions failed, so the reconcile is retried with a back-off."""
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
-    """Events of a status write, the version that it made, and when."""
+class PendingEvents:
+    """The events of a status write, with the resourceVersion and the time of that write."""
 
     events: tuple[Event, ...]
     version: str
@@ -60,30 +61,39 @@ class Said:
 
 
 @dataclass(slots=True)
-class Memory:
-    """What is remembered of a job between passes. All of it may be lost."""
+class JobMemory:
+    """What this process remembers about a job between reconciles. Losing it does not affect correctness."""
 
-    written: datetime | None = None
-    pace: pacing.Pace | None = None
+    last_write: datetime | None = None
+    speed_window: pacing.SpeedWindow | None = None
     steps_per_second: float = 0.0
-    claim_refused: str | None = None
-    refused: str | None = None
-    """Why the API server would not make a pod when it was last asked."""
-    refusals: dict[int, tuple[int, datetime]] = field(default_factory=dict)
-    """Worker index of a pod that was not made → how often in a row, and when it is asked for again. All else goes on: a standby that the quota
-    forbids makes no recovery late."""
-    sights: Sights = field(default_factory=Sights)
+    claim_create_error: str | None = None
+    pod_create_error: str | None = None
+    pod_retries: dict[int, tuple[int, datetime]] = field(default_factory=dict)
+    """For each worker index whose pod could not be created, the number of failures and the time of the next attempt.
+
+    The back-off is per pod, so that a standby that exceeds the quota does not delay a recovery.
+    """
+    pod_timers: PodTimers = field(default_factory=PodTimers)
     seen_indices: set[int] = field(default_factory=set)
-    """Worker indices for which this process has seen a pod."""
-    writes: Allowance = field(default_factory=Allowance)
-    """Of its status, for what is only seen."""
-    unsaid: tuple[Said, ...] = ()
-    """What was written, and is to be said by the pass that acts on it: agents wait for that pass."""
+    """The worker indices for which this process has seen a pod."""
+    write_limiter: TokenBucket = field(default_factory=TokenBucket)
+    """Limits the status writes that record only observations."""
+    pending_events: tuple[PendingEvents, ...] = ()
+    """Events that are deferred to the reconcile that acts on their status write, so that they do not delay it."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Reconciler:
-    """`reconcile` is the queue's handler."""
+    """Connects the planner to the cache, the agents and the API server.
+
+    Attributes:
+        get_agent_status: Returns the hub's state of an agent, given the pod's UID.
+        leading_seconds: Returns `AgentHub.leading_seconds`.
+        accepting_seconds: Returns `AgentHub.accepting_seconds`.
+        trusted_nodes: Nodes that are never avoided.
+        may_drill: Whether jobs may use `spec.drill`.
+    """
 
     api: Api
     cache: Cache
@@ -91,198 +101,223 @@ class Reconciler:
     applier: Applier
     recorder: Recorder
     metrics: Metrics
-    heard: Callable[[str], AgentStatus]
-    """What the stream knows of a pod's agent, by the pod's UID."""
+    get_agent_status: Callable[[str], AgentStatus]
     leading_seconds: Callable[[], float | None]
-    """How long agents have been let in."""
-    open_seconds: Callable[[], float]
-    """How long none of them has had to wait for that."""
+    accepting_seconds: Callable[[], float]
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
-    trusted: frozenset[str] = frozenset()
-    """Nodes whose marks are ignored."""
+    trusted_nodes: frozenset[str] = frozenset()
     may_drill: bool = False
-    """Whether jobs may plan faults for themselves."""
-    _memory: dict[Key, Memory] = field(default_factory=dict)
-    _telling: set[asyncio.Task[None]] = field(default_factory=set)
+    _memory: dict[Key, JobMemory] = field(default_factory=dict)
+    _event_tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Seconds until the job is due again; None: at the next event."""
-        seen = self.cache.job(key)
-        if seen is None:
+        """Reconcile the job with this namespace and name.
+
+        Returns:
+            The seconds after which to reconcile again, or None to wait for the next change.
+
+        Raises:
+            ClusterError: A request failed or the lease was lost. The queue retries with a back-off.
+        """
+        cached = self.cache.job(key)
+        if cached is None:
             self._memory.pop(key, None)
             self.lookups.forget(key)
             return None
-        if seen.job.deleting or seen.job.spec.managed_by not in (None, OUR_NAME):
+        job = cached.job
+        if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
             return None
-        logs.add(incarnation=seen.job.status.incarnation)
-        return await self._pass(key, seen)
-
-    async def _pass(self, key: Key, seen: SeenJob) -> float | None:
+        logs.add_context(incarnation=job.status.incarnation)
         now = self.now()
-        self._check()
-        pods = self.cache.pods(key, seen.job.uid) + self.lookups.strangers(key, now)
-        if (wait := self._redial_seconds(seen.job, pods)) is not None:
-            return wait
-        children, memory = await self._children(key, seen.job, now), self._memory.setdefault(key, Memory())
-        memory.seen_indices.update(p.index for p in pods if not p.foreign)
-        answer = plan(self._world(seen.job, memory.sights.aged(pods, now), children, memory), now)
-        memory.pace = pacing.follow(memory.pace, answer.status, now)
-        memory.steps_per_second = pacing.steps_per_second(memory.pace, answer.status, now)
-        due = pacing.write_due(seen.job.status, answer.status, memory.written, now)
-        if pacing.same_intent(seen.job.status, answer.status):
-            if due is not None and due <= now and answer.wake_at != now and not memory.writes.take(now):
-                due = now + pacing.PROGRESS_EVERY  # some pod says something else all the time
-            self._check()
-            self.applier.tell(answer.actions)  # all that it rests on is written: nobody need wait for the rest
-        if due is not None and due <= now:
-            version, due = await self._write(seen, answer, memory, now), None
+        self._require_leadership()
+
+        pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
+        if (seconds := self._get_reconnect_wait(job, pods)) is not None:
+            return seconds
+        children, memory = await self._get_children(key, job, now), self._memory.setdefault(key, JobMemory())
+        memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
+        decision = plan(self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now)
+        memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
+        memory.steps_per_second = pacing.steps_per_second(memory.speed_window, decision.status, now)
+
+        write_at = pacing.next_write_time(job.status, decision.status, memory.last_write, now)
+        if pacing.has_same_intent(job.status, decision.status):
+            is_due = write_at is not None and write_at <= now
+            if is_due and decision.requeue_at != now and not memory.write_limiter.try_acquire(now):
+                write_at = now + pacing.PROGRESS_INTERVAL  # A pod keeps changing its report.
+            self._require_leadership()
+            self.applier.send_assignments(decision.actions)  # They depend only on what is already stored.
+        if write_at is not None and write_at <= now:
+            version, write_at = await self._write_status(cached, decision, memory, now), None
             if version is None:
-                return AT_ONCE
-            memory.unsaid += (Said(answer.events, version, now),)
-            if answer.wake_at == now and not answer.actions:
-                return AT_ONCE
-        self._check()
-        wanted = {a.index for a in answer.actions if isinstance(a, CreatePod)}
-        memory.refusals = {index: refusal for index, refusal in memory.refusals.items() if index in wanted}
-        held = {index for index, (_, again) in memory.refusals.items() if now < again}
-        actions = [a for a in answer.actions if not isinstance(a, CreatePod) or a.index not in held]
-        telling = self._begin_telling(seen.job, memory)
-        granted = as_granted(seen.job, children.claim if children is not None else None)
-        problems = await self.applier.apply(granted, actions, now)
-        await asyncio.wait({telling}, timeout=TOLD_SECONDS)
-        late = {p.action.index for p in problems if isinstance(p.action, CreatePod) and isinstance(p.error, Postponed)}
-        _note_refusals(memory, wanted - held - late, problems, now)
-        claims = (p for p in problems if isinstance(p.action, CreateClaim) and _is_answer(p.error))
-        memory.claim_refused = next((p.sentence for p in claims), None)
-        await self._say(seen.job, children, [p for p in problems if not isinstance(p.action, CreatePod)], now)
-        gone = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)
-        if late or gone:  # of what has gone unseen no event will tell
-            return AT_ONCE
-        retries = (again for _, again in memory.refusals.values())
-        soon = earliest(answer.wake_at, due, self._opened(now), self.lookups.recheck(key), memory.sights.next, *retries)
-        return self._again(soon, now)
+                return REQUEUE_NOW
+            memory.pending_events += (PendingEvents(decision.events, version, now),)
+            if decision.requeue_at == now and not decision.actions:
+                return REQUEUE_NOW
 
-    def _check(self) -> None:
+        self._require_leadership()
+        if await self._execute(job, decision, children, memory, now):
+            return REQUEUE_NOW
+        requeue_at = earliest(
+            decision.requeue_at,
+            write_at,
+            self._get_reconnect_deadline(now),
+            self.lookups.next_expiry(key),
+            memory.pod_timers.next_deadline,
+            *(retry_at for _, retry_at in memory.pod_retries.values()),
+        )
+        return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
+
+    def _require_leadership(self) -> None:
         if not self.is_leader():
-            raise NotLeading("not the leader any more")
+            raise NotLeader("this replica is no longer the leader")
 
-    def _redial_seconds(self, job: Job, pods: Sequence[Pod]) -> float | None:
-        """Right after this operator began to lead: how long to wait for agents that have not dialled yet."""
-        left = observe_agent.REDIAL_SECONDS - (self.leading_seconds() or 0.0)
-        if left > 0 and any(observe_agent.is_awaited(job, p) and self.heard(p.uid).report is None for p in pods):
-            return left
+    def _get_reconnect_wait(self, job: Job, pods: Sequence[Pod]) -> float | None:
+        """Return how many seconds a new leader should wait for the job's agents to reconnect, or None."""
+        remaining = observe_agent.RECONNECT_SECONDS - (self.leading_seconds() or 0.0)
+        expected = (pod for pod in pods if observe_agent.is_reconnect_expected(job, pod))
+        if remaining > 0 and any(self.get_agent_status(pod.uid).report is None for pod in expected):
+            return remaining
         return None
 
-    def _opened(self, now: datetime) -> datetime | None:
-        """When it will mean something that an agent was never heard. No event will tell."""
-        left = observe_agent.REDIAL_SECONDS - self.open_seconds()
-        return now + timedelta(seconds=left) if left >= 0 else None
+    def _get_reconnect_deadline(self, now: datetime) -> datetime | None:
+        """Return when agents that have not connected to this leader begin to count as silent."""
+        remaining = observe_agent.RECONNECT_SECONDS - self.accepting_seconds()
+        return now + timedelta(seconds=remaining) if remaining >= 0 else None
 
-    async def _children(self, key: Key, job: Job, now: datetime) -> Children | None:
-        """None: nothing depends on them, for the job has ended or rests."""
+    async def _get_children(self, key: Key, job: Job, now: datetime) -> Children | None:
+        """Look up the Service and the claim, unless the job is finished or suspended and does not need them."""
         if is_finished(job.status) or job.spec.suspend:
             self.lookups.forget(key)
             return None
-        return await self.lookups.children(job, now)
+        return await self.lookups.get_children(job, now)
 
-    def _world(self, job: Job, pods: Sequence[Pod], children: Children | None, memory: Memory) -> JobSnapshot:
+    def _build_snapshot(
+        self, job: Job, pods: Sequence[Pod], children: Children | None, memory: JobMemory
+    ) -> JobSnapshot:
         return JobSnapshot(
             job=job,
-            pods=tuple(replace(p, agent=self._agent(job, p)) for p in pods),
+            pods=tuple(replace(pod, agent=self._get_agent_view(job, pod)) for pod in pods),
             claim=children.claim if children is not None else None,
             service_exists=children is None or children.service_exists,
-            refused=memory.refused,
-            claim_refused=memory.claim_refused,
-            others=self.cache.node_failures(but=job.uid),
-            trusted=self.trusted,
+            pod_create_error=memory.pod_create_error,
+            claim_create_error=memory.claim_create_error,
+            other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
+            trusted_nodes=self.trusted_nodes,
             may_drill=self.may_drill,
             steps_per_second=memory.steps_per_second,
             never_seen=frozenset(member_indices(job)) - memory.seen_indices,
         )
 
-    def _agent(self, job: Job, pod: Pod) -> AgentView | None:
-        heard = self.heard(pod.uid)
-        return observe_agent.build_agent_view(heard) or observe_agent.never_heard(job, pod, self.open_seconds())
+    def _get_agent_view(self, job: Job, pod: Pod) -> AgentView | None:
+        view = observe_agent.build_agent_view(self.get_agent_status(pod.uid))
+        return view or observe_agent.build_missing_agent_view(job, pod, self.accepting_seconds())
 
-    async def _write(self, seen: SeenJob, answer: Plan, memory: Memory, now: datetime) -> str | None:
-        """The version that was made. None: somebody wrote in between, or the job is gone; the cache has the news."""
-        job = seen.job
-        runs = is_true(answer.status.conditions, ConditionType.RUNNING)
-        eta = pacing.eta_seconds(memory.pace, answer.status, now) if runs else None
-        body = status_body(job, seen.version, status.to_wire(answer.status, eta_seconds=eta))
+    async def _write_status(self, cached: CachedJob, decision: Plan, memory: JobMemory, now: datetime) -> str | None:
+        """Write the planned status and return the new resourceVersion.
+
+        Returns None, with the cache refreshed, if the job has been modified or deleted since it was read.
+        """
+        job = cached.job
+        is_running = is_true(decision.status.conditions, ConditionType.RUNNING)
+        eta = pacing.eta_seconds(memory.speed_window, decision.status, now) if is_running else None
+        body = _build_status_update(job, cached.version, status.to_wire(decision.status, eta_seconds=eta))
         try:
             written = await self.api.replace(JOBS, body, "status")
         except (Conflict, NotFound):
-            await self._look_again(job)
+            await self._refresh_job(job)
             return None
-        except Refused as error:  # a policy of the namespace, say: its status will not tell
-            await self.recorder.problem(job, "StatusRefused", str(error), now)
+        except Rejected as error:  # For example by an admission policy. Only an event can report that.
+            await self.recorder.record_warning(job, "StatusRefused", str(error), now)
             raise
-        self.cache.job_seen(written)
-        memory.written = now
-        logs.add(incarnation=answer.status.incarnation)
-        self.metrics.transition(job.status, answer.status)
+        self.cache.update_job(written)
+        memory.last_write = now
+        logs.add_context(incarnation=decision.status.incarnation)
+        self.metrics.record_transition(job.status, decision.status)
         return str(written.get("metadata", {}).get("resourceVersion", ""))
 
-    def _begin_telling(self, job: Job, memory: Memory) -> asyncio.Task[None]:
-        telling = asyncio.create_task(self._tell_people(job, memory))
-        self._telling.add(telling)
-        telling.add_done_callback(self._telling.discard)
-        return telling
-
-    async def _tell_people(self, job: Job, memory: Memory) -> None:
-        while memory.unsaid:
-            said, *rest = memory.unsaid
-            memory.unsaid = tuple(rest)
-            await self.recorder.transition(job, said.events, said.version, said.at)
-
-    async def _look_again(self, job: Job) -> None:
+    async def _refresh_job(self, job: Job) -> None:
         try:
-            self.cache.job_seen(await self.api.get(JOBS, job.namespace, job.name), certain=True)
+            self.cache.update_job(await self.api.get(JOBS, job.namespace, job.name), force=True)
         except NotFound:
-            self.cache.job_gone(job.uid)
+            self.cache.delete_job(job.uid)
 
-    async def _say(self, job: Job, children: Children | None, problems: Sequence[Problem], now: datetime) -> None:
-        for note in children.notes if children is not None else ():
-            await self.recorder.problem(job, "NameConflict", note, now)
-        for problem in problems:
-            if isinstance(problem.error, Refused | SpecError):  # a person must act; the rest mends itself
-                await self.recorder.problem(job, "ActionRefused", problem.sentence, now)
-        if problems := [p for p in problems if not _may_wait(p)]:
-            hints = [p.error.retry_after for p in problems if isinstance(p.error, ClusterError) and p.error.retry_after]
-            raise Unfinished("; ".join(p.sentence for p in problems), retry_after=max(hints, default=None))
+    async def _execute(
+        self, job: Job, decision: Plan, children: Children | None, memory: JobMemory, now: datetime
+    ) -> bool:
+        """Execute the actions and record the pending events. Return whether to reconcile again immediately."""
+        to_create = {action.index for action in decision.actions if isinstance(action, CreatePod)}
+        memory.pod_retries = {index: retry for index, retry in memory.pod_retries.items() if index in to_create}
+        backing_off = {index for index, (_, retry_at) in memory.pod_retries.items() if now < retry_at}
+        actions = [a for a in decision.actions if not isinstance(a, CreatePod) or a.index not in backing_off]
 
-    def _again(self, at: datetime | None, now: datetime) -> float | None:
-        return max(0.0, (at - now).total_seconds()) if at is not None else None
+        events = asyncio.create_task(self._record_pending_events(job, memory))
+        self._event_tasks.add(events)  # The event loop has only a weak reference to a task.
+        events.add_done_callback(self._event_tasks.discard)
+        claim = children.claim if children is not None else None
+        failed = await self.applier.apply(apply_claim_access_modes(job, claim), actions, now)
+        await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
+
+        failed_pods = {f.action.index: f for f in failed if isinstance(f.action, CreatePod)}
+        postponed = {index for index, f in failed_pods.items() if isinstance(f.error, Postponed)}
+        _update_pod_retries(memory, to_create - backing_off - postponed, failed_pods, now)
+        claim_errors = (f.message for f in failed if isinstance(f.action, CreateClaim) and _is_reportable(f.error))
+        memory.claim_create_error = next(claim_errors, None)
+        await self._report_errors(job, children, [f for f in failed if not isinstance(f.action, CreatePod)], now)
+        # No watch event may follow for a pod that turned out to be gone already.
+        removed_pod = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)
+        return bool(postponed) or removed_pod
+
+    async def _record_pending_events(self, job: Job, memory: JobMemory) -> None:
+        while memory.pending_events:
+            pending, memory.pending_events = memory.pending_events[0], memory.pending_events[1:]
+            await self.recorder.record_transition(job, pending.events, pending.version, pending.at)
+
+    async def _report_errors(
+        self, job: Job, children: Children | None, failed: Sequence[FailedAction], now: datetime
+    ) -> None:
+        """Record a warning for each error that needs a person, and raise `ActionsFailed` if a retry is needed."""
+        for warning in children.warnings if children is not None else ():
+            await self.recorder.record_warning(job, "NameConflict", warning, now)
+        for failure in failed:
+            if isinstance(failure.error, Rejected | SpecError):
+                await self.recorder.record_warning(job, "ActionRefused", failure.message, now)
+        if failed := [f for f in failed if not _is_retried_by_lookup(f)]:
+            delays = [f.error.retry_after for f in failed if isinstance(f.error, ClusterError) and f.error.retry_after]
+            raise ActionsFailed("; ".join(f.message for f in failed), retry_after=max(delays, default=None))
 
 
-def _note_refusals(memory: Memory, asked: set[int], problems: Sequence[Problem], now: datetime) -> None:
-    """Pods that were not made: a condition says why, and they are asked for again, ever less often."""
-    found, chance = {p.action.index: p for p in problems if isinstance(p.action, CreatePod)}, random.random()
-    for index in asked:
-        times, _ = memory.refusals.pop(index, (0, now))
-        if index in found:
-            error = found[index].error
-            hint = error.retry_after or 0.0 if isinstance(error, ClusterError) else 0.0
-            wait = max(backoff(times + 1, chance), hint)
-            memory.refusals[index] = times + 1, now + timedelta(seconds=wait)
-    said = next((found[i].sentence for i in sorted(found) if _is_answer(found[i].error)), None)
-    memory.refused = (said or memory.refused) if memory.refusals else None
+def _update_pod_retries(memory: JobMemory, attempted: set[int], failed: dict[int, FailedAction], now: datetime) -> None:
+    """Back off the pods whose creation failed, and remember the error for the job's conditions."""
+    jitter = random.random()
+    for index in attempted:
+        failures, _ = memory.pod_retries.pop(index, (0, now))
+        if index in failed:
+            error = failed[index].error
+            retry_after = (error.retry_after or 0.0) if isinstance(error, ClusterError) else 0.0
+            delay = max(backoff(failures + 1, jitter), retry_after)
+            memory.pod_retries[index] = failures + 1, now + timedelta(seconds=delay)
+    message = next((failed[index].message for index in sorted(failed) if _is_reportable(failed[index].error)), None)
+    memory.pod_create_error = (message or memory.pod_create_error) if memory.pod_retries else None
 
 
-def _may_wait(problem: Problem) -> bool:
-    """A claim and the Service are asked for again soon, and a group trains without its Service: no reason to be late for everything else."""
-    return isinstance(problem.action, CreateService | CreateClaim) and isinstance(problem.error, Refused)
+def _is_retried_by_lookup(failure: FailedAction) -> bool:
+    """Return whether a Service or claim was rejected. `Lookups` requeues the job soon, and a back-off would delay it.
+
+    A group can train without its Service.
+    """
+    return isinstance(failure.action, CreateService | CreateClaim) and isinstance(failure.error, Rejected)
 
 
-def _is_answer(error: Exception) -> bool:
-    """The API server, or who decides for it (a webhook that is away), said no to the pod. Nobody need hear of a lost connection."""
-    return isinstance(error, Refused | SpecError) or (isinstance(error, ClusterError) and (error.code or 0) >= _BROKEN)
+def _is_reportable(error: Exception) -> bool:
+    """Return whether an error belongs in a condition: a rejection or a failing webhook, but not a lost connection."""
+    is_server_error = isinstance(error, ClusterError) and (error.code or 0) >= HTTPStatus.INTERNAL_SERVER_ERROR
+    return isinstance(error, Rejected | SpecError) or is_server_error
 
 
-def status_body(job: Job, version: str, wire: Raw) -> Raw:
-    """All that a write to /status needs: the server keeps the rest. The version makes it fail if anything was written since."""
+def _build_status_update(job: Job, version: str, wire: Raw) -> Raw:
+    """Return the body of a PUT to /status. The resourceVersion makes it fail if the job has changed."""
     return {
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,

@@ -1,4 +1,4 @@
-"""The operator's settings: environment variables, read once, written by the Helm chart."""
+"""The operator's settings, read once at startup from the environment variables that the Helm chart sets."""
 
 from __future__ import annotations
 
@@ -12,36 +12,40 @@ FORMATS = ("json", "text")
 
 
 class SettingsError(Exception):
-    """Whoever started the operator must set something else."""
+    """An environment variable is missing or invalid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """All of them."""
+    """The settings. The environment variable of each one starts with `DISTTRAIN_`."""
 
     namespace: str
-    """Where the operator itself lives, and its Lease."""
+    """The namespace of the operator and its Lease."""
     pod: str
-    """Its name: who holds the Lease, who reports events."""
+    """The name of this pod, used as the Lease holder and as the reporting instance of events."""
     stream_url: str
-    """What agents dial: wss://service.namespace.svc:port, or ws:// without TLS (tests)."""
+    """The URL to which agents connect: wss://service.namespace.svc:port, or ws:// in tests."""
     stream_port: int = 8443
     health_port: int = 8080
     tls_dir: Path | None = None
-    """tls.crt, tls.key, ca.crt. None for ws://."""
+    """The directory with tls.crt, tls.key and ca.crt, or None for ws://."""
     watch_namespaces: tuple[str, ...] = ()
-    """Empty: all."""
+    """The namespaces to watch. Empty means all."""
     lease_name: str = "disttrain-operator"
     trusted_nodes: frozenset[str] = frozenset()
-    """Nodes that are not avoided whatever failed on them; "*": all."""
+    """Nodes that are never avoided, whatever has failed on them. "*" means all."""
     allow_drills: bool = False
-    """Whether `spec.drill` may break jobs on purpose: for test clusters."""
+    """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     log_level: str = "info"
     log_format: str = "json"
 
     @classmethod
     def from_env(cls, env: Mapping[str, str], *, pod: str) -> Settings:
-        """`pod` is used where DISTTRAIN_OPERATOR_POD is not set. Raises SettingsError that names the variable."""
+        """Parse the settings. `pod` is the default for DISTTRAIN_OPERATOR_POD.
+
+        Raises:
+            SettingsError: A variable is missing or invalid. The message names it.
+        """
 
         def read(name: str, default: str | None = None) -> str:
             value = env.get(PREFIX + name) or default
@@ -56,31 +60,32 @@ class Settings:
             namespace=read("OPERATOR_NAMESPACE"),
             pod=read("OPERATOR_POD", pod),
             stream_url=url,
-            stream_port=_port("STREAM_PORT", read("STREAM_PORT", "8443")),
-            health_port=_port("HEALTH_PORT", read("HEALTH_PORT", "8080")),
+            stream_port=_parse_port("STREAM_PORT", read("STREAM_PORT", "8443")),
+            health_port=_parse_port("HEALTH_PORT", read("HEALTH_PORT", "8080")),
             tls_dir=Path(read("TLS_DIR")) if url.startswith("wss://") else None,
-            watch_namespaces=_names(env, "WATCH_NAMESPACES"),
-            trusted_nodes=frozenset(_names(env, "TRUSTED_NODES")),
-            allow_drills=_one_of("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false")) == "true",
+            watch_namespaces=_parse_names(env, "WATCH_NAMESPACES"),
+            trusted_nodes=frozenset(_parse_names(env, "TRUSTED_NODES")),
+            allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
+            == "true",
             lease_name=read("LEASE_NAME", "disttrain-operator"),
-            log_level=_one_of("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
-            log_format=_one_of("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
+            log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
+            log_format=_parse_choice("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
         )
 
 
-def _names(env: Mapping[str, str], name: str) -> tuple[str, ...]:
-    """A list with commas, each name once."""
-    found = (n.strip() for n in env.get(PREFIX + name, "").split(","))
-    return tuple(dict.fromkeys(n for n in found if n))
+def _parse_names(env: Mapping[str, str], name: str) -> tuple[str, ...]:
+    """Parse a comma-separated list and drop duplicates."""
+    names = (n.strip() for n in env.get(PREFIX + name, "").split(","))
+    return tuple(dict.fromkeys(n for n in names if n))
 
 
-def _port(name: str, text: str) -> int:
+def _parse_port(name: str, text: str) -> int:
     if not text.isdecimal() or not 0 <= int(text) <= 65535:
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a port")
     return int(text)
 
 
-def _one_of(name: str, text: str, allowed: tuple[str, ...]) -> str:
+def _parse_choice(name: str, text: str, allowed: tuple[str, ...]) -> str:
     if text not in allowed:
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not one of {', '.join(allowed)}")
     return text

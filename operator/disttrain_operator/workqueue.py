@@ -1,8 +1,8 @@
-"""A keyed work queue: many events in, one pass per key at a time out.
+"""A work queue of job keys, modeled on client-go's rate-limited queue.
 
-A key that is added twice is handled once; one that is added while it is handled is handled once more. A pass says when its
-key is due again. A pass that fails is tried again with back-off, and until then events of its key only make it dirty: an
-API server in trouble is not asked at the speed of events.
+A key is never processed concurrently. Adding a queued key has no effect, and adding a key that is being processed
+causes one more run. The handler can ask for a requeue after a delay. A failed key is retried with a back-off that new
+events do not shorten, so that a struggling API server is not called at the rate of events.
 """
 
 from __future__ import annotations
@@ -18,41 +18,54 @@ from typing import Generic, TypeVar
 
 from disttrain_operator.kube.errors import ClusterError
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 CONCURRENCY = 16
-"""Passes under way at once. A pass mostly waits for the API server, whose own connections are limited, too."""
+"""The number of concurrent reconciles. They mostly wait for the API server, and its connections are limited too."""
 FIRST_BACKOFF, MAX_BACKOFF = 0.2, 30.0
-"""Doubled with every failure in a row; half a minute is the longest that a cluster that is well again is kept waiting."""
+"""In seconds, doubled with each consecutive failure. The maximum bounds the delay after the cluster has recovered."""
 
 
-def backoff(failures: int, chance: float) -> float:
-    """Seconds before try number `failures` + 1; `chance` in [0, 1) spreads jobs that failed together over half the time."""
+def backoff(failures: int, jitter: float) -> float:
+    """Return the delay in seconds after `failures` consecutive failures.
+
+    `jitter` in [0, 1) selects 50 to 100 % of it.
+    """
     full = min(MAX_BACKOFF, FIRST_BACKOFF * 2.0 ** min(failures - 1, 20))
-    return full * (0.5 + chance / 2)
+    return full * (0.5 + jitter / 2)
 
 
 @dataclass(frozen=True, slots=True)
-class Handled:
-    """For metrics: how one pass went."""
+class ReconcileResult:
+    """The outcome ("success", "error" or "exception") of one reconcile, and its queue and run times in seconds."""
 
-    result: str
+    outcome: str
     waited: float
-    took: float
+    duration: float
 
 
 K = TypeVar("K", bound=Hashable)
 
 
 class WorkQueue(Generic[K]):
-    """`handle` returns the seconds until the key is due again, or None. `context` surrounds a pass, for its log lines."""
+    """Calls `handle` for each added key.
+
+    Args:
+        handle: Processes a key and returns the seconds until it should be processed again, or None.
+        on_add: Called when a key is queued.
+        on_handled: Called after each call of `handle`.
+        context: Returns a context manager that surrounds `handle`, for example to add log fields.
+        concurrency: The number of keys that are processed at once.
+        delay: Returns the retry delay in seconds for a number of consecutive failures.
+        clock: A monotonic clock.
+    """
 
     def __init__(
         self,
         handle: Callable[[K], Awaitable[float | None]],
         *,
         on_add: Callable[[], None] = lambda: None,
-        on_handled: Callable[[Handled], None] = lambda handled: None,
+        on_handled: Callable[[ReconcileResult], None] = lambda result: None,
         context: Callable[[K], AbstractContextManager[None]] = lambda key: nullcontext(),
         concurrency: int = CONCURRENCY,
         delay: Callable[[int], float] = lambda failures: backoff(failures, random.random()),
@@ -74,28 +87,31 @@ class WorkQueue(Generic[K]):
 
     @property
     def depth(self) -> int:
-        """Keys that wait for a pass."""
+        """The number of queued keys."""
         return len(self._waiting)
 
     @property
     def oldest_seconds(self) -> float:
-        """How long the slowest key has been waiting or worked on: what grows without bound is stuck."""
+        """The longest time for which a key has been queued or in progress.
+
+        It grows without bound if the queue is stuck.
+        """
         now = self._clock()
         return now - min((*self._waiting.values(), *self._running.values()), default=now)
 
     def add(self, key: K) -> None:
-        """Something about the key has changed."""
+        """Queue a key, or mark it as dirty if it is in progress or backing off."""
         if key in self._running or key in self._failures:
             self._dirty.add(key)
         else:
             self._enqueue(key)
 
-    def count_from_now(self) -> None:
-        """What was added while another replica worked, perhaps for days, has not waited for us."""
+    def reset_wait_times(self) -> None:
+        """Restart the wait times. A new leader's keys may have been queued for days while it was a follower."""
         self._waiting = dict.fromkeys(self._waiting, self._clock())
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Process keys until cancelled."""
         async with asyncio.TaskGroup() as group:
             for number in range(self._concurrency):
                 group.create_task(self._work(), name=f"queue worker {number}")
@@ -106,40 +122,38 @@ class WorkQueue(Generic[K]):
             added = self._waiting.pop(key, None)
             if added is not None:
                 with self._context(key):
-                    await self._pass(key, added)
+                    await self._process(key, added)
 
-    async def _pass(self, key: K, added: float) -> None:
+    async def _process(self, key: K, added: float) -> None:
         started = self._running[key] = self._clock()
         self._cancel_timer(key)
         self._dirty.discard(key)
-        result, again = "success", None
+        outcome, requeue_after = "success", None
         try:
-            again = await self._handle(key)
+            requeue_after = await self._handle(key)
             self._failures.pop(key, None)
         except ClusterError as error:
-            result, again = "error", self._failed(key, error.retry_after)
-            log.warning("pass failed, again in %.1f s: %s", again, error)
-        except (
-            Exception
-        ):  # the one broad except: nothing above us could act on it, and one job must not stop the others
-            result, again = "defect", self._failed(key, None)
-            log.exception("pass failed by a defect of the operator, again in %.1f s", again)
+            outcome, requeue_after = "error", self._record_failure(key, error.retry_after)
+            logger.warning("reconcile failed, retrying in %.1f s: %s", requeue_after, error)
+        except Exception:  # A bug that affects one job must not stop the others.
+            outcome, requeue_after = "exception", self._record_failure(key, None)
+            logger.exception("reconcile failed with an unexpected error, retrying in %.1f s", requeue_after)
         finally:
             del self._running[key]
-        self._on_handled(Handled(result, started - added, self._clock() - started))
-        self._next(key, again)
+        self._on_handled(ReconcileResult(outcome, started - added, self._clock() - started))
+        self._schedule_next(key, requeue_after)
 
-    def _failed(self, key: K, retry_after: float | None) -> float:
+    def _record_failure(self, key: K, retry_after: float | None) -> float:
         self._failures[key] = self._failures.get(key, 0) + 1
         return max(self._delay(self._failures[key]), retry_after or 0.0)
 
-    def _next(self, key: K, again: float | None) -> None:
+    def _schedule_next(self, key: K, requeue_after: float | None) -> None:
         if key in self._dirty and key not in self._failures:
             self._enqueue(key)
-        elif again is not None:
-            self._timers[key] = asyncio.get_running_loop().call_later(max(0.0, again), self._due, key)
+        elif requeue_after is not None:
+            self._timers[key] = asyncio.get_running_loop().call_later(max(0.0, requeue_after), self._on_timer, key)
 
-    def _due(self, key: K) -> None:
+    def _on_timer(self, key: K) -> None:
         self._timers.pop(key, None)
         self._enqueue(key)
 

@@ -55,13 +55,12 @@ def get_job_uids(cluster: Cluster) -> dict[str, str]:
     return {j["metadata"]["name"]: j["metadata"]["uid"] for j in cluster.list("dtj")}
 
 
-@pytest.mark.fields
+@pytest.mark.more
 @pytest.mark.disruptive
 def test_search_survives_tuner_and_operator_restart(cluster: Cluster, system: Cluster, tmp_path: Path) -> None:
     rates = {"lr": {"low": 0.001, "high": 0.01, "log": True}}
-    file = write_search(
-        tmp_path, "tuned", EPOCHS, 100, trials=TRIALS, parallel=2, parameters=rates
-    )  # No trial is pruned.
+    # No trial is pruned.
+    file = write_search(tmp_path, "tuned", EPOCHS, 100, trials=TRIALS, parallel=2, parameters=rates)
     first = start_tuner(cluster, file)
     try:
         cluster.until("two trials", lambda: set(get_job_uids(cluster)) == {"tuned-0", "tuned-1"}, 120)
@@ -98,7 +97,7 @@ def test_search_survives_tuner_and_operator_restart(cluster: Cluster, system: Cl
     assert wait_for_table(cluster, start_tuner(cluster, file)) == table, "a finished search only prints its result"
 
 
-@pytest.mark.fields
+@pytest.mark.more
 def test_poor_trial_is_pruned(cluster: Cluster, tmp_path: Path) -> None:
     """With this seed, the good learning rate is tried first and the poor one second."""
     rates = {"lr": {"choices": [0.01, 1e-7]}}

@@ -149,9 +149,7 @@ def _bar(job: Job) -> list[RenderableType]:
     if progress is None:
         return []
     line = Table.grid(padding=(0, 1))
-    done = ProgressBar(
-        total=progress.total_steps, with_defaults=progress.step, width=40, pulse=not progress.total_steps
-    )
+    done = ProgressBar(total=progress.total_steps, completed=progress.step, width=40, pulse=not progress.total_steps)
     line.add_row(
         done, Text(f"step {formatting.format_steps(job)}", style="bold"), Text(formatting.format_progress(job))
     )

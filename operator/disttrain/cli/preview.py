@@ -80,15 +80,15 @@ def _outcome(before: JobSnapshot, result: Plan) -> Outcome:
         result.reason,
         finish.is_finished(result.status),
         charged,
-        promotes=bool(set(result.status.seats) - set(group.member_indices(before.job))),
-        workers=len(result.status.seats),
+        promotes=bool(set(result.status.members) - set(group.member_indices(before.job))),
+        workers=len(result.status.members),
     )
 
 
 def _running_snapshot(job: Job, since: datetime = START) -> JobSnapshot:
     """Build a snapshot in which all workers are training and all standbys are idle."""
     incarnation = max(1, job.status.incarnation)
-    status = replace(job.status, incarnation=incarnation, start_time=START, seats=group.default_members(job))
+    status = replace(job.status, incarnation=incarnation, start_time=START, members=group.default_members(job))
     for kind in (ConditionType.ADMITTED, ConditionType.RUNNING):
         status = replace(
             status,

@@ -68,8 +68,8 @@ class Job:
 
     def is_condition_true(self, kind: str) -> bool:
         """Return whether the condition of the given type is present and True."""
-        matches = self.condition(kind)
-        return matches is not None and matches.status == "True"
+        condition = self.condition(kind)
+        return condition is not None and condition.status == "True"
 
     @property
     def succeeded(self) -> bool:
@@ -162,8 +162,8 @@ class Worker:
     @property
     def container(self) -> Raw:
         """The trainer container's status."""
-        matches = (self.raw.get("status") or {}).get("containerStatuses") or ()
-        return next((c for c in matches if c.get("name") == names.CONTAINER), {})
+        statuses = (self.raw.get("status") or {}).get("containerStatuses") or ()
+        return next((c for c in statuses if c.get("name") == names.CONTAINER), {})
 
     @property
     def started(self) -> bool:

@@ -1,4 +1,7 @@
-"""Whose token is it? Asks somebody who knows (a TokenReview), and remembers a yes for a while."""
+"""Maps an agent's bearer token to its pod, with a cache and a concurrency limit in front of the TokenReview.
+
+`hub` calls it for each new connection. The review itself is in `kube.tokens`.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,19 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 CACHE_SECONDS = 60.0
-"""A pod that reconnects, as all do when the operator restarts, costs no second review. A token that was revoked
-meanwhile belongs to a pod that is gone, and nothing is decided by what a pod says that does not exist."""
+"""How long an accepted token is cached, so that a reconnect needs no second review.
+
+A token that is revoked in that time belongs to a deleted pod, whose reports the planner never reads.
+"""
 CACHE_SIZE = 10_000
 CONCURRENT_REVIEWS = 16
-"""When thousands of agents come back at once, the API server sees a queue and not a storm."""
-REVIEW_SECONDS = 10.0
+"""Protects the API server when thousands of agents reconnect at once."""
+REVIEW_TIMEOUT_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class PodIdentity:
-    """Who is speaking: from the token, never from the message."""
+    """The pod to which a token is bound. An agent's identity never comes from its messages."""
 
     namespace: str
     name: str
@@ -27,26 +32,26 @@ class PodIdentity:
 
 
 Authenticate = Callable[[str], Awaitable[PodIdentity | None]]
-"""The pod that a token was issued to; None if it is not valid for us. Raises when it cannot be found out now."""
+"""Returns the pod of a token, or None if the token is invalid. Raises if the review could not be done."""
 
 
 class CachedAuthenticator:
-    """Only answers of "yes" are kept, and tokens only as their hash."""
+    """Wraps an `Authenticate` function. It caches only accepted tokens, and only by their hash."""
 
-    def __init__(self, ask: Authenticate, clock: Callable[[], float]) -> None:
-        self._ask = ask
+    def __init__(self, authenticate: Authenticate, clock: Callable[[], float]) -> None:
+        self._authenticate = authenticate
         self._clock = clock
         self._known: OrderedDict[bytes, tuple[PodIdentity, float]] = OrderedDict()
-        self._turn = asyncio.Semaphore(CONCURRENT_REVIEWS)
+        self._semaphore = asyncio.Semaphore(CONCURRENT_REVIEWS)
 
     async def __call__(self, token: str) -> PodIdentity | None:
-        """As `Authenticate`; TimeoutError when nobody answers."""
+        """Authenticate a token. Raises TimeoutError if the review takes longer than `REVIEW_TIMEOUT_SECONDS`."""
         key = hashlib.sha256(token.encode("utf-8", "surrogateescape")).digest()
-        found = self._known.get(key)
-        if found is not None and self._clock() < found[1]:
-            return found[0]
-        async with asyncio.timeout(REVIEW_SECONDS), self._turn:
-            identity = await self._ask(token)
+        cached = self._known.get(key)
+        if cached is not None and self._clock() < cached[1]:
+            return cached[0]
+        async with asyncio.timeout(REVIEW_TIMEOUT_SECONDS), self._semaphore:
+            identity = await self._authenticate(token)
         self._known.pop(key, None)
         if identity is not None:
             self._known[key] = (identity, self._clock() + CACHE_SECONDS)

@@ -1,4 +1,7 @@
-"""The listening end: TLS, one path, and little memory for each of thousands of connections."""
+"""The TLS server in front of `AgentHub`, tuned to use little memory for each of thousands of connections.
+
+The port is reachable before authentication, so timeouts and limits bound what an unauthenticated client can consume.
+"""
 
 from __future__ import annotations
 
@@ -15,43 +18,43 @@ from disttrain_contract.names import STREAM_PATH
 from disttrain_operator.agent_server.hub import AgentHub
 
 FIRST_REQUEST_SECONDS = 10
-"""For a TLS handshake, and again for the request after it: who connects and says nothing is shown out."""
-LONGEST_HEADER = 4096
-"""A token has about 1,300 characters. Who has none yet must not fill the memory."""
-MOST_FROM_ONE = 512
-"""Connections of one address, which all pods of a node may share: each costs memory before it has said who it is."""
+"""The timeout for the TLS handshake, and again for the request that follows it."""
+MAX_HEADER_SIZE = 4096
+"""The limit on a header in bytes. A token has about 1,300 characters."""
+MAX_CONNECTIONS_PER_ADDRESS = 512
+"""The limit on connections from one IP address. All pods of a node may share an address."""
 BACKLOG = 1024
-"""Agents that knock in the same instant; the kernel's own limit may be lower."""
+"""The listen backlog. The kernel's limit may be lower."""
 
 
-class _Guest(SSLProtocol):
-    """A TLS connection that takes little memory, and of which one address may have MOST_FROM_ONE."""
+class _LimitedSSLProtocol(SSLProtocol):
+    """A TLS protocol with a small read buffer and a limit on connections per address."""
 
     max_size = 4 * 1024
-    """asyncio's own read buffer has 256 KiB: 292 KiB a connection were measured with it, 41 KiB with this one. A report has about 1 KB; a longer
-    one takes several reads."""
-    door: Counter[str] = Counter()
-    """Connections by the address that they come from."""
+    """With asyncio's default of 256 KiB a connection takes 292 KiB, and with this size 41 KiB. A report is about 1 KB.
+    """
+    connections: Counter[str] = Counter()
+    """The number of open connections by peer address."""
     _peer = ""
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._peer = str((transport.get_extra_info("peername") or ("",))[0])
-        self.door[self._peer] += 1
+        self.connections[self._peer] += 1
         super().connection_made(transport)
-        if self.door[self._peer] > MOST_FROM_ONE and isinstance(transport, asyncio.Transport):
+        if self.connections[self._peer] > MAX_CONNECTIONS_PER_ADDRESS and isinstance(transport, asyncio.Transport):
             transport.abort()
 
     @override
     def connection_lost(self, exc: BaseException | None) -> None:
-        self.door[self._peer] -= 1
-        if not self.door[self._peer]:
-            del self.door[self._peer]
+        self.connections[self._peer] -= 1
+        if not self.connections[self._peer]:
+            del self.connections[self._peer]
         super().connection_lost(exc)
 
 
 class AgentServer:
-    """Serves a hub."""
+    """Serves the stream endpoint of a hub. `tls` is None only in tests."""
 
     def __init__(self, hub: AgentHub, tls: ssl.SSLContext | None) -> None:
         self._hub = hub
@@ -60,28 +63,28 @@ class AgentServer:
         application.router.add_get(STREAM_PATH, hub.handle)
         self._runner = web.AppRunner(
             application, access_log=None, keepalive_timeout=FIRST_REQUEST_SECONDS, shutdown_timeout=1.0,
-            max_headers=24, max_field_size=LONGEST_HEADER,
+            max_headers=24, max_field_size=MAX_HEADER_SIZE,
         )  # fmt: skip
         self._listener: asyncio.Server | None = None
         self._sweeper: asyncio.Task[None] | None = None
 
     async def start(self, host: str, port: int) -> int:
-        """Listen; the port, which is a free one for 0."""
+        """Start listening and return the bound port. Port 0 selects a free one."""
         await self._runner.setup()
         loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(self._protocol, host, port, backlog=BACKLOG)
+        self._listener = await loop.create_server(self._build_protocol, host, port, backlog=BACKLOG)
         self._sweeper = loop.create_task(self._hub.run(), name="streams")
         bound: int = self._listener.sockets[0].getsockname()[1]
         return bound
 
     @property
     def sweeper(self) -> asyncio.Task[None]:
-        """Ends only by a defect: nobody would hear of silent agents any more."""
+        """The task that runs `AgentHub.run`. If it ends, expired leases go unnoticed, so the operator must exit."""
         assert self._sweeper is not None, "start first"
         return self._sweeper
 
     async def stop(self) -> None:
-        """End all streams; the agents dial again, somewhere."""
+        """Stop listening and close all streams. The agents then reconnect to the next leader."""
         if self._listener is not None:
             self._listener.close()
         if self._sweeper is not None:
@@ -91,18 +94,18 @@ class AgentServer:
         self._hub.drop_all()
         await self._runner.cleanup()
 
-    def _protocol(self) -> asyncio.BaseProtocol:
-        """What `create_server(ssl=…)` would make, but with our buffers."""
+    def _build_protocol(self) -> asyncio.BaseProtocol:
+        """Build the protocol that `create_server(ssl=...)` would build, but with `_LimitedSSLProtocol`."""
         server = self._runner.server
         if server is None:
             raise RuntimeError("start() first")
         if self._tls is None:
             return server()
-        return _Guest(
+        return _LimitedSSLProtocol(
             asyncio.get_running_loop(),
             server(),
             self._tls,
-            None,  # type: ignore[arg-type]  # nobody waits for the handshake
+            None,  # type: ignore[arg-type]  # No future waits for the handshake.
             server_side=True,
             ssl_handshake_timeout=FIRST_REQUEST_SECONDS,
             ssl_shutdown_timeout=1,

@@ -1,4 +1,8 @@
-"""The closed set of things a plan can ask for. A new one does not type-check until every place handles it."""
+"""The planner's output: a `Plan` and the actions and events in it.
+
+`kube.apply` executes the actions. They form a closed union, so a new one fails type checking until it is handled
+everywhere.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,19 @@ from disttrain_operator.core.model import ClaimSpec, Status
 
 @dataclass(frozen=True, slots=True)
 class CreateService:
-    """The headless Service of the job."""
+    """Create the job's headless Service."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateClaim:
-    """The checkpoint claim of a job that asks for a size."""
+    """Create the checkpoint PersistentVolumeClaim."""
 
     claim: ClaimSpec
 
 
 @dataclass(frozen=True, slots=True)
 class CreatePod:
-    """Worker `index`, made for `incarnation`, on another node than `avoid` where there is a choice."""
+    """Create the pod of worker `index`, preferably not on the nodes in `avoid`."""
 
     index: int
     incarnation: int
@@ -33,7 +37,10 @@ class CreatePod:
 
 @dataclass(frozen=True, slots=True)
 class DeletePod:
-    """With the UID as precondition. `force`: grace period 0 (its node is gone or its container has ended)."""
+    """Delete a pod if it still has this UID.
+
+    `force` sets the grace period to 0. It is used when the node is gone or the container has already exited.
+    """
 
     name: str
     uid: str
@@ -42,7 +49,7 @@ class DeletePod:
 
 @dataclass(frozen=True, slots=True)
 class Assign:
-    """Tell the agent of a pod what to do now."""
+    """Send an assignment to a pod's agent."""
 
     pod_uid: str
     assignment: Assignment
@@ -50,7 +57,7 @@ class Assign:
 
 @dataclass(frozen=True, slots=True)
 class DeleteJob:
-    """Its time to live is over."""
+    """Delete the job because `spec.ttlSecondsAfterFinished` has expired."""
 
 
 Action = CreateService | CreateClaim | CreatePod | DeletePod | Assign | DeleteJob
@@ -58,7 +65,7 @@ Action = CreateService | CreateClaim | CreatePod | DeletePod | Assign | DeleteJo
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """What a person sees in `kubectl describe`. `warning` makes it a Warning."""
+    """A Kubernetes Event to record on the job, of type Warning or Normal."""
 
     reason: str
     message: str
@@ -67,33 +74,41 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The whole answer: what the job becomes, what to do, what to say, when to look again."""
+    """The result of planning one job.
+
+    Attributes:
+        status: The status to write before the actions are executed.
+        actions: The changes to make in the cluster and the assignments to send.
+        events: The events to record once the status is written.
+        requeue_at: When to plan again even if nothing changes, or None to wait for a change.
+        reason: A one-line explanation of the decision.
+    """
 
     status: Status
     actions: tuple[Action, ...] = ()
     events: tuple[Event, ...] = ()
-    wake_at: datetime | None = None
+    requeue_at: datetime | None = None
     reason: str = ""
 
 
 def describe(action: Action) -> str:
-    """One line for logs and `disttrain explain`."""
+    """Return an action as an imperative phrase for logs and error messages."""
     match action:
         case CreateService():
             return "create the headless Service"
         case CreateClaim(claim):
             return f"create PersistentVolumeClaim {claim.name} of {claim.size}"
         case CreatePod(index, incarnation, avoid):
-            away = f", away from node {', '.join(avoid)}" if avoid else ""
-            return f"create worker {index} of incarnation {incarnation}{away}"
+            avoiding = f", avoiding node {', '.join(avoid)}" if avoid else ""
+            return f"create worker {index} of incarnation {incarnation}{avoiding}"
         case DeletePod(name, _, force):
             return f"{'force-delete' if force else 'delete'} pod {name}"
         case Assign(pod_uid, assignment):
             if (drill := assignment.drill) is not None:
-                return f"tell pod {pod_uid} to make a fault: {drill.fault} of rank {drill.rank}"
-            what = "stop" if assignment.stop else "join" if assignment.membership else "wait in"
-            return f"tell pod {pod_uid} to {what} incarnation {assignment.incarnation}"
+                return f"ask pod {pod_uid} to inject {drill.fault} into rank {drill.rank}"
+            verb = "stop" if assignment.stop else "join" if assignment.membership else "wait in"
+            return f"ask pod {pod_uid} to {verb} incarnation {assignment.incarnation}"
         case DeleteJob():
-            return "delete the job: its time to live is over"
+            return "delete the job after its time to live"
         case _:
             assert_never(action)

@@ -1,4 +1,7 @@
-"""Can this job run at all? Said before a pod is made, and again when it changes."""
+"""Checks whether a job can run, before any pod is created, and whether its checkpoint claim is suitable.
+
+`plan` reports a rejection in the Admitted condition and checks again until the job has started.
+"""
 
 from __future__ import annotations
 
@@ -6,76 +9,70 @@ from dataclasses import dataclass, replace
 
 from disttrain_contract.messages import Checkpoint
 from disttrain_operator.core.model import Claim, Job, JobSnapshot
+from disttrain_operator.core.wording import format_count
 
-OUR_NAME = "disttrain.dev/operator"
-WRITABLE = frozenset({"ReadWriteOnce", "ReadWriteMany", "ReadWriteOncePod"})
+CONTROLLER_NAME = "disttrain.dev/operator"
+"""The value of `spec.managedBy` that selects this operator."""
+_WRITABLE_MODES = frozenset({"ReadWriteOnce", "ReadWriteMany", "ReadWriteOncePod"})
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """Why not, and how to mend it."""
+class Rejection:
+    """The reason and message of a False Admitted condition."""
 
     reason: str
     message: str
-    waits: bool
-    """True: the job starts by itself when the cause is gone."""
+    retryable: bool
+    """Whether the cause is outside the job, so that the job starts once it is fixed."""
 
 
-def refusal(world: JobSnapshot) -> Refusal | None:
-    """The first thing that stands in the way."""
-    job, claim = world.job, world.claim
+def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
+    """Return the first problem that prevents the job from starting, or None."""
+    job, claim, requested = snapshot.job, snapshot.claim, snapshot.job.spec.claim
     if job.invalid is not None:
-        return Refusal("InvalidSpec", job.invalid, waits=False)
-    if job.spec.drills and not world.may_drill:
-        return Refusal(
-            "DrillsNotAllowed",
-            "spec.drill breaks this job on purpose, and this cluster's operator does not allow that: make the job again without "
-            "it, or install the chart with allowDrills=true",
-            waits=False,
+        return Rejection("InvalidSpec", job.invalid, retryable=False)
+    if job.spec.drills and not snapshot.may_drill:
+        message = (
+            "spec.drill injects faults, which this operator does not allow. Recreate the job without it, or install "
+            "the chart with allowDrills=true"
         )
-    wanted = job.spec.claim
-    if wanted is None:
+        return Rejection("DrillsNotAllowed", message, retryable=False)
+    if requested is None:
         return None
-    where = f"PersistentVolumeClaim {wanted.name!r} in namespace {job.namespace!r}"
+    name = f"PersistentVolumeClaim {requested.name!r} in namespace {job.namespace!r}"
     if claim is None:
-        if wanted.size is not None:
-            return None  # the operator makes it
-        return Refusal(
-            "ClaimNotFound",
-            f"spec.checkpoint.volume.claimName: there is no {where}: create it and the job starts by itself",
-            waits=True,
-        )
+        if requested.size is not None:
+            return None  # The operator creates it.
+        message = f"spec.checkpoint.volume.claimName: there is no {name}. The job starts once you create it"
+        return Rejection("ClaimNotFound", message, retryable=True)
     if claim.deleting:
-        return Refusal(
-            "ClaimTerminating", f"{where} is being deleted: wait for its end or use another claim", waits=True
-        )
-    if claim.access_modes and not WRITABLE & set(claim.access_modes):
+        message = f"{name} is being deleted. Wait until it is gone or use another claim"
+        return Rejection("ClaimTerminating", message, retryable=True)
+    if claim.access_modes and not _WRITABLE_MODES & set(claim.access_modes):
         modes = ", ".join(claim.access_modes)
-        return Refusal(
-            "ClaimReadOnly",
-            f"{where} can only be read ({modes}): checkpoints need a writable claim such as ReadWriteMany",
-            waits=True,
-        )
+        message = f"{name} is read-only ({modes}). Checkpoints need a writable claim such as ReadWriteMany"
+        return Rejection("ClaimReadOnly", message, retryable=True)
     return None
 
 
-def as_granted(job: Job, claim: Claim | None) -> Job:
-    """The job as its volume lets it be: a claim that is there stays what it is, whatever the spec asks for now."""
-    wanted = job.spec.claim
-    if wanted is None or claim is None or not claim.access_modes:
+def apply_claim_access_modes(job: Job, claim: Claim | None) -> Job:
+    """Return the job with the access modes of its existing claim, which may differ from those in the spec."""
+    requested = job.spec.claim
+    if requested is None or claim is None or not claim.access_modes:
         return job
-    return replace(job, spec=replace(job.spec, claim=replace(wanted, access_modes=claim.access_modes)))
+    return replace(job, spec=replace(job.spec, claim=replace(requested, access_modes=claim.access_modes)))
 
 
-def too_small(world: JobSnapshot, made: Checkpoint | None) -> str | None:
-    """A sentence when the claim cannot hold the checkpoints that are to be kept, judged by the size of the newest one."""
-    claim, keep = world.claim, world.job.spec.keep
-    if made is None or claim is None or claim.capacity_bytes is None or not made.bytes:
+def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> str | None:
+    """Return a warning if the claim is too small for `spec.checkpoint.keep` checkpoints of this size plus a new one."""
+    claim, keep = snapshot.claim, snapshot.job.spec.keep
+    if checkpoint is None or claim is None or claim.capacity_bytes is None or not checkpoint.bytes:
         return None
-    need = made.bytes * (keep + 1)  # one more is being written while `keep` are kept
-    if need <= claim.capacity_bytes:
+    required = checkpoint.bytes * (keep + 1)
+    if required <= claim.capacity_bytes:
         return None
     return (
-        f"claim {claim.name} holds {claim.capacity_bytes >> 20} MiB, but {keep} checkpoints of {made.bytes >> 20} MiB and one "
-        f"in the making need {need >> 20} MiB: enlarge the claim or lower spec.checkpoint.keep"
+        f"claim {claim.name} has {claim.capacity_bytes >> 20} MiB, but {format_count(keep, 'checkpoint')} of "
+        f"{checkpoint.bytes >> 20} MiB and one being written need {required >> 20} MiB. Enlarge the claim or lower "
+        "spec.checkpoint.keep"
     )

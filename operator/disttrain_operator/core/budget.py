@@ -1,4 +1,7 @@
-"""How many failures a job may have: they age out of a window, and progress forgives them."""
+"""The failure budget (`spec.recovery.budget`), and the detection of errors that a restart cannot fix.
+
+`restart` charges failures to the budget. Charges expire after the budget's window, and training progress clears them.
+"""
 
 from __future__ import annotations
 
@@ -12,95 +15,101 @@ from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Recovery, Spec, Status
 
 SAME_ERROR_LIMIT = 3
-"""A program that fails this often in a row without getting anywhere, and then in the words of the time before, does so by itself:
-trying again costs time and GPUs."""
+"""The number of consecutive failures without progress after which a repeated error fails the job."""
+REFILL_RUN_TIME = timedelta(hours=1)
+"""Running this long without a failure refills the budget, even if the job reports no steps or checkpoints."""
+MIN_COMMAND_RUN_TIME = timedelta(minutes=1)
+"""A command that fails sooner than this has probably not made progress."""
 
-LONG_RUN = timedelta(hours=1)
-"""Who has run for so long without a failure has got somewhere, whether or not anybody tells steps or commits. A program that breaks
-more often than that needs its owner."""
-SHORT_RUN = timedelta(minutes=1)
-"""A program that tells no steps and breaks sooner than that has probably done nothing but start."""
-
-
-@dataclass(frozen=True, slots=True)
-class Account:
-    """The charges that count, and how long the group has got nowhere."""
-
-    charges: tuple[datetime, ...]
-    verified_step: int
-    """Newest committed step at the last charge: a later one refills the budget."""
-    without_progress: int
-    """Charged failures in a row."""
-
-
-def charge(spec: Spec, status: Status, *, charged: bool, progressed: bool, now: datetime) -> Account:
-    """The account after this failure. What progress forgives is gone from `status` already (`refill`)."""
-    kept = status.charges
-    if spec.budget_window is not None:
-        kept = tuple(at for at in kept if now - at < spec.budget_window)
-    in_a_row = (0 if progressed else status.without_progress) + charged
-    return Account((*kept, now) if charged else kept, _committed(status), in_a_row)
-
-
-def progressed(spec: Spec, status: Status, now: datetime) -> bool:
-    """Whether the group has got anywhere since its last failure."""
-    last = status.last_recovery
-    if last is None:
-        return True
-    return last.recover_seconds is not None and (spec.reports_steps or _has_run(status, SHORT_RUN, now))
-
-
-_REPEATABLE = frozenset({FailureClass.CODE, FailureClass.NON_FINITE})
-"""A step is a function of the state, the data and the seed: the same again gives the same. Anything else may be bad luck, or away."""
-
-
-def stuck(account: Account, last: Recovery | None, this: Recovery) -> str | None:
-    """A sentence when trying again cannot help. `last`: the failure before this one."""
-    if account.without_progress < SAME_ERROR_LIMIT or last is None or this.failure_class not in _REPEATABLE:
-        return None
-    if this.step is None and this.traceback is None:
-        return None  # an exit code alone tells neither where the program was nor why it ended
-    if (last.failure_class, last.step) != (this.failure_class, this.step) or not _is_same(last, this):
-        return None
-    often = f"failed {account.without_progress} times in a row without progress"
-    where = f" at step {this.step}" if this.step is not None else ""
-    return f"{often}, again{where} with the same error, so trying again cannot help: {this.cause}"
-
-
-_VARIES = re.compile(
+_DETERMINISTIC_CLASSES = frozenset({FailureClass.CODE, FailureClass.NON_FINITE})
+"""A step is a function of the state, the data and the seed, so these failures recur. Others may be transient."""
+_VARIABLE_TEXT = re.compile(
     r"(?P<code>\b(?:code|status|signal|errno|error):? \d+)|0x[0-9a-f]+|(?<![\w.])\d+(?:\.\d+)?(?:e[-+]?\d+)?(?!\w)",
     re.IGNORECASE,
 )
-"""Addresses and numbers: each rank words the same error with its own. A code is the error's name, and so is the digit in `layer2`."""
-_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
+"""Addresses and numbers, which differ between ranks. Error codes and digits in names such as `layer2` are retained."""
+_TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 
 
-def _is_same(last: Recovery, this: Recovery) -> bool:
-    """One error met twice, perhaps by two ranks. Where only the numbers differ, it must also come from the same line."""
-    if last.cause == this.cause or this.failure_class is FailureClass.NON_FINITE:  # ranks see one NaN in many places
-        return True
-    identity = _identity(this)
-    return identity is not None and identity == _identity(last)
+@dataclass(frozen=True, slots=True)
+class BudgetUsage:
+    """The state of the budget after a failure."""
+
+    charges: tuple[datetime, ...]
+    committed_step: int
+    """The latest committed step. A commit beyond it refills the budget."""
+    without_progress: int
+    """The number of consecutive charged failures without progress."""
 
 
-def _identity(failure: Recovery) -> tuple[str, int | None, str] | None:
-    """None: without a line of the program nobody can tell."""
-    frames = _FRAME.findall(failure.traceback or "")
-    words = _VARIES.sub(lambda found: found["code"] or "#", failure.cause)
-    return (words, failure.exit_code, frames[-1]) if frames else None
+def charge(spec: Spec, status: Status, *, charged: bool, progressed: bool, now: datetime) -> BudgetUsage:
+    """Return the budget after a failure.
+
+    Args:
+        spec: The job's spec.
+        status: The status before the failure, with `refill` already applied.
+        charged: Whether the failure counts against the budget.
+        progressed: The result of `has_progressed`.
+        now: The time of the failure.
+    """
+    charges = status.charges
+    if spec.budget_window is not None:
+        charges = tuple(at for at in charges if now - at < spec.budget_window)
+    without_progress = (0 if progressed else status.without_progress) + charged
+    return BudgetUsage((*charges, now) if charged else charges, _get_committed_step(status), without_progress)
 
 
 def refill(spec: Spec, status: Status, now: datetime) -> tuple[datetime, ...]:
-    """The charges that still count now that training has gone on."""
-    forgiven = _committed(status) > status.charged_step or _has_run(status, LONG_RUN, now)
-    return () if spec.refill_on_progress and forgiven else status.charges
+    """Return the charges that still count. None remain after a newer commit or after `REFILL_RUN_TIME`."""
+    progressed = _get_committed_step(status) > status.charged_step or _has_run_for(status, REFILL_RUN_TIME, now)
+    return () if spec.refill_on_progress and progressed else status.charges
 
 
-def _committed(status: Status) -> int:
+def has_progressed(spec: Spec, status: Status, now: datetime) -> bool:
+    """Return whether training has advanced since the last failure. This is true if there has been none."""
+    last = status.last_recovery
+    if last is None:
+        return True
+    return last.recover_seconds is not None and (spec.reports_steps or _has_run_for(status, MIN_COMMAND_RUN_TIME, now))
+
+
+def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, current: Recovery) -> str | None:
+    """Return a message if the same deterministic error has recurred at the same step, so that the job should fail."""
+    if usage.without_progress < SAME_ERROR_LIMIT or current.failure_class not in _DETERMINISTIC_CLASSES:
+        return None
+    if current.step is None and current.traceback is None:
+        return None  # An exit code alone shows neither where nor why the program failed.
+    if previous is None or not _is_same_error(previous, current):
+        return None
+    step = f" at step {current.step}" if current.step is not None else ""
+    return (
+        f"failed {usage.without_progress} times in a row without progress, again{step} with the same error, so trying "
+        f"again cannot help: {current.cause}"
+    )
+
+
+def _is_same_error(previous: Recovery, current: Recovery) -> bool:
+    """Compare two failures, possibly of different ranks. Messages may differ in numbers if the source line matches."""
+    if (previous.failure_class, previous.step) != (current.failure_class, current.step):
+        return False
+    # Each rank can notice the same NaN in a different place.
+    if previous.cause == current.cause or current.failure_class is FailureClass.NON_FINITE:
+        return True
+    fingerprint = _compute_fingerprint(current)
+    return fingerprint is not None and fingerprint == _compute_fingerprint(previous)
+
+
+def _compute_fingerprint(recovery: Recovery) -> tuple[str, int | None, str] | None:
+    """Return the normalized message, the exit code and the innermost frame, or None without a traceback."""
+    frames = _TRACEBACK_FRAME.findall(recovery.traceback or "")
+    message = _VARIABLE_TEXT.sub(lambda match: match["code"] or "#", recovery.cause)
+    return (message, recovery.exit_code, frames[-1]) if frames else None
+
+
+def _get_committed_step(status: Status) -> int:
     return status.checkpoint.step if status.checkpoint is not None else 0
 
 
-def _has_run(status: Status, length: timedelta, now: datetime) -> bool:
-    """The present incarnation, all of it."""
+def _has_run_for(status: Status, duration: timedelta, now: datetime) -> bool:
     running = conditions.find(status.conditions, ConditionType.RUNNING)
-    return running is not None and running.status == "True" and now - running.since >= length
+    return running is not None and running.status == "True" and now - running.since >= duration

@@ -1,4 +1,7 @@
-"""Condition algebra: set one, keep its transition time when nothing changed."""
+"""The job's condition types, and functions that read and update a tuple of conditions.
+
+This is the counterpart of `meta.SetStatusCondition` in apimachinery. `status` decides which conditions a job has.
+"""
 
 from __future__ import annotations
 
@@ -6,28 +9,28 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 
-MAX_MESSAGE = 4096
-"""Long enough for a sentence and a traceback's last line; the API server's own limit is 32768."""
+MAX_MESSAGE_LENGTH = 4096
+"""Enough for a sentence and the last line of a traceback. The API server allows 32768 characters."""
 
 
 class ConditionType(StrEnum):
-    """The condition types, in the order in which they are shown."""
+    """The condition types, in the order in which the status lists them."""
 
     ADMITTED = "Admitted"
     WORKERS_READY = "WorkersReady"
     STANDBY_READY = "StandbyReady"
-    """Only of a job that asks for standbys."""
+    """Present only if the job requests standbys."""
     RUNNING = "Running"
     RESTARTING = "Restarting"
     FAST_RESTART = "FastRestart"
     """Present only after a fork server has failed, and only while the job has pods."""
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
-    """Only of a job that has a second tier for its checkpoints."""
+    """Present only if checkpoints are copied to remote storage."""
     RESTORE_VERIFIED = "RestoreVerified"
     STRAGGLER = "Straggler"
     LEARNING = "Learning"
-    """Only of a job that once did not."""
+    """Present only if the parameters have stopped changing at some point."""
     SUSPENDED = "Suspended"
     SUCCEEDED = "Succeeded"
     FAILED = "Failed"
@@ -35,7 +38,7 @@ class ConditionType(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """metav1.Condition."""
+    """A metav1.Condition. `since` is its lastTransitionTime."""
 
     type: ConditionType
     status: str
@@ -49,42 +52,41 @@ Conditions = tuple[Condition, ...]
 
 
 def find(conditions: Conditions, kind: ConditionType) -> Condition | None:
-    """The condition of that type."""
+    """Return the condition of the given type, or None."""
     return next((c for c in conditions if c.type == kind), None)
 
 
 def is_true(conditions: Conditions, kind: ConditionType) -> bool:
-    """Whether it is there and True."""
-    found = find(conditions, kind)
-    return found is not None and found.status == "True"
+    """Return whether the condition is present and True."""
+    condition = find(conditions, kind)
+    return condition is not None and condition.status == "True"
 
 
 def set_condition(
     conditions: Conditions,
     kind: ConditionType,
-    holds: bool,
+    value: bool,
     reason: str,
     message: str,
     *,
     generation: int,
     now: datetime,
 ) -> Conditions:
-    """Set one condition. `since` moves only when the status flips; an equal condition is returned unchanged."""
-    status = "True" if holds else "False"
+    """Add or replace a condition. Its transition time changes only if its status changes."""
+    status = "True" if value else "False"
     old = find(conditions, kind)
-    since = old.since if old is not None and old.status == status else now
     new = Condition(
         type=kind,
         status=status,
         reason=reason,
-        message=message[:MAX_MESSAGE],
-        since=since,
+        message=message[:MAX_MESSAGE_LENGTH],
+        since=old.since if old is not None and old.status == status else now,
         observed_generation=generation,
     )
-    rest = {c.type: c for c in conditions} | {kind: new}
-    return tuple(rest[t] for t in ConditionType if t in rest)
+    by_type = {c.type: c for c in conditions} | {kind: new}
+    return tuple(by_type[t] for t in ConditionType if t in by_type)
 
 
 def remove_condition(conditions: Conditions, kind: ConditionType) -> Conditions:
-    """Without that type."""
+    """Return the conditions without the one of the given type."""
     return tuple(c for c in conditions if c.type != kind)

@@ -1,7 +1,8 @@
-"""Faults that a job has planned for itself (`spec.drill`): each is made once, after its step, when the one before is recovered from.
+"""Runs the drills in `spec.drill` and maintains `status.drills`. A drill injects a fault to test recovery.
 
-Intent first: the drill is written into the status, with the incarnation and the pod that it is for, and made by the passes that
-see it there. An operator that dies in between leaves it to the next one; when the incarnation is over, so is the drill.
+Planned drills run one at a time, each once, after its step and after the previous recovery. A drill is first recorded
+in the status with its target incarnation and pod, and the following reconciles inject it, so it survives an operator
+restart. It ends with its incarnation. Results of the `disttrain drill` command arrive in an annotation on the job.
 """
 
 from __future__ import annotations
@@ -15,17 +16,13 @@ from disttrain_contract.messages import Assignment
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign, DeletePod
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.failure import Found
-from disttrain_operator.core.model import Drilled, Job, JobSnapshot, Recovery, Status
+from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, DrillRecord, Job, JobSnapshot, Recovery, Status
 
-KEPT = 16
-"""Results of `disttrain drill` that stay in the status. Those of `spec.drill` are as few, and all stay."""
-
-MAX_CAUSE = 1000
-"""The length at which a cause is truncated when the status is read back."""
-
-AHEAD_SECONDS = 5.0
-"""A fault that waits beside its rank is told so long before its step: what is heard of steps may be two seconds old."""
+MAX_MANUAL_RECORDS = 16
+"""The number of `disttrain drill` results that the status retains. All planned drills are retained."""
+LEAD_SECONDS = 5.0
+"""How long before its step a rank fault is sent to the agent. The reported step can be two seconds old."""
 
 _EXPECTED_CLASSES = {
     Fault.KILL_RANK: {FailureClass.SIGNAL},
@@ -36,109 +33,120 @@ _EXPECTED_CLASSES = {
 """The failures that each fault can cause in its pod."""
 
 
-def due(world: JobSnapshot, status: Status) -> Drilled | None:
-    """The next planned fault, when the job trains beyond its step, or is about to."""
-    planned = [d for d in status.drills if d.incarnation is not None]
-    rest = world.job.spec.drills[len(planned) :]
-    if not rest or not world.may_drill or not _trains(status) or under_way(status) is not None:
+def find_due_drill(snapshot: JobSnapshot, status: Status) -> DrillRecord | None:
+    """Return a record for the next planned drill if training has reached its step or is about to."""
+    started = sum(record.incarnation is not None for record in status.drills)
+    remaining = snapshot.job.spec.drills[started:]
+    if not remaining or not snapshot.may_drill or not _is_training(status) or _find_pending(status) is not None:
         return None
-    if not _has_current_progress(world):
+    if not _has_current_progress(snapshot):
         return None
-    chosen, seen = rest[0], status.progress
-    ahead = world.steps_per_second * AHEAD_SECONDS if chosen.fault in RANK_FAULTS else 0.0
-    if seen is None or seen.step + ahead < chosen.at_step or seen.step == seen.total_steps:
+    drill, progress = remaining[0], status.progress
+    lead_steps = snapshot.steps_per_second * LEAD_SECONDS if drill.fault in RANK_FAULTS else 0.0
+    if progress is None or progress.step + lead_steps < drill.at_step or progress.step == progress.total_steps:
         return None
-    pod = group.pod_of_rank(world, chosen.rank)
+    pod = group.find_pod_of_rank(snapshot, drill.rank)
     if pod is None:
-        return None  # the group is smaller just now
-    whole = chosen.fault in (Fault.KILL_POD, Fault.PARTITION)
-    return Drilled(
-        fault=chosen.fault,
-        where=pod.name if whole else f"rank {chosen.rank} in {pod.name}",
-        step=max(seen.step, chosen.at_step),
-        rank=chosen.rank,
+        return None  # The group is currently too small to have this rank.
+    targets_pod = drill.fault in (Fault.KILL_POD, Fault.PARTITION)
+    return DrillRecord(
+        fault=drill.fault,
+        where=pod.name if targets_pod else f"rank {drill.rank} in {pod.name}",
+        step=max(progress.step, drill.at_step),
+        rank=drill.rank,
         pod=pod.name,
         incarnation=status.incarnation,
     )
 
 
-def under_way(status: Status) -> Drilled | None:
-    """The planned drill of the present incarnation: it is to be made, and what it costs is not known yet."""
-    return next((d for d in status.drills if d.incarnation == status.incarnation and d.cause is None), None)
-
-
-def strike(world: JobSnapshot) -> Iterator[DeletePod | Assign]:
-    """Make the drill that the status holds. Asked for at every pass until the failure is there; hearing it twice changes nothing."""
-    job, drill = world.job, under_way(world.job.status)
-    pod = next((p for p in group.member_pods(world).values() if drill is not None and p.name == drill.pod), None)
-    if drill is None or drill.injected or drill.rank is None or pod is None or pod.deleting:
+def inject_fault(snapshot: JobSnapshot) -> Iterator[DeletePod | Assign]:
+    """Yield the action for the pending drill in the stored status. It is idempotent and repeats until it has worked."""
+    drill = _find_pending(snapshot.job.status)
+    if drill is None or drill.injected or drill.rank is None:
         return
-    if drill.fault is Fault.KILL_POD:
-        yield DeletePod(pod.name, pod.uid, force=True)
-    elif (members := group.membership(world)) is not None:
-        place = next(at for at, member in group.member_pods(world).items() if member is pod)
-        told = DrillRequest(drill.fault, drill.rank, drill.step)
-        yield Assign(
-            pod.uid,
-            Assignment(
-                job_uid=job.uid, incarnation=members.incarnation, membership=members, group_rank=place, drill=told
-            ),
-        )
+    for group_rank, pod in group.member_pods(snapshot).items():
+        if pod.name != drill.pod or pod.deleting:
+            continue
+        if drill.fault is Fault.KILL_POD:
+            yield DeletePod(pod.name, pod.uid, force=True)
+        elif (membership := group.build_membership(snapshot)) is not None:
+            assignment = Assignment(
+                job_uid=snapshot.job.uid,
+                incarnation=membership.incarnation,
+                membership=membership,
+                group_rank=group_rank,
+                drill=DrillRequest(drill.fault, drill.rank, drill.step),
+            )
+            yield Assign(pod.uid, assignment)
 
 
-def apply_report(world: JobSnapshot, status: Status) -> Status:
+def apply_report(snapshot: JobSnapshot, status: Status) -> Status:
     """Update the pending drill with what its agent reports: that it has injected the fault, or that it cannot."""
-    drill = under_way(status)
-    report = _find_report(world, drill) if drill is not None else None
+    drill = _find_pending(status)
+    report = _find_report(snapshot, drill) if drill is not None else None
     if drill is None or report is None:
         return status
     if report.error is not None:
-        return _update(status, drill, replace(drill, injected=False, cause=report.error or "unknown error"))
+        return _replace_record(status, drill, replace(drill, injected=False, cause=report.error or "unknown error"))
     if report.injected:
-        return _update(status, drill, replace(drill, injected=True, step=report.step or drill.step))
+        return _replace_record(status, drill, replace(drill, injected=True, step=report.step or drill.step))
     return status
 
 
-def apply_failure(world: JobSnapshot, status: Status, cause: Found) -> Status:
+def apply_failure(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> Status:
     """Decide whether the pending drill was injected, given the failure that ends its incarnation."""
-    drill = under_way(status)
+    drill = _find_pending(status)
     if drill is None or drill.injected:
         return status
-    if _is_evidence(world, drill, cause):
-        return _update(status, drill, replace(drill, injected=True))
-    return _update(status, drill, _cancel(drill, f"another failure came first: {cause.message}"))
+    if _is_evidence(snapshot, drill, cause):
+        return _replace_record(status, drill, replace(drill, injected=True))
+    return _replace_record(status, drill, _cancel(drill, f"another failure came first: {cause.message}"))
 
 
-def fault_of(job: Job, status: Status, cause: Found) -> str | None:
-    """The fault that this failure was made by, if it was made on purpose: planned, or announced on the job. The status is written
-    over the version of the job that was planned from, so an announcement that was made before the fault cannot be overlooked."""
-    announced, planned = job.drill, under_way(status)
-    if planned is not None and planned.injected and planned.pod == cause.pod:
-        return planned.fault
-    if announced is None or (announced.incarnation, announced.pod) != (status.incarnation, cause.pod):
+def find_injected_fault(job: Job, status: Status, cause: MemberFailure) -> str | None:
+    """Return the fault that caused a failure, if a planned drill or `disttrain drill` injected it.
+
+    The command annotates the job before it injects a fault. That marker cannot be missed, because a status write fails
+    if the job has changed since it was read.
+    """
+    marker, pending = job.drill_marker, _find_pending(status)
+    if pending is not None and pending.injected and pending.pod == cause.pod:
+        return pending.fault
+    if marker is None or (marker.incarnation, marker.pod) != (status.incarnation, cause.pod):
         return None
     # These faults are announced seconds before their step, and the rank may fail by itself in that time.
-    unrelated = announced.fault in RANK_FAULTS and cause.failure_class not in _EXPECTED_CLASSES[announced.fault]
-    return None if unrelated else announced.fault
+    unrelated = marker.fault in RANK_FAULTS and cause.failure_class not in _EXPECTED_CLASSES[marker.fault]
+    return None if unrelated else marker.fault
 
 
-def results(status: Status, last: Recovery | None, heard: Drilled | None) -> tuple[Drilled, ...]:
-    """All drills, with what the newest recovery tells of a planned one, and with what `disttrain drill` has measured."""
-    known = tuple(_told(d, status, last) for d in status.drills)
-    if heard is None or heard in known:
-        return known
-    by_hand = [d for d in known if d.incarnation is None]
-    old = by_hand[: max(0, len(by_hand) + 1 - KEPT)]
-    return (*(d for d in known if d not in old), heard)
+def update_records(status: Status, last: Recovery | None, manual: DrillRecord | None) -> tuple[DrillRecord, ...]:
+    """Return the new value of `status.drills`.
+
+    Args:
+        status: The status with the current records.
+        last: The latest recovery, whose measurements are copied to the planned drill that caused it.
+        manual: A result of `disttrain drill`, which is appended if it is new.
+    """
+    records = tuple(_apply_recovery(record, status, last) for record in status.drills)
+    if manual is None or manual in records:
+        return records
+    earlier = [record for record in records if record.incarnation is None]
+    expired = earlier[: max(0, len(earlier) + 1 - MAX_MANUAL_RECORDS)]
+    return (*(record for record in records if record not in expired), manual)
 
 
-def _told(drill: Drilled, status: Status, last: Recovery | None) -> Drilled:
+def _find_pending(status: Status) -> DrillRecord | None:
+    """Return the planned drill of the current incarnation if it has no outcome yet."""
+    return next((d for d in status.drills if d.incarnation == status.incarnation and d.cause is None), None)
+
+
+def _apply_recovery(drill: DrillRecord, status: Status, last: Recovery | None) -> DrillRecord:
     if drill.incarnation is None or (drill.cause is not None and drill.failure_class is None):
         return drill
     if last is None or last.incarnation != drill.incarnation:
         return drill if drill.cause is not None else _close_if_over(drill, drill.incarnation, status)
     if last.drill is None or last.pod != drill.pod:
-        return replace(drill, cause=f"the restart was attributed to another failure: {last.cause}"[:MAX_CAUSE])
+        return replace(drill, cause=f"the restart was attributed to another failure: {last.cause}"[:MAX_CAUSE_LENGTH])
     return replace(
         drill,
         step=last.step if last.step is not None else drill.step,
@@ -152,10 +160,10 @@ def _told(drill: Drilled, status: Status, last: Recovery | None) -> Drilled:
     )
 
 
-def _close_if_over(drill: Drilled, incarnation: int, status: Status) -> Drilled:
+def _close_if_over(drill: DrillRecord, incarnation: int, status: Status) -> DrillRecord:
     """Close a drill whose incarnation or job has ended without a failure."""
     if incarnation < status.incarnation:
-        event = "the group was formed anew"
+        event = "the group was reconfigured"
     elif status.completion_time is not None:
         event = "the job ended"
     else:
@@ -165,17 +173,17 @@ def _close_if_over(drill: Drilled, incarnation: int, status: Status) -> Drilled:
     return _cancel(drill, f"{event} before it")
 
 
-def _cancel(drill: Drilled, reason: str) -> Drilled:
+def _cancel(drill: DrillRecord, reason: str) -> DrillRecord:
     # Agents confirm the signals that they send. A deletion or a partition may have begun without being detected yet.
-    return replace(drill, injected=False if drill.fault in RANK_FAULTS else None, cause=reason[:MAX_CAUSE])
+    return replace(drill, injected=False if drill.fault in RANK_FAULTS else None, cause=reason[:MAX_CAUSE_LENGTH])
 
 
-def _update(status: Status, old: Drilled, new: Drilled) -> Status:
+def _replace_record(status: Status, old: DrillRecord, new: DrillRecord) -> Status:
     return replace(status, drills=tuple(new if drill is old else drill for drill in status.drills))
 
 
-def _find_report(world: JobSnapshot, drill: Drilled) -> DrillReport | None:
-    report = next((pod.report for pod in group.seated(world) if pod.name == drill.pod), None)
+def _find_report(snapshot: JobSnapshot, drill: DrillRecord) -> DrillReport | None:
+    report = next((pod.report for pod in group.all_member_pods(snapshot) if pod.name == drill.pod), None)
     if report is None or report.incarnation != drill.incarnation or report.drill is None:
         return None
     request = report.drill.request
@@ -183,29 +191,27 @@ def _find_report(world: JobSnapshot, drill: Drilled) -> DrillReport | None:
     return report.drill if matches else None
 
 
-def _is_evidence(world: JobSnapshot, drill: Drilled, cause: Found) -> bool:
+def _is_evidence(snapshot: JobSnapshot, drill: DrillRecord, cause: MemberFailure) -> bool:
     """Return whether a failure shows that a fault was injected although no agent has confirmed it."""
     if cause.pod != drill.pod:
         return False
-    if drill.fault is Fault.KILL_POD and any(pod.name == drill.pod and pod.deleting for pod in world.pods):
+    if drill.fault is Fault.KILL_POD and any(pod.name == drill.pod and pod.deleting for pod in snapshot.pods):
         return True
     # Only an agent from an older release sends a signal without reporting it.
-    if drill.fault in RANK_FAULTS and (cause.rank != drill.rank or _find_report(world, drill) is not None):
+    if drill.fault in RANK_FAULTS and (cause.rank != drill.rank or _find_report(snapshot, drill) is not None):
         return False
     return cause.failure_class in _EXPECTED_CLASSES.get(drill.fault, ())
 
 
-def _has_current_progress(world: JobSnapshot) -> bool:
+def _has_current_progress(snapshot: JobSnapshot) -> bool:
     """After a resize or a resume, `status.progress` is from the previous group until the new one finishes a step."""
-    reports = (pod.report for pod in group.member_pods(world).values() if pod.report is not None)
-    return any(r.incarnation == world.job.status.incarnation and r.progress is not None for r in reports)
+    reports = (pod.report for pod in group.member_pods(snapshot).values() if pod.report is not None)
+    return any(r.incarnation == snapshot.job.status.incarnation and r.progress is not None for r in reports)
 
 
-def _trains(status: Status) -> bool:
-    last = status.last_recovery
+def _is_training(status: Status) -> bool:
+    last, conditions = status.last_recovery, status.conditions
     recovered = last is None or last.recover_seconds is not None
     return (
-        recovered
-        and is_true(status.conditions, ConditionType.RUNNING)
-        and not is_true(status.conditions, ConditionType.RESTARTING)
+        recovered and is_true(conditions, ConditionType.RUNNING) and not is_true(conditions, ConditionType.RESTARTING)
     )

@@ -1,6 +1,8 @@
-"""Agents have had orders that the status knows nothing of: the cluster's memory was put back to an earlier time (a restored
-backup of etcd). Agents and the fence on the volume refuse whatever is older than what they have seen, so the numbers go on from
-there. When no agent has outlived it, the volume still tells: through the rank that was refused."""
+"""Recovers a job after etcd was restored from a backup, which rolls its status back to an earlier incarnation.
+
+Agents and the fence on the checkpoint volume reject an incarnation older than the newest that they have seen, so `plan`
+skips past that one. If no agent has survived, the number comes from a rank that the fence rejected.
+"""
 
 from __future__ import annotations
 
@@ -8,45 +10,46 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_operator.core import group, progress
-from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.status import set_job_condition
 
-_END = 2**53
-"""No job lives to see it: who says so is broken or lies, and Kubernetes could not write down the number behind it."""
-
-
-def ahead(world: JobSnapshot) -> Pod | None:
-    """The pod of the job that has seen the newest incarnation, if that is newer than the status says. An operator whose own sight
-    is old sees the same; what it then writes goes over a version that is old, too, and is refused."""
-    n = world.job.status.incarnation
-    later = [p for p in world.pods if not p.foreign and n < _seen(p) < _END]
-    return max(later, key=lambda p: (_seen(p), -p.index), default=None)
+_MAX_INCARNATION = 2**53
+"""A report of this value or more is corrupt or forged, and its successor could not be stored reliably as JSON."""
 
 
-def catch_up(world: JobSnapshot, pod: Pod, now: datetime) -> Plan:
-    """The incarnation behind the newest that anybody has seen. As with another size, nobody has failed."""
-    seen, status = _seen(pod), progress.fold(world, now)
+def find_pod_ahead(snapshot: JobSnapshot) -> Pod | None:
+    """Return the pod that has seen the highest incarnation, if that is higher than the one in the status.
+
+    A stale cache looks the same. That is harmless, because the resulting status write then fails with a conflict.
+    """
+    current = snapshot.job.status.incarnation
+    ahead = [p for p in snapshot.pods if not p.foreign and current < _get_highest_incarnation(p) < _MAX_INCARNATION]
+    return max(ahead, key=lambda pod: (_get_highest_incarnation(pod), -pod.index), default=None)
+
+
+def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
+    """Record the incarnation after the highest that `pod` has seen. Like a resize, this is not a failure."""
+    highest, status = _get_highest_incarnation(pod), progress.apply_reports(snapshot, now)
+    is_agent_ahead = pod.report is not None and pod.report.incarnation == highest
+    source = f"pod {pod.name}" if is_agent_ahead else f"the checkpoint volume, according to pod {pod.name},"
     message = (
-        f"{_who(pod)} is in incarnation {seen}, the status was in {status.incarnation}: the state of the cluster was put back "
-        f"to an earlier time; incarnation {seen + 1} starts"
+        f"{source} is in incarnation {highest}, but the status was in {status.incarnation}: etcd was probably restored "
+        f"from a backup; incarnation {highest + 1} starts"
     )
-    status = narrate.with_condition(world, status, ConditionType.RUNNING, False, "StatusPutBack", message, now)
-    ran = status.first_run or now  # or it had not come so far
+    status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "StatusRolledBack", message, now)
     status = replace(
-        status, incarnation=seen + 1, seats=group.member_indices(world.job), restart_after=None, first_run=ran
+        status,
+        incarnation=highest + 1,
+        members=group.member_indices(snapshot.job),
+        restart_after=None,
+        first_run=status.first_run or now,  # The job has run, so the startup deadline no longer applies.
     )
-    return Plan(status=status, wake_at=now, reason=message)
+    return Plan(status=status, requeue_at=now, reason=message)
 
 
-def _who(pod: Pod) -> str:
-    report = pod.report
-    own = report is not None and report.incarnation == _seen(pod)
-    return f"pod {pod.name}" if own else f"the checkpoint volume, says pod {pod.name},"
-
-
-def _seen(pod: Pod) -> int:
+def _get_highest_incarnation(pod: Pod) -> int:
     report = pod.report
     if report is None:
         return 0

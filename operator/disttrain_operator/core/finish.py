@@ -1,4 +1,8 @@
-"""The end of a job: succeed, fail, clean up, expire. And the pause: suspend and resume."""
+"""The transitions that stop a job: success, failure and the cleanup after them, and suspend and resume.
+
+`plan` and `restart` call these functions. `succeed` and `fail` only record the outcome. `clean_up` acts on it in the
+following reconciles.
+"""
 
 from __future__ import annotations
 
@@ -6,198 +10,207 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import drill as fire_drill
-from disttrain_operator.core import group, progress, timing
-from disttrain_operator.core import status as narrate
+from disttrain_operator.core import drill, group, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
-from disttrain_operator.core.model import CleanPodPolicy, JobSnapshot, Pod, Status
+from disttrain_operator.core.model import CleanPodPolicy, JobSnapshot, Pod, Spec, Status
+from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.wording import format_count
 
 STOP_GRACE = timedelta(seconds=15)
-"""After the end the agents are told to stop and exit by themselves, so that their pods keep the logs; what still runs
-after this long is deleted."""
-_ENDED = "; training ended"
-"""Joins the reason of a failure and what it has cost."""
+"""How long the agents of a finished job have to exit before their pods are deleted. An exited pod keeps its logs."""
+_LOSS_SEPARATOR = "; training ended"
+"""Separates the cause from the lost steps in the message of a failed job."""
+_STOP_REASON = "the job has finished"
 
 
 def is_finished(status: Status) -> bool:
-    """Nothing will be tried again."""
+    """Return whether the job has succeeded or failed. Both are final."""
     return is_true(status.conditions, ConditionType.SUCCEEDED) or is_true(status.conditions, ConditionType.FAILED)
 
 
-def succeed(world: JobSnapshot, status: Status, now: datetime) -> Plan:
-    """Every worker ended with 0."""
-    step = f" at step {status.progress.step}" if status.progress is not None else ""
-    recoveries = "1 recovery" if status.recoveries == 1 else f"{status.recoveries} recoveries"
-    message = f"all {len(group.member_indices(world.job))} workers finished{step} after {recoveries}"
-    reason, ended = "WorkersFinished", status.progress.ended if status.progress is not None else None
-    if (
-        status.inherited_path is not None
-        and status.progress is not None
-        and status.progress.step == status.inherited_step
-    ):
-        reason = "NothingToTrain"
-        message = (
-            f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}"
-            f"{f' ({ended.message})' if ended is not None else ''}, and its model is in {status.inherited_path}. To train "
-            "again, delete this job and submit it with spec.checkpoint.resume: Never (disttrain submit --fresh)"
-        )
-    elif ended is not None:
-        reason, message = _word(ended.reason), f"{message}: {ended.message}"
-    status = narrate.with_condition(world, status, ConditionType.SUCCEEDED, True, reason, message, now)
-    return _ended(world, status, now, "Succeeded", message)
+def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
+    """Mark the job as succeeded because all members have exited with code 0."""
+    last, count = status.progress, len(group.member_indices(snapshot.job))
+    workers = f"all {count} workers" if count > 1 else "the worker"
+    step = f" at step {last.step}" if last is not None else ""
+    reason = "WorkersFinished"
+    message = f"{workers} finished{step} after {format_count(status.recoveries, 'recovery', 'recoveries')}"
+    if last is not None and status.inherited_path is not None and last.step == status.inherited_step:
+        reason, message = "NothingToTrain", _describe_nothing_to_train(snapshot.job.spec, status)
+    elif last is not None and last.ended is not None:
+        reason = last.ended.reason if _is_valid_reason(last.ended.reason) else reason
+        message = f"{message}: {last.ended.message}"
+    status = set_job_condition(snapshot, status, ConditionType.SUCCEEDED, True, reason, message, now)
+    return _complete(snapshot, status, now, message)
 
 
-def _word(reason: str) -> str:
-    """A condition's reason has a fixed form, and an agent may say anything."""
-    return reason if reason.isascii() and reason.isalnum() and reason[:1].isalpha() else "WorkersFinished"
+def fail(snapshot: JobSnapshot, status: Status, now: datetime, reason: str, message: str) -> Plan:
+    """Mark the job as failed with the given condition reason and message."""
+    status = set_job_condition(snapshot, status, ConditionType.FAILED, True, reason, message, now)
+    status = set_job_condition(snapshot, status, ConditionType.SUCCEEDED, False, reason, message, now)
+    return _complete(snapshot, status, now, message)
 
 
-def fail(world: JobSnapshot, status: Status, now: datetime, reason: str, message: str) -> Plan:
-    """It cannot go on; `message` says why and what to do."""
-    status = narrate.with_condition(world, status, ConditionType.FAILED, True, reason, message, now)
-    status = narrate.with_condition(world, status, ConditionType.SUCCEEDED, False, reason, message, now)
-    return _ended(world, status, now, reason, message)
-
-
-def _ended(world: JobSnapshot, status: Status, now: datetime, reason: str, message: str) -> Plan:
+def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str) -> Plan:
     status = replace(status, conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART))
     for kind in (ConditionType.RUNNING, ConditionType.RESTARTING, ConditionType.STANDBY_READY):
         if find(status.conditions, kind) is not None:
-            status = narrate.with_condition(world, status, kind, False, "Finished", message, now)
-    return Plan(status=replace(status, completion_time=now, restart_after=None), wake_at=now, reason=message)
+            status = set_job_condition(snapshot, status, kind, False, "Finished", message, now)
+    return Plan(status=replace(status, completion_time=now, restart_after=None), requeue_at=now, reason=message)
 
 
-def clean_up(world: JobSnapshot, now: datetime) -> Plan:
-    """After the end: pods by policy, the job itself by its time to live."""
-    job = world.job
-    last = job.status.last_recovery
-    drills = fire_drill.results(job.status, last, job.drilled)
-    status = replace(
-        progress.fold(world, now),
-        workers=job.status.workers, finished=job.status.finished, last_recovery=last, drills=drills,
-    )  # fmt: skip
-    status = _with_loss(world, status)
-    expiry = timing.expiry(job)
-    if expiry is not None and expiry <= now:
-        return Plan(status=status, actions=(DeleteJob(),), reason="time to live is over")
-    actions, wake = tuple(_remove(world, now)), expiry
-    if any(_runs(p) for p in world.pods) and job.status.completion_time is not None:
-        wake = timing.earliest(expiry, job.status.completion_time + STOP_GRACE)
-    return Plan(
-        status=status, actions=actions, wake_at=wake if wake is not None and wake > now else expiry, reason="finished"
+def _describe_nothing_to_train(spec: Spec, status: Status) -> str:
+    early_end = status.progress.ended if status.progress is not None else None
+    detail = f" ({early_end.message})" if early_end is not None else ""
+    # With any other policy a changed run does not resume. Reports do not tell whether this one has changed.
+    caveat = (
+        " Because spec.checkpoint.resume is Always, that model may have been trained with a different entrypoint, "
+        "args, image or env."
+        if spec.resumes_always
+        else ""
+    )
+    return (
+        f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}{detail}, and "
+        f"its model is in {status.inherited_path}.{caveat} To train again, delete this job and submit it with "
+        "spec.checkpoint.resume: Never (disttrain submit --fresh)"
     )
 
 
-def _with_loss(world: JobSnapshot, status: Status) -> Status:
-    """A failed job says where training ended and what is lost once all have ended: told to stop, they save first. Each pass comes
-    to the same words."""
-    failed, where = find(status.conditions, ConditionType.FAILED), _where(status)
-    running = any(p.exit is None and p.lost is None for p in group.seated(world))
-    if failed is None or failed.status != "True" or running or not where:
+def _is_valid_reason(reason: str) -> bool:
+    """Return whether a string from an untrusted report has the format of a condition reason."""
+    return reason.isascii() and reason.isalnum() and reason[:1].isalpha()
+
+
+def clean_up(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Apply `spec.cleanPodPolicy` and `spec.ttlSecondsAfterFinished` to a finished job."""
+    job = snapshot.job
+    # Final reports may still update the progress and the checkpoint, but not the outcome.
+    status = replace(
+        progress.apply_reports(snapshot, now),
+        workers=job.status.workers,
+        finished=job.status.finished,
+        last_recovery=job.status.last_recovery,
+        drills=drill.update_records(job.status, job.status.last_recovery, job.drill_result),
+    )
+    status = _record_lost_steps(snapshot, status)
+    expiry = timing.ttl_expiry(job)
+    if expiry is not None and expiry <= now:
+        return Plan(status=status, actions=(DeleteJob(),), reason="spec.ttlSecondsAfterFinished has expired")
+    requeue_at = expiry
+    if any(_uses_resources(pod) for pod in snapshot.pods) and job.status.completion_time is not None:
+        grace_end = job.status.completion_time + STOP_GRACE
+        requeue_at = timing.earliest(expiry, grace_end if grace_end > now else None)
+    return Plan(status=status, actions=tuple(_clean_up_pods(snapshot, now)), requeue_at=requeue_at, reason="finished")
+
+
+def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
+    """Add the last step and the lost steps to a failed job's message, once all members have saved and exited.
+
+    The result is the same on every call, so it is written once.
+    """
+    failed, loss = find(status.conditions, ConditionType.FAILED), _describe_loss(status)
+    may_save = any(pod.exit is None and pod.lost is None for pod in group.all_member_pods(snapshot))
+    if failed is None or failed.status != "True" or may_save or not loss:
         return status
-    message = f"{failed.message.partition(_ENDED)[0]}{_ENDED}{where}"
-    told = (replace(c, message=message) if c.message == failed.message else c for c in status.conditions)
-    return replace(status, conditions=tuple(told), lost_steps=_lost(status))
+    message = f"{failed.message.partition(_LOSS_SEPARATOR)[0]}{_LOSS_SEPARATOR}{loss}"
+    conditions = (replace(c, message=message) if c.message == failed.message else c for c in status.conditions)
+    return replace(status, conditions=tuple(conditions), lost_steps=_count_lost_steps(status))
 
 
-def _remove(world: JobSnapshot, now: datetime) -> Iterator[Action]:
-    job = world.job
-    policy, ended = job.spec.clean_pod_policy, job.status.completion_time or now
-    seated = group.seated(world)
-    held = {p.uid for p in seated}
-    others = [p for p in world.pods if not p.foreign and p.uid not in held]
-    if policy is CleanPodPolicy.NONE:
-        yield from group.stops(job, (*seated, *others), "the job has finished")  # or they train on, or wait for ever
-        yield from (_delete(p) for p in (*seated, *others) if p.ip is None and p.exit is None and not p.deleting)
-        return
-    if policy is CleanPodPolicy.ALL:
-        yield from (_delete(p) for p in (*seated, *others) if not p.deleting)
-        return
-    yield from (_delete(p) for p in others if not p.deleting)  # they have trained nothing: no log to keep
-    if now < timing.due(ended, STOP_GRACE, now):
-        yield from group.stops(job, seated, "the job has finished")
-        return
-    yield from (_delete(p) for p in seated if _runs(p) and not p.deleting)
+def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
+    job, members = snapshot.job, group.all_member_pods(snapshot)
+    member_uids = {pod.uid for pod in members}
+    standbys = [pod for pod in snapshot.pods if not pod.foreign and pod.uid not in member_uids]
+    pods = (*members, *standbys)
+    if job.spec.clean_pod_policy is CleanPodPolicy.NONE:
+        yield from group.stop_agents(job, pods, _STOP_REASON)  # Otherwise they would keep training or waiting.
+        yield from (_delete(pod) for pod in pods if pod.ip is None and pod.exit is None and not pod.deleting)
+    elif job.spec.clean_pod_policy is CleanPodPolicy.ALL:
+        yield from (_delete(pod) for pod in pods if not pod.deleting)
+    else:
+        yield from (_delete(pod) for pod in standbys if not pod.deleting)  # They have no training logs.
+        if now < timing.wait_end(job.status.completion_time or now, STOP_GRACE, now):
+            yield from group.stop_agents(job, members, _STOP_REASON)
+        else:
+            yield from (_delete(pod) for pod in members if _uses_resources(pod) and not pod.deleting)
 
 
-def _runs(pod: Pod) -> bool:
-    """It holds resources of its node."""
-    return pod.exit is None or pod.lingers
+def _uses_resources(pod: Pod) -> bool:
+    return pod.exit is None or pod.outlives_trainer
 
 
 def _delete(pod: Pod) -> DeletePod:
-    """By force where it was deleted before, and nobody will confirm its end."""
+    """Delete a pod, by force if an earlier deletion has not completed."""
     return DeletePod(pod.name, pod.uid, force=pod.deleting)
 
 
-def suspend(world: JobSnapshot, now: datetime) -> Plan:
-    """Remove the pods; SIGTERM makes their ranks save a checkpoint first."""
-    status = progress.fold(world, now)
-    own = [p for p in world.pods if not p.foreign]
-    actions = tuple(_delete(p) for p in own if not p.deleting or p.lost is not None)
-    mine = [p for p in own if not group.is_kept(p)]
-    if mine and not is_true(status.conditions, ConditionType.SUSPENDED):
-        message = f"waiting for {len(mine)} pods to save and end"
+def suspend(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Delete the job's pods, and set Suspended once they are gone. SIGTERM makes their ranks save a checkpoint."""
+    status = progress.apply_reports(snapshot, now)
+    pods = [pod for pod in snapshot.pods if not pod.foreign]
+    actions = tuple(_delete(pod) for pod in pods if not pod.deleting or pod.lost is not None)
+    remaining = sum(not group.is_blocked_by_finalizer(pod) for pod in pods)
+    if remaining and not is_true(status.conditions, ConditionType.SUSPENDED):
+        message = f"waiting for {format_count(remaining, 'pod')} to save and exit"
         if find(status.conditions, ConditionType.RUNNING) is not None:
-            status = narrate.with_condition(world, status, ConditionType.RUNNING, False, "Suspending", message, now)
-        status = narrate.with_condition(world, status, ConditionType.SUSPENDED, False, "Suspending", message, now)
+            status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Suspending", message, now)
+        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Suspending", message, now)
     else:
-        message = f"suspended{_where(status)}: set spec.suspend to false to go on"
+        message = f"suspended{_describe_loss(status)}: set spec.suspend to false to resume"
         status = replace(status, conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART))
         for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY, ConditionType.STANDBY_READY):
             if find(status.conditions, kind) is not None:
-                status = narrate.with_condition(world, status, kind, False, "Suspended", message, now)
-        status = replace(status, start_time=None, restart_after=None, replacing=(), lost_steps=_lost(status))
-        status = narrate.with_condition(world, status, ConditionType.SUSPENDED, True, "Suspended", message, now)
+                status = set_job_condition(snapshot, status, kind, False, "Suspended", message, now)
+        status = replace(
+            status, start_time=None, restart_after=None, replacing=(), lost_steps=_count_lost_steps(status)
+        )
+        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, True, "Suspended", message, now)
     return Plan(status=status, actions=actions, reason=message)
 
 
-def _where(status: Status) -> str:
-    """Where training stopped, and what of it was not saved in time."""
-    step, lost = _reached(status), _lost(status)
-    if step is None or lost is None:
-        return ""
-    return f" at step {step}, {lost} {'step' if lost == 1 else 'steps'} lost"
-
-
-def _reached(status: Status) -> int | None:
-    """The last finished step. A rank that died was further than it had told; of an earlier incarnation that was made good."""
-    told, last = status.progress, status.last_recovery
-    died_at = last.step if last is not None and last.incarnation == status.incarnation else None
-    if told is None or died_at is None:
-        return told.step if told is not None else died_at
-    return max(told.step, died_at)
-
-
-def _lost(status: Status) -> int | None:
-    """Finished steps that no checkpoint holds, be it an earlier job's. None: it has told of no step."""
-    step = _reached(status)
-    saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
-    return max(0, step - saved) if step is not None else None
-
-
 def was_suspended(status: Status) -> bool:
-    """Whether a resume has to be written down."""
-    found = find(status.conditions, ConditionType.SUSPENDED)
-    return found is not None and found.reason in ("Suspended", "Suspending")
+    """Return whether the status shows a suspension that has not been followed by a resume."""
+    suspended = find(status.conditions, ConditionType.SUSPENDED)
+    return suspended is not None and suspended.reason in ("Suspended", "Suspending")
 
 
-def resume(world: JobSnapshot, now: datetime) -> Plan:
-    """A new incarnation, not charged to the budget; its pods are all new and sit in order."""
-    status, message = world.job.status, "resumed"
-    status = narrate.with_condition(world, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
+def resume(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Record a new incarnation with new pods and the default members. The budget is not charged."""
+    status, message = snapshot.job.status, "resumed"
+    status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
     if find(status.conditions, ConditionType.RUNNING) is not None:
-        status = narrate.with_condition(world, status, ConditionType.RUNNING, False, "Starting", message, now)
-    dead = tuple(p.uid for p in world.pods if not p.foreign)
+        status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Starting", message, now)
     status = replace(
         status,
         incarnation=status.incarnation + 1,
         start_time=now,
-        replacing=dead,
-        seats=group.default_members(world.job),
-        standby_trouble=None,
+        replacing=tuple(pod.uid for pod in snapshot.pods if not pod.foreign),
+        members=group.default_members(snapshot.job),
+        standby_failures=None,
         lost_steps=None,
         resized_at_step=None,
     )
-    return Plan(status=status, wake_at=now, reason=message)
+    return Plan(status=status, requeue_at=now, reason=message)
+
+
+def _describe_loss(status: Status) -> str:
+    """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
+    lost = _count_lost_steps(status)
+    return f" at step {_get_last_step(status)}, {format_count(lost, 'step')} lost" if lost is not None else ""
+
+
+def _get_last_step(status: Status) -> int | None:
+    """Return the last finished step. A rank that failed in this incarnation may have been ahead of its last report."""
+    reported, last = status.progress, status.last_recovery
+    failed_step = last.step if last is not None and last.incarnation == status.incarnation else None
+    if reported is None or failed_step is None:
+        return reported.step if reported is not None else failed_step
+    return max(reported.step, failed_step)
+
+
+def _count_lost_steps(status: Status) -> int | None:
+    """Return the number of finished steps that are in no checkpoint of this or an earlier job, if a step is known."""
+    step = _get_last_step(status)
+    saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
+    return max(0, step - saved) if step is not None else None

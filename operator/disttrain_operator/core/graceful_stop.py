@@ -18,24 +18,24 @@ _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
 """A pod reports FAILED as soon as one rank has failed, while another may still be saving."""
 
 
-def find_terminating_members(world: JobSnapshot) -> tuple[Pod, ...]:
+def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members of a command job that were asked to stop in the current incarnation.
 
     The agent's report is used rather than the deletion timestamp, which an eviction by the kubelet does not set.
     """
-    if world.job.spec.reports_steps:
+    if snapshot.job.spec.reports_steps:
         return ()
-    incarnation = world.job.status.incarnation
-    reports = ((pod, pod.report) for pod in group.member_pods(world).values())
+    incarnation = snapshot.job.status.incarnation
+    reports = ((pod, pod.report) for pod in group.member_pods(snapshot).values())
     return tuple(pod for pod, r in reports if r is not None and r.terminating and r.incarnation == incarnation)
 
 
-def request_stops(world: JobSnapshot) -> Iterator[Assign]:
+def request_stops(snapshot: JobSnapshot) -> Iterator[Assign]:
     """Ask the other members to stop their ranks as soon as one member is terminating."""
-    if not find_terminating_members(world):
+    if not find_terminating_members(snapshot):
         return
-    job, incarnation = world.job, world.job.status.incarnation
-    for group_rank, pod in group.member_pods(world).items():
+    job, incarnation = snapshot.job, snapshot.job.status.incarnation
+    for group_rank, pod in group.member_pods(snapshot).items():
         report = pod.report
         if report is None or report.terminating or not group.is_ready(pod):
             continue
@@ -44,27 +44,27 @@ def request_stops(world: JobSnapshot) -> Iterator[Assign]:
             yield Assign(pod.uid, stop)
 
 
-def is_restart_graceful(world: JobSnapshot) -> bool:
+def is_restart_graceful(snapshot: JobSnapshot) -> bool:
     """Return whether the restart that is being decided must leave the grace period to the running ranks.
 
     A member that disappeared while no operator was watching counts as evicted, because one drain often takes both
     the operator and a worker. A member that the operator saw disappear without terminating was deleted by force.
     """
-    if world.job.spec.reports_steps:
+    if snapshot.job.spec.reports_steps:
         return False
-    expected = set(group.member_indices(world.job)) - set(world.job.status.finished)
-    return bool(find_terminating_members(world) or find_saving_pods(world) or expected & world.never_seen)
+    expected = set(group.member_indices(snapshot.job)) - set(snapshot.job.status.finished)
+    return bool(find_terminating_members(snapshot) or find_saving_pods(snapshot) or expected & snapshot.never_seen)
 
 
-def find_saving_pods(world: JobSnapshot) -> tuple[Pod, ...]:
+def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the pods whose ranks of an earlier incarnation may still be saving after an orderly stop.
 
     Ranks that started now would load the previous checkpoint. The grace period bounds the wait.
     """
-    status = world.job.status
-    if not (_is_resuming(status) or (group.is_planned(status) and not world.job.spec.reports_steps)):
+    status = snapshot.job.status
+    if not (_is_resuming(status) or (group.is_planned_restart(status) and not snapshot.job.spec.reports_steps)):
         return ()
-    alive = (pod for pod in world.pods if not pod.foreign and pod.exit is None and pod.lost is None)
+    alive = (pod for pod in snapshot.pods if not pod.foreign and pod.exit is None and pod.lost is None)
     return tuple(pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
 
 

@@ -1,133 +1,153 @@
-"""The group of the present incarnation: who is in it, who is missing, who stands by, what the agents are told."""
+"""The process group of the current incarnation: its members and standbys, and the actions that bring it up.
+
+The rest of the planner uses the queries in this module to classify pods. `reconcile_pods` and `assign_agents` turn the
+difference between `status.members` and the observed pods into actions. `membership` chooses the members of the next
+incarnation.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from itertools import count, islice
 from math import gcd
 
 from disttrain_contract import topology
 from disttrain_contract.messages import AgentState, Assignment, Membership
-from disttrain_operator.core import node_health as marks
-from disttrain_operator.core import timing
+from disttrain_operator.core import node_health, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
 
+# Worker indices
+
 
 def default_members(job: Job) -> tuple[int, ...]:
-    """The seats of a group whose pods are all new: pod i in place i."""
+    """Return the members of a group of new pods, in which worker i has group rank i."""
     return tuple(range(job.spec.workers))
 
 
 def member_indices(job: Job) -> tuple[int, ...]:
-    """Group position → worker index of the pod that holds it."""
-    return job.status.seats or default_members(job)
+    """Return the worker index for each group rank."""
+    return job.status.members or default_members(job)
 
 
-def desired_indices(world: JobSnapshot) -> tuple[int, ...]:
-    """The worker indices that should have a pod: those that have a seat, then the lowest that are free."""
-    job, taken = world.job, member_indices(world.job)
-    more = job.spec.workers + job.spec.standby - len(taken)
-    return (*taken, *islice(free(world), max(0, more)))
+def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
+    """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
+    spec, members = snapshot.job.spec, member_indices(snapshot.job)
+    extra = spec.workers + spec.standby - len(members)
+    return (*members, *islice(free_indices(snapshot), max(0, extra)))
 
 
-def kept(world: JobSnapshot) -> frozenset[int]:
-    """Indices whose pod is long gone but for somebody's finalizer. Their names are not free, and may never be: Kueue lifts its own when the
-    successor is there."""
-    return frozenset(p.index for p in world.pods if is_kept(p))
+def free_indices(snapshot: JobSnapshot) -> Iterator[int]:
+    """Return the worker indices that are available for pods outside the group, in ascending order and without end."""
+    used = blocked_indices(snapshot).union(member_indices(snapshot.job))
+    return (index for index in count() if index not in used)
 
 
-def is_kept(pod: Pod) -> bool:
-    """Nothing is left of it but its name."""
-    over = pod.lost is not None or (pod.exit is not None and not pod.lingers)
-    return over and pod.deleting and pod.finalized and not pod.foreign
+def blocked_indices(snapshot: JobSnapshot) -> frozenset[int]:
+    """Return the worker indices whose pod name is blocked by a finalizer.
+
+    Such a name may never become free: Kueue removes its finalizer only when a replacement pod exists.
+    """
+    return frozenset(pod.index for pod in snapshot.pods if is_blocked_by_finalizer(pod))
 
 
-def free(world: JobSnapshot) -> Iterator[int]:
-    """Indices that a new pod may have beside those of the seats, the lowest first."""
-    held = kept(world).union(member_indices(world.job))
-    return (i for i in count() if i not in held)
+def missing_indices(snapshot: JobSnapshot) -> list[int]:
+    """Return the worker indices that should have a pod but have none, members first."""
+    present = {pod.index for pod in snapshot.pods} | set(snapshot.job.status.finished)
+    return [index for index in desired_indices(snapshot) if index not in present]
+
+
+def count_vacancies(job: Job) -> int:
+    """Return by how many workers the group is smaller than `spec.workers`."""
+    return max(0, job.spec.workers - len(member_indices(job)))
 
 
 def workers_per_replica(job: Job, processes: int) -> int:
-    """Workers that hold one replica of the model."""
+    """Return the smallest number of workers, with `processes` ranks each, that contains only complete replicas."""
     ranks = job.spec.ranks_per_replica
     return job.spec.workers_per_replica or ranks // gcd(ranks, processes)
 
 
-def whole(world: JobSnapshot, places: tuple[int, ...]) -> tuple[int, ...]:
-    """As many of these seats as make whole replicas of the model.
-
-    Where some are left over, replicas that are whole stay, and of the rest whoever has a part that is needed: a part that no member has
-    would have to come from a checkpoint.
-    """
-    reported = (p.report.processes for p in world.pods if p.report is not None and not p.foreign)
-    size = workers_per_replica(
-        world.job, world.job.spec.processes or max(reported, default=1)
-    )  # who was never heard counts as one
-    if not len(places) % size:
-        return places
-    old, empty = member_indices(world.job), _emptied(world)
-    replicas = [old[at : at + size] for at in range(0, len(old), size)]
-    intact = {i for replica in replicas if set(replica) <= set(places) - empty for i in replica}
-    waiting = sorted(places, key=lambda i: (i in empty, i not in intact))
-    parts = {index: at % size for at, index in enumerate(old)}
-    chosen: list[int | None] = []
-    for at in range(len(places) - len(places) % size):
-        fits = next((i for i in waiting if parts.get(i) == at % size), None)
-        chosen.append(fits)
-        waiting = [i for i in waiting if i != fits]
-    return tuple(waiting.pop(0) if i is None else i for i in chosen)
+def processes_per_worker(members: dict[int, Pod]) -> int:
+    """Return the number of ranks per pod as reported by the agent of group rank 0, which counts the pod's GPUs."""
+    report = members[0].report
+    return report.processes if report is not None else 1
 
 
-def _emptied(world: JobSnapshot) -> set[int]:
-    """Whose rank has died, and has not been given its part again: the group has not gone on since."""
-    last = world.job.status.last_recovery
-    return {p.index for p in world.pods if last is not None and last.restored_step is None and p.name == last.pod}
+# Pods
 
 
-def absent(job: Job) -> int:
-    """How many workers the group is short of."""
-    return max(0, job.spec.workers - len(member_indices(job)))
+def all_member_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+    """Return the job's pods that have a member's worker index, in any state."""
+    members = frozenset(member_indices(snapshot.job))
+    return tuple(pod for pod in snapshot.pods if not pod.foreign and pod.index in members)
 
 
-def seated(world: JobSnapshot) -> tuple[Pod, ...]:
-    """The pods that hold a seat, in whatever state they are."""
-    held = frozenset(member_indices(world.job))
-    return tuple(p for p in world.pods if not p.foreign and p.index in held)
+def member_pods(snapshot: JobSnapshot) -> dict[int, Pod]:
+    """Return the members' pods, keyed and ordered by group rank, except pods that are being replaced."""
+    job = snapshot.job
+    replacing = frozenset(job.status.replacing)
+    group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(job))}
+    pods = (pod for pod in all_member_pods(snapshot) if pod.uid not in replacing and not is_outdated(pod, job))
+    return {group_ranks[pod.index]: pod for pod in sorted(pods, key=lambda pod: group_ranks[pod.index])}
 
 
-def member_pods(world: JobSnapshot) -> dict[int, Pod]:
-    """Group position → its pod, without the pods that are on their way out."""
-    doomed, place = frozenset(world.job.status.replacing), {i: at for at, i in enumerate(member_indices(world.job))}
-    found = (p for p in seated(world) if p.uid not in doomed and not is_outdated(p, world.job))
-    return {place[p.index]: p for p in sorted(found, key=lambda p: place[p.index])}
+def standby_pods(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the desired pods outside the group, ordered by worker index, except pods that are being replaced."""
+    replacing = frozenset(snapshot.job.status.replacing)
+    indices = frozenset(desired_indices(snapshot)) - frozenset(member_indices(snapshot.job))
+    pods = (pod for pod in snapshot.pods if not pod.foreign and pod.index in indices and pod.uid not in replacing)
+    return sorted(pods, key=lambda pod: pod.index)
 
 
-def unseated(world: JobSnapshot) -> list[Pod]:
-    """Pods that are wanted but hold no seat, in whatever state they are, by index. Those on their way out are not among them."""
-    doomed, free = (
-        frozenset(world.job.status.replacing),
-        frozenset(desired_indices(world)) - frozenset(member_indices(world.job)),
+def ready_standbys(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the standbys that can join the group now."""
+    return [pod for pod in standby_pods(snapshot) if is_ready(pod)]
+
+
+def find_pod_of_rank(snapshot: JobSnapshot, rank: int) -> Pod | None:
+    """Return the member that runs a global rank, or None if it is not present."""
+    members = member_pods(snapshot)
+    return members.get(rank // processes_per_worker(members)) if 0 in members else None
+
+
+def is_ready(pod: Pod) -> bool:
+    """Return whether the pod is alive and its agent is connected, so that it can receive an assignment."""
+    return (
+        pod.ip is not None and not pod.deleting and pod.exit is None and pod.agent is not None and pod.agent.connected
     )
-    found = (p for p in world.pods if not p.foreign and p.index in free and p.uid not in doomed)
-    return sorted(found, key=lambda p: p.index)
 
 
-def standbys(world: JobSnapshot) -> list[Pod]:
-    """Those of them that can take a seat now."""
-    return [p for p in unseated(world) if is_ready(p)]
+def has_state(pod: Pod, incarnation: int, state: AgentState) -> bool:
+    """Return whether the pod's latest report is for this incarnation and has this state."""
+    report = pod.report
+    return report is not None and report.incarnation == incarnation and report.state is state
+
+
+def is_active(pod: Pod, incarnation: int) -> bool:
+    """Return whether the pod's ranks are running in this incarnation."""
+    return pod.exit is None and has_state(pod, incarnation, AgentState.RUNNING)
+
+
+def is_finished(pod: Pod, incarnation: int) -> bool:
+    """Return whether all of the pod's ranks exited with code 0 in this incarnation."""
+    if pod.exit is not None:
+        return pod.exit.exit_code == 0 and (pod.exit.report is None or pod.exit.report.incarnation == incarnation)
+    return has_state(pod, incarnation, AgentState.FINISHED)
 
 
 def is_outdated(pod: Pod, job: Job) -> bool:
-    """Ended in an earlier incarnation: it is deleted so that its name becomes free. Who failed before it was told of any (0) has to be
-    charged first."""
+    """Return whether the pod ended in an earlier incarnation and only needs to be deleted to free its name.
+
+    A pod that failed before its first assignment reports incarnation 0. It is outdated once its failure is counted.
+    """
     if pod.exit is None and pod.lost is None:
         return False
     report = pod.report
-    if report is None or (report.incarnation == 0 and pod.dead):
+    if report is None or (report.incarnation == 0 and pod.is_dead):
         return is_failed_start_counted(pod, job.status)
     return report.incarnation < job.status.incarnation
 
@@ -141,151 +161,126 @@ def is_failed_start_counted(pod: Pod, status: Status) -> bool:
     last, report = status.last_recovery, pod.report
     if last is None or pod.incarnation > last.incarnation or is_true(status.conditions, ConditionType.RUNNING):
         return False
-    if pod.exit is None or not pod.dead or pod.lost is not None or pod.deleting:
+    if pod.exit is None or not pod.is_dead or pod.lost is not None or pod.deleting:
         return False
     never_joined = report is None or (report.incarnation == 0 and report.state is AgentState.FAILED)
-    exit_code = pod.exit.exit_code if pod.exit.init is None else None  # that of an init container is not recorded
+    exit_code = pod.exit.exit_code if pod.exit.init_container is None else None  # Only the trainer's is recorded.
     return never_joined and exit_code == last.exit_code
 
 
-def is_ready(pod: Pod) -> bool:
-    """Its agent is connected and can be told to start."""
-    return (
-        pod.ip is not None and not pod.deleting and pod.exit is None and pod.agent is not None and pod.agent.connected
-    )
+def is_unreachable(pod: Pod) -> bool:
+    """Return whether the pod's node appears to be gone, so that no kubelet would complete a graceful deletion."""
+    return pod.lost is not None or (pod.exit is None and pod.agent is not None and not pod.agent.connected)
 
 
-def is_finished(pod: Pod, incarnation: int) -> bool:
-    """All its ranks ended with 0 in this incarnation."""
-    if pod.exit is not None:
-        return pod.exit.exit_code == 0 and (pod.exit.report is None or pod.exit.report.incarnation == incarnation)
-    report = pod.report
-    return report is not None and report.incarnation == incarnation and report.state is AgentState.FINISHED
+def is_blocked_by_finalizer(pod: Pod) -> bool:
+    """Return whether the pod has ended and been deleted, and only a finalizer keeps its object."""
+    has_ended = pod.lost is not None or (pod.exit is not None and not pod.outlives_trainer)
+    return has_ended and pod.deleting and pod.has_finalizers and not pod.foreign
 
 
-def is_active(pod: Pod, incarnation: int) -> bool:
-    """Its ranks are training in this incarnation."""
-    report = pod.report
-    return (
-        pod.exit is None
-        and report is not None
-        and report.incarnation == incarnation
-        and report.state is AgentState.RUNNING
-    )
+# The group as a whole
 
 
-def membership(world: JobSnapshot) -> Membership | None:
-    """The group, once everybody is there. A pure function of job and pods, so it is the same whoever computes it."""
-    job, group = world.job, member_pods(world)
-    if len(group) < len(member_indices(job)):
-        return None
-    if not all(is_ready(p) or is_finished(p, job.status.incarnation) for p in group.values()):
-        return None
-    leader = group[0]
-    if leader.ip is None:
-        return None
-    records_run = job.spec.reports_steps and job.spec.claim is not None
-    # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
-    if records_run and leader.image_digest is None and job.status.progress is None:
-        return None
-    return Membership(
-        incarnation=job.status.incarnation,
-        workers=len(group),
-        processes_per_worker=processes_per_worker(group),
-        master_addr=leader.ip,
-        master_port=topology.master_port(job.status.incarnation),
-        image_digest=(leader.image_digest or "") if records_run else "",
-    )
-
-
-def pod_of_rank(world: JobSnapshot, rank: int) -> Pod | None:
-    """The member that runs it."""
-    found = member_pods(world)
-    return found.get(rank // processes_per_worker(found)) if 0 in found else None
-
-
-def processes_per_worker(group: dict[int, Pod]) -> int:
-    """As the agents count them (GPUs are counted in the pod). Unequal pods are reported by `unequal`."""
-    report = group[0].report
-    return report.processes if report is not None else 1
-
-
-def unequal(world: JobSnapshot) -> str | None:
-    """A sentence when the pods differ in ranks: such a group cannot form."""
-    counts = {p.name: p.report.processes for p in member_pods(world).values() if p.report is not None and is_ready(p)}
-    if len(set(counts.values())) <= 1:
-        return None
-    words = ", ".join(f"{name} has {n}" for name, n in sorted(counts.items()))
-    return f"workers differ in their number of processes ({words}): set spec.processesPerWorker or use equal nodes"
-
-
-def assignments(world: JobSnapshot, group: Membership | None) -> Iterator[Assign]:
-    """What each connected agent should do now. An agent that does it already is left alone."""
-    job, n, planned = world.job, world.job.status.incarnation, is_planned(world.job.status)
-    for place, pod in member_pods(world).items():
-        if is_ready(pod) and not is_active(pod, n):
-            join = Assignment(job_uid=job.uid, incarnation=n, membership=group, group_rank=place, planned=planned)
-            yield Assign(pod.uid, join)
-    for pod in standbys(world):
-        if not _waits(pod, n):
-            yield Assign(pod.uid, Assignment(job_uid=job.uid, incarnation=n, planned=planned))
-
-
-def is_planned(status: Status) -> bool:
+def is_planned_restart(status: Status) -> bool:
     """Return whether the current incarnation follows an orderly stop and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
-    orderly = ("Resized", "StatusPutBack", "GracefulRestart")
+    orderly = ("Resized", "StatusRolledBack", "GracefulRestart")
     return running is not None and running.status == "False" and running.reason in orderly
 
 
-def is_resized(status: Status) -> bool:
-    """The present incarnation began with another size and without a failure, and does not run yet."""
+def is_resizing(status: Status) -> bool:
+    """Return whether the current incarnation was started by a resize and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
     return running is not None and (running.status, running.reason) == ("False", "Resized")
 
 
-def _waits(pod: Pod, incarnation: int) -> bool:
-    report = pod.report
-    return report is not None and report.incarnation == incarnation and report.state is AgentState.IDLE
+def describe_process_mismatch(snapshot: JobSnapshot) -> str | None:
+    """Return a message if the ready members have different numbers of ranks and so cannot form a group."""
+    counts = {p.name: p.report.processes for p in member_pods(snapshot).values() if p.report and is_ready(p)}
+    if len(set(counts.values())) <= 1:
+        return None
+    details = ", ".join(f"{name} has {processes}" for name, processes in sorted(counts.items()))
+    return (
+        f"workers differ in their number of processes ({details}). Set spec.processesPerWorker or use nodes with the "
+        "same number of GPUs"
+    )
 
 
-def stops(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:
-    """Tell every connected agent to end."""
-    for pod in pods:
-        if is_ready(pod):
-            yield Assign(pod.uid, Assignment(job_uid=job.uid, incarnation=job.status.incarnation, stop=reason))
+def build_membership(snapshot: JobSnapshot) -> Membership | None:
+    """Return the group's size and rendezvous address, or None until all members are ready.
 
-
-def replacements(world: JobSnapshot, now: datetime) -> Iterator[CreatePod | DeletePod]:
-    """Delete what is dead and charged, or no longer wanted; create what is missing. A name is free only when its old pod is gone.
-
-    During a back-off no pod is created, because one that fails at start would be charged at once. Failed pods stay
-    until then, so that their logs can be read.
+    The result depends only on the job and its pods, so a restarted operator computes the same one.
     """
-    job, indices = world.job, frozenset(desired_indices(world))
-    backing_off = timing.is_held(job.status, now)
-    for pod in world.pods:
-        if pod.foreign or pod.deleting and not is_stuck(pod):
+    job, members = snapshot.job, member_pods(snapshot)
+    if len(members) < len(member_indices(job)):
+        return None
+    if not all(is_ready(pod) or is_finished(pod, job.status.incarnation) for pod in members.values()):
+        return None
+    master = members[0]
+    if master.ip is None:
+        return None
+    records_run = job.spec.reports_steps and job.spec.claim is not None
+    # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
+    if records_run and master.image_digest is None and job.status.progress is None:
+        return None
+    return Membership(
+        incarnation=job.status.incarnation,
+        workers=len(members),
+        processes_per_worker=processes_per_worker(members),
+        master_addr=master.ip,
+        master_port=topology.master_port(job.status.incarnation),
+        image_digest=(master.image_digest or "") if records_run else "",
+    )
+
+
+# Actions
+
+
+def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod | DeletePod]:
+    """Delete pods that are being replaced or are surplus, and create the missing ones.
+
+    A replacement reuses the name of its predecessor, so it is created only after that pod is gone. During a back-off no
+    pod is created, because one that fails at start would be charged at once. Failed pods stay until the back-off ends,
+    so that their logs can be read.
+    """
+    job, desired = snapshot.job, frozenset(desired_indices(snapshot))
+    backing_off = timing.is_backing_off(job.status, now)
+    for pod in snapshot.pods:
+        if pod.foreign or (pod.deleting and not is_unreachable(pod)):
             continue
-        if backing_off and pod.dead and pod.lost is None and not pod.lingers:
+        if backing_off and pod.is_dead and pod.lost is None and not pod.outlives_trainer:
             continue
-        if pod.uid in job.status.replacing or pod.index not in indices or is_outdated(pod, job):
-            yield DeletePod(pod.name, pod.uid, force=is_stuck(pod) or pod.exit is not None)
+        if pod.uid in job.status.replacing or pod.index not in desired or is_outdated(pod, job):
+            yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
     if backing_off:
         return
-    held, absent_pods = frozenset(member_indices(job)), missing(world)
-    avoid = marks.avoided(world, now) if absent_pods else ()
-    for index in absent_pods:
-        if index in held or not timing.standby_is_held(job.status, now):
+    members, missing = frozenset(member_indices(job)), missing_indices(snapshot)
+    avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
+    for index in missing:
+        if index in members or not timing.is_standby_backing_off(job.status, now):
             yield CreatePod(index, job.status.incarnation, avoid)
 
 
-def missing(world: JobSnapshot) -> list[int]:
-    """Worker indices that should have a pod and have none; the seats first."""
-    taken = {p.index for p in world.pods} | set(world.job.status.finished)
-    return [i for i in desired_indices(world) if i not in taken]
+def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Iterator[Assign]:
+    """Assign the current incarnation to each connected agent that is not yet running it or standing by for it.
+
+    Args:
+        snapshot: The observed state.
+        membership: The group that the members should join, or None if they should wait.
+    """
+    job = snapshot.job
+    wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
+    for group_rank, pod in member_pods(snapshot).items():
+        if is_ready(pod) and not is_active(pod, wait.incarnation):
+            yield Assign(pod.uid, replace(wait, membership=membership, group_rank=group_rank))
+    for pod in ready_standbys(snapshot):
+        if not has_state(pod, wait.incarnation, AgentState.IDLE):
+            yield Assign(pod.uid, wait)
 
 
-def is_stuck(pod: Pod) -> bool:
-    """Nobody will confirm its end: its node is gone."""
-    return pod.lost is not None or (pod.exit is None and pod.agent is not None and not pod.agent.connected)
+def stop_agents(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:
+    """Ask the connected agents of these pods to stop their ranks and exit."""
+    for pod in pods:
+        if is_ready(pod):
+            yield Assign(pod.uid, Assignment(job_uid=job.uid, incarnation=job.status.incarnation, stop=reason))

@@ -1,4 +1,8 @@
-"""Who holds a seat of the next incarnation after pods were lost. Pure arithmetic on seats: group position → worker index."""
+"""Chooses the members of the next incarnation, for `restart` after a failure and for `elastic` on a resize.
+
+Members are a tuple of worker indices, ordered by group rank. Surviving members keep their position where possible,
+because they have the training state in memory.
+"""
 
 from __future__ import annotations
 
@@ -9,59 +13,101 @@ from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group
 from disttrain_operator.core.model import JobSnapshot, Pod
 
-BUILT_SECONDS = 10.0
-"""After which a pod's ranks are taken to be built: the whole group would wait for them."""
+WARM_UP_SECONDS = 10.0
+"""How long a new pod is assumed to need to pre-start its ranks. If it joined earlier, the group would wait for it."""
 
 
-def after_loss(world: JobSnapshot, doomed: tuple[str, ...]) -> tuple[int, ...]:
-    """Each seat whose pod is lost goes to the lowest ready standby. A seat for which there is none is given up when the job is
-    elastic and enough members are left; else it stays with its worker index, whose pod is made again. What is ready beyond
-    that fills a group that has been smaller, since it starts again anyway. Where several workers hold one replica of the model, the
-    others of a lost one wait as standbys for it to be whole again."""
-    job, old = world.job, group.member_indices(world.job)
-    least = job.spec.min_workers
+def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> tuple[int, ...]:
+    """Return the members of the next incarnation after some pods were lost.
+
+    A ready standby takes over the group rank of each lost member. If there is none, an elastic job drops the member as
+    long as `minWorkers` remain, and any other job waits for the pod to be recreated. Further standbys fill a group that
+    is below its desired size, since it restarts anyway. If a replica spans several workers, the remaining workers of an
+    incomplete replica become standbys.
+
+    Args:
+        snapshot: The observed state.
+        pods_to_replace: The UIDs of the pods that cannot be reused.
+    """
+    job, previous = snapshot.job, group.member_indices(snapshot.job)
+    min_workers = job.spec.min_workers
     usable = {
-        p.index: p
-        for p in group.member_pods(world).values()
-        if p.uid not in doomed and (least is None or group.is_ready(p) or patience(p) > 0)
+        pod.index: pod
+        for pod in group.member_pods(snapshot).values()
+        if pod.uid not in pods_to_replace and (min_workers is None or group.is_ready(pod) or may_reconnect(pod))
     }
-    spare = deque(spares(world, usable.values()))
-    seats = [i if i in usable or not spare else spare.popleft() for i in old]
-    if least is None:
-        return (*seats, *spare)[: job.spec.workers]
-    filled = group.whole(world, tuple(i for i in seats if i in usable or i not in old))
-    kept = filled if filled and len(filled) >= least else tuple(seats)
-    return group.whole(world, (*kept, *(i for i in (*usable, *spare) if i not in kept))[: job.spec.workers])
+    standbys = deque(list_compatible_standbys(snapshot, usable.values()))
+    members = [index if index in usable or not standbys else standbys.popleft() for index in previous]
+    if min_workers is None:
+        return (*members, *standbys)[: job.spec.workers]
+    available = trim_to_replicas(snapshot, tuple(i for i in members if i in usable or i not in previous))
+    chosen = available if available and len(available) >= min_workers else tuple(members)
+    extended = (*chosen, *(i for i in (*usable, *standbys) if i not in chosen))
+    return trim_to_replicas(snapshot, extended[: job.spec.workers])
 
 
-def spares(world: JobSnapshot, others: Iterable[Pod]) -> list[int]:
-    """Worker indices of standbys that can sit beside these, the lowest first, behind those that have had time to build their ranks. One
-    with another number of processes cannot."""
-    counts = {p.report.processes for p in others if p.report is not None}
-    fit = [p for p in group.standbys(world) if not counts or (p.report is not None and p.report.processes in counts)]
-    return [p.index for p in sorted(fit, key=lambda p: p.agent is not None and p.agent.known_seconds < BUILT_SECONDS)]
+def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tuple[int, ...]:
+    """Return as many of the candidate worker indices as form complete model replicas.
+
+    If some must be left out, intact replicas are preferred, and then workers that have a shard that is still needed. A
+    shard that no member has would have to be loaded from a checkpoint.
+    """
+    job = snapshot.job
+    reported = (pod.report.processes for pod in snapshot.pods if pod.report is not None and not pod.foreign)
+    size = group.workers_per_replica(job, job.spec.processes or max(reported, default=1))
+    if not len(candidates) % size:
+        return candidates
+    previous, stateless = group.member_indices(job), _find_stateless_workers(snapshot)
+    replicas = [previous[start : start + size] for start in range(0, len(previous), size)]
+    intact = {i for replica in replicas if set(replica) <= set(candidates) - stateless for i in replica}
+    unassigned = sorted(candidates, key=lambda i: (i in stateless, i not in intact))
+    shards = {index: group_rank % size for group_rank, index in enumerate(previous)}
+    chosen: list[int | None] = []
+    for group_rank in range(len(candidates) - len(candidates) % size):
+        match = next((i for i in unassigned if shards.get(i) == group_rank % size), None)
+        chosen.append(match)
+        unassigned = [i for i in unassigned if i != match]
+    return tuple(unassigned.pop(0) if i is None else i for i in chosen)
 
 
-def patience(pod: Pod) -> float:
-    """Seconds for which a member that is not ready is still counted upon: a stream that was cut a moment ago comes back."""
-    if pod.exit is not None or pod.deleting or pod.agent is None:
-        return 0.0
-    return failure.LOST_SECONDS - pod.agent.silent_seconds
+def _find_stateless_workers(snapshot: JobSnapshot) -> set[int]:
+    """Return the index of the worker whose rank failed last, unless the group has restored its state since."""
+    last = snapshot.job.status.last_recovery
+    return {p.index for p in snapshot.pods if last is not None and last.restored_step is None and p.name == last.pod}
 
 
-def replacing(world: JobSnapshot, seats: tuple[int, ...], doomed: tuple[str, ...] = ()) -> tuple[str, ...]:
-    """UIDs of the pods to be made again: those of before, the lost ones, and members that lose their seat and cannot be told."""
-    left = (p for p in group.seated(world) if p.index not in seats)
-    unreachable = (p.uid for p in left if p.exit is not None or group.is_stuck(p))
-    return tuple(dict.fromkeys((*world.job.status.replacing, *doomed, *unreachable)))
+def list_compatible_standbys(snapshot: JobSnapshot, members: Iterable[Pod]) -> list[int]:
+    """Return the worker indices of the ready standbys that run as many ranks as `members`.
+
+    Standbys that have warmed up come first. Otherwise the order is by index.
+    """
+    counts = {pod.report.processes for pod in members if pod.report is not None}
+    pods = [p for p in group.ready_standbys(snapshot) if not counts or (p.report and p.report.processes in counts)]
+    pods.sort(key=lambda pod: pod.agent is not None and pod.agent.known_seconds < WARM_UP_SECONDS)
+    return [pod.index for pod in pods]
 
 
-def moves(world: JobSnapshot, seats: tuple[int, ...]) -> str:
-    """What becomes different, for people."""
-    job, old = world.job, group.member_indices(world.job)
-    gone, come = [i for i in old if i not in seats], [i for i in seats if i not in old]
-    name = job.name
-    pairs = zip(come, gone, strict=False)
-    taken = "".join(f"; standby {pod_name(name, new)} takes the place of {pod_name(name, lost)}" for new, lost in pairs)
-    size = f"; the group goes on with {len(seats)} of {job.spec.workers} workers" if len(seats) != len(old) else ""
-    return taken + size
+def may_reconnect(pod: Pod) -> bool:
+    """Return whether a member that is not ready lost its connection so recently that it is expected back."""
+    is_alive = pod.exit is None and not pod.deleting
+    return is_alive and pod.agent is not None and pod.agent.silent_seconds < failure.SILENCE_TIMEOUT_SECONDS
+
+
+def extend_replacing(
+    snapshot: JobSnapshot, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
+) -> tuple[str, ...]:
+    """Return `status.replacing` plus `pods_to_replace` and the former members that cannot become standbys."""
+    removed = (pod for pod in group.all_member_pods(snapshot) if pod.index not in members)
+    unusable = (pod.uid for pod in removed if pod.exit is not None or group.is_unreachable(pod))
+    return tuple(dict.fromkeys((*snapshot.job.status.replacing, *pods_to_replace, *unusable)))
+
+
+def describe_change(snapshot: JobSnapshot, members: tuple[int, ...]) -> str:
+    """Describe how `members` differs from the current group, in clauses that each begin with "; "."""
+    job, previous = snapshot.job, group.member_indices(snapshot.job)
+    removed = [pod_name(job.name, index) for index in previous if index not in members]
+    added = [pod_name(job.name, index) for index in members if index not in previous]
+    text = "".join(f"; standby {new} takes the place of {old}" for new, old in zip(added, removed, strict=False))
+    if len(members) != len(previous):
+        text += f"; the group continues with {len(members)} of {job.spec.workers} workers"
+    return text

@@ -1,22 +1,32 @@
-"""What the planner sees and says: frozen values, no Kubernetes types, no clocks."""
+"""The planner's view of a job and its pods, as frozen dataclasses without Kubernetes types.
+
+`kube.observe` parses API objects into these classes, and `manifests.status` converts `Status` to and from JSON.
+`JobSnapshot`, at the end of the file, is the complete input of one call to `plan`.
+
+A pod has two numbers. Its worker index is the suffix of its name and never changes. Its group rank is its position in
+`Status.members` and can differ in each incarnation. A pod that is not a member is a standby.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from math import inf
+from types import MappingProxyType
 
 from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Progress, Report
 from disttrain_operator.core.conditions import Condition
-from disttrain_operator.core.goodput import GoodputLedger
+
+MAX_CAUSE_LENGTH = 1000
+"""The number of characters of a failure's cause that the status stores."""
 
 
 class RuleAction(StrEnum):
-    """What is done about a failure."""
+    """The response to a failure. `IGNORE` restarts the group without charging the failure budget."""
 
     FAIL = "Fail"
     RESTART_GROUP = "RestartGroup"
@@ -24,7 +34,7 @@ class RuleAction(StrEnum):
 
 
 class CleanPodPolicy(StrEnum):
-    """Which pods are removed when the job finishes."""
+    """Which pods are deleted when the job finishes."""
 
     RUNNING = "Running"
     ALL = "All"
@@ -33,7 +43,7 @@ class CleanPodPolicy(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """A recovery rule: matches by exit code or by class."""
+    """An entry of `spec.recovery.rules`, which matches a failure by exit code or by class."""
 
     action: RuleAction
     exit_codes: frozenset[int] = frozenset()
@@ -42,7 +52,7 @@ class Rule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedDrill:
-    """A fault that is made on purpose, once this step is finished."""
+    """An entry of `spec.drill`: a fault to inject once step `at_step` has finished."""
 
     fault: Fault
     rank: int = 0
@@ -51,7 +61,7 @@ class PlannedDrill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimSpec:
-    """The checkpoint volume: `name` is the claim's name, `size` is set when the operator makes it."""
+    """The requested checkpoint PersistentVolumeClaim. The operator creates it if `size` is set."""
 
     name: str
     size: str | None = None
@@ -61,15 +71,15 @@ class ClaimSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
-    """The parts of the spec on which decisions hang; manifests read the rest from `Job.raw_spec`."""
+    """The spec fields that affect decisions. The `manifests` package reads the others from `Job.raw_spec`."""
 
     workers: int
     min_workers: int | None = None
-    """How small the group may become; None: it keeps its size."""
+    """The smallest group size of an elastic job, or None if the size is fixed."""
     ranks_per_replica: int = 1
-    """So many hold a model together, and come and go together."""
+    """The number of ranks that share one model replica. They join and leave the group together."""
     workers_per_replica: int | None = None
-    """The same, where it does not depend on how many ranks a worker has."""
+    """The number of workers per replica, if it does not depend on the number of processes per worker."""
     standby: int = 0
     processes: int | None = None
     suspend: bool = False
@@ -83,22 +93,22 @@ class Spec:
     refill_on_progress: bool = True
     claim: ClaimSpec | None = None
     keep: int = 3
+    resumes_always: bool = False
+    """Whether the job resumes from an earlier job's checkpoint even if the run has changed (`resume: Always`)."""
     managed_by: str | None = None
     avoid_unhealthy_nodes: bool = True
-    """New pods prefer nodes that have not failed jobs."""
     reports_steps: bool = True
-    """False: a `command`. All that is known of it is that it runs."""
-    meets_seldom: bool = False
-    """Ranks train by themselves in between, and a group that ends goes back to its last meeting."""
-    resize_rewinds: bool = False
-    """With another number of workers training goes back to its newest checkpoint: the model is cut over all ranks (`shard: full`)."""
+    """True for a task. False for a `command`, of which the operator only knows whether it is running."""
+    syncs_periodically: bool = False
+    """Whether ranks train locally between sync points, so that a new group resumes from the last sync point."""
+    resize_needs_checkpoint: bool = False
+    """Whether a resized group resumes from a checkpoint because the model is sharded over all ranks (`shard: full`)."""
     drills: tuple[PlannedDrill, ...] = ()
-    """Faults that are made on purpose, one after the other."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerCounts:
-    """Counts for the status."""
+    """The contents of `status.workers`."""
 
     desired: int = 0
     ready: int = 0
@@ -106,12 +116,12 @@ class WorkerCounts:
     succeeded: int = 0
     failed: int = 0
     standby: int | None = None
-    """Connected pods that wait for a place; None: the job asks for none."""
+    """The number of connected standbys, or None if the job requests none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovery:
-    """One failure and the way out of it; the second half is filled in when training goes on."""
+    """A failure and the recovery from it. The fields that describe the recovery are None until training resumes."""
 
     incarnation: int
     cause: str
@@ -129,17 +139,17 @@ class Recovery:
     recover_seconds: float | None = None
     lost_steps: int | None = None
     drill: str | None = None
-    """The fault of the fire drill that it was."""
+    """The injected fault, if a drill caused the failure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drilled:
-    """A fire drill that was made, and what was measured of it."""
+class DrillRecord:
+    """An entry of `status.drills`: a drill and its measurements."""
 
     fault: Fault
     where: str
     step: int
-    """The last one that was known then."""
+    """The last step that was known when the fault was injected."""
     recovered: bool = False
     failure_class: str | None = None
     cause: str | None = None
@@ -148,17 +158,16 @@ class Drilled:
     source: str | None = None
     lost_steps: int | None = None
     incarnation: int | None = None
-    """Of a drill of `spec.drill`: the one that it is for. None: somebody has made it with `disttrain drill`."""
+    """The target incarnation of a planned drill. This, `pod` and `rank` are None for a run of `disttrain drill`."""
     pod: str | None = None
     rank: int | None = None
-    """The same: whom it is for."""
     injected: bool | None = None
-    """Whether a fault of `spec.drill` happened. None: not yet, or it could not be confirmed."""
+    """Whether a planned fault happened. None if it is pending or could not be confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFailure:
-    """A failure that speaks against the node on which it happened."""
+    """A failure that its node may have caused."""
 
     node: str
     failure_class: FailureClass
@@ -166,68 +175,113 @@ class NodeFailure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StandbyTrouble:
-    """Standbys that died while they waited. It concerns nobody but them: no budget, no group."""
+class StandbyFailures:
+    """Recent failures of idle standbys. They affect neither the group nor the failure budget."""
 
     failures: int
-    """In a row: without a long quiet time between them."""
+    """The number of failures since the standby back-off was last reset."""
     failed_at: datetime
     cause: str
 
 
+class TimeBucket(StrEnum):
+    """What a job spends its time on."""
+
+    QUEUED = "queued"
+    """The job is not admitted yet, or a worker cannot be scheduled, at the start or after a failure."""
+    SUSPENDED = "suspended"
+    STARTING = "starting"
+    """Pod start, image pull, imports and the first step."""
+    PRODUCTIVE = "productive"
+    """Steps that have not been computed before."""
+    CHECKPOINT_STALL = "checkpointStall"
+    """Training is blocked by a checkpoint: by the copy to memory or, at the end, by the disk."""
+    DETECTING = "detecting"
+    """From a failure until the operator learns of it."""
+    RECOVERING = "recovering"
+    """From detection until the first step of the next incarnation."""
+    RECOMPUTING = "recomputing"
+    """Steps that were lost and are computed again."""
+
+
+@dataclass(frozen=True, slots=True)
+class GoodputLedger:
+    """The seconds spent in each bucket, and the bucket that has been open since `since`. See `goodput`."""
+
+    current: TimeBucket | None = None
+    since: datetime | None = None
+    seconds: Mapping[TimeBucket, float] = field(default_factory=lambda: MappingProxyType({}))
+
+    def add(self, bucket: TimeBucket, seconds: float) -> GoodputLedger:
+        """Return a copy with `seconds` added to a bucket. A negative duration counts as zero."""
+        total = round(self.seconds.get(bucket, 0.0) + max(0.0, seconds), 3)
+        return replace(self, seconds=MappingProxyType({**self.seconds, bucket: total}))
+
+    @property
+    def active_seconds(self) -> float:
+        """The recorded time during which the job was not suspended."""
+        return sum(seconds for bucket, seconds in self.seconds.items() if bucket is not TimeBucket.SUSPENDED)
+
+    @property
+    def ratio(self) -> float | None:
+        """The productive fraction of `active_seconds`, or None if no time is recorded."""
+        active = self.active_seconds
+        return round(self.seconds.get(TimeBucket.PRODUCTIVE, 0.0) / active, 4) if active > 0 else None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """The job's durable memory. Everything that must survive a crash of the operator is here."""
+    """The job's status, which contains all state that must survive a crash of the operator."""
 
     conditions: tuple[Condition, ...] = ()
     state: str | None = None
     observed_generation: int | None = None
     incarnation: int = 0
-    """0: never started."""
+    """The number of the current process group, or 0 before the first start. Each restart, resize or resume adds 1."""
     attempts: int = 0
-    """Incarnations that were charged, in the job's whole life."""
+    """The number of failures that have ever been charged to the budget."""
     charges: tuple[datetime, ...] = ()
-    """When the failures happened that count against the budget now."""
+    """The times of the failures that currently count against the budget."""
     charged_step: int = 0
-    """Newest committed step at the last charge."""
+    """The latest committed step at the time of the last charge."""
     without_progress: int = 0
-    """How many charged failures in a row have come without any."""
+    """The number of consecutive charged failures without training progress between them."""
     start_time: datetime | None = None
     first_run: datetime | None = None
-    """When a group of this job was whole and at work for the first time."""
+    """When all members were running for the first time."""
     completion_time: datetime | None = None
     restart_after: datetime | None = None
+    """The end of the restart back-off."""
     replacing: tuple[str, ...] = ()
-    """UIDs of dead pods whose failure has been charged: the next passes delete them."""
-    seats: tuple[int, ...] = ()
-    """Group position → worker index of the pod that holds it in this incarnation. Empty: in order, as in an older status."""
+    """The UIDs of pods whose failure is recorded and that the next reconciles delete."""
+    members: tuple[int, ...] = ()
+    """The worker index for each group rank. An older operator leaves it empty, which means 0, 1, 2 and so on."""
     finished: tuple[int, ...] = ()
-    """Seats, by worker index, whose ranks have all ended well in this incarnation: nobody misses their pods."""
-    standby_trouble: StandbyTrouble | None = None
+    """The worker indices of members that have succeeded in this incarnation. Their pods may be removed."""
+    standby_failures: StandbyFailures | None = None
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
     inherited_step: int | None = None
-    """Where training went on from an earlier job's checkpoint. Set until this job has committed one itself."""
+    """The step of the earlier job's checkpoint from which training resumed. Cleared by this job's first commit."""
     inherited_path: str | None = None
-    """Where that checkpoint is on the volume."""
+    """The path of that checkpoint on the volume."""
     lost_steps: int | None = None
-    """What the last stop has cost: set while the job is suspended, when it has failed and all have ended, or when a resized group had to go
-    back."""
+    """The steps lost by a suspension, by a resize, or by the job's failure once all of its pods have exited."""
     resized_at_step: int | None = None
-    """Set until the resized group has gone on from there: the last step that was told before."""
+    """The last step reported before a resize. Cleared when the resized group passes it."""
     recoveries: int = 0
     last_recovery: Recovery | None = None
     node_failures: tuple[NodeFailure, ...] = ()
-    """The last of them, oldest first: facts, from which all jobs together mark nodes (`marks`)."""
+    """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
-    drills: tuple[Drilled, ...] = ()
-    """Oldest first. Those of `spec.drill` among them say how far that plan is carried out."""
+    drills: tuple[DrillRecord, ...] = ()
+    """Oldest first. The number of planned drills among them is the position in `spec.drill`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """A DistTrainJob as read from the API server."""
+    """A parsed DistTrainJob."""
 
     namespace: str
     name: str
@@ -238,90 +292,91 @@ class Job:
     status: Status = field(default_factory=Status)
     deleting: bool = False
     invalid: str | None = None
-    """The spec cannot be understood (an older or newer CRD): this sentence says why."""
+    """Why this operator cannot run the spec, for example because the CRD is older or newer."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
-    drill: DrillMarker | None = None
-    """A fire drill that somebody has announced."""
-    drilled: Drilled | None = None
-    """What `disttrain drill` has measured last."""
+    drill_marker: DrillMarker | None = None
+    """The fault that `disttrain drill` is about to inject, from the job's annotation."""
+    drill_result: DrillRecord | None = None
+    """The latest result of `disttrain drill`, from the same annotation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentView:
-    """What the stream knows about a pod's agent."""
+    """The latest report and the connection state of a pod's agent."""
 
     report: Report
     connected: bool
     silent_seconds: float = 0.0
-    """Since the stream was lost; 0 while it is connected."""
+    """The time since the last frame from a disconnected agent, or 0 while it is connected."""
     known_seconds: float = inf
-    """Since it was first heard of."""
+    """The time since the agent first connected to this operator process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerExit:
-    """How the trainer container ended, or why it never ran."""
+    """How the trainer container terminated, or why it never ran."""
 
     exit_code: int
     reason: str = ""
-    """The kubelet's word: Completed, Error, OOMKilled, ContainerCannotRun, Evicted…"""
+    """The kubelet's reason, such as Completed, Error, OOMKilled, ContainerCannotRun or Evicted."""
     message: str = ""
     report: Report | None = None
-    """The agent's last words, from the termination message."""
-    init: str | None = None
-    """The init container that failed before it: the rest is about that one."""
-    overran: bool = False
-    """The kubelet has evicted the pod because it used more disk than it may."""
+    """The agent's final report, from the termination message."""
+    init_container: str | None = None
+    """The name of a failed init container. If set, the other fields describe that container."""
+    exceeded_disk_limit: bool = False
+    """Whether the kubelet evicted the pod for exceeding its ephemeral storage limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pod:
-    """A worker pod. A pod with `foreign` has our name but is not ours."""
+    """A worker pod, together with the state of its agent."""
 
     name: str
     uid: str
     index: int
     incarnation: int
-    """The one it was created for."""
+    """The incarnation for which the pod was created. The pod can take part in later ones."""
     ip: str | None = None
     node: str | None = None
     deleting: bool = False
-    finalized: bool = False
-    """Somebody else has to agree before its name is free."""
+    has_finalizers: bool = False
     grace_seconds: float = 0.0
-    """What its containers are given to end, if it is on its way out."""
+    """The deletion grace period of a terminating pod."""
     exit: ContainerExit | None = None
-    """Set when the trainer container has ended, or never will begin."""
-    ended_seconds: float = 0.0
-    """Since that was seen."""
-    lingers: bool = False
-    """The pod has not ended with it: the kubelet takes about a second to say so, and another container, put there by the cluster, may run on.
-    It still holds all its resources."""
-    placed: datetime | None = None
-    """When it was given its node."""
+    """Set if the trainer container has terminated or will never start."""
+    exited_seconds: float = 0.0
+    """The time since the operator observed `exit`."""
+    outlives_trainer: bool = False
+    """Whether the pod is still Running, and so occupies its resources, after the trainer container has exited.
+
+    The kubelet needs about a second to update the phase, and an injected sidecar may run indefinitely.
+    """
+    scheduled_at: datetime | None = None
     running_seconds: float | None = None
-    """Since its container was seen to run."""
+    """The time since the operator observed the trainer container running."""
     lost: str | None = None
-    """Set when the pod was evicted, preempted or its node is gone: the reason's sentence."""
+    """A message if the pod has been evicted or preempted, or if its node is gone."""
     disrupted: str | None = None
-    """Why the cluster has told it to end, while it still may save: the same sentence."""
+    """A message if an eviction or preemption has begun. The pod may still be saving a checkpoint."""
     node_at_fault: bool = False
-    """It is lost because its node does not answer, has turned it away, or has not removed it long after it was deleted."""
+    """Whether the pod is lost because its node is unreachable, rejected it, or has not completed its deletion."""
     waiting: tuple[str, str] | None = None
-    """(reason, message) while the container cannot start: ImagePullBackOff, Unschedulable, CreateContainerConfigError…"""
+    """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
     image_digest: str | None = ""
-    """Of the trainer container. None: the kubelet has not reported the container's start yet. Empty: it reports no digest."""
+    """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
     agent: AgentView | None = None
     foreign: bool = False
+    """Whether the pod has the job's label or a worker's name but is not one of the job's workers."""
 
     @property
-    def dead(self) -> bool:
-        """Its container has ended other than by success, or it is lost before that was seen."""
+    def is_dead(self) -> bool:
+        """Whether the container exited with an error, or the pod was lost before an exit was observed."""
         return self.exit.exit_code != 0 if self.exit is not None else self.lost is not None
 
     @property
     def report(self) -> Report | None:
-        """The newest word of its agent, over the stream or at its end."""
+        """The agent's latest report, from the termination message or else from its stream."""
         if self.exit is not None and self.exit.report is not None:
             return self.exit.report
         return self.agent.report if self.agent is not None else None
@@ -329,7 +384,7 @@ class Pod:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """The checkpoint PersistentVolumeClaim as it is."""
+    """The observed checkpoint PersistentVolumeClaim."""
 
     name: str
     phase: str = "Bound"
@@ -340,24 +395,24 @@ class Claim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSnapshot:
-    """Everything a pass has observed about one job."""
+    """Everything that one reconcile has observed about a job."""
 
     job: Job
     pods: tuple[Pod, ...] = ()
     claim: Claim | None = None
-    """None: there is none of that name (or the job wants none)."""
+    """None if the claim does not exist or the job needs none."""
     service_exists: bool = False
-    refused: str | None = None
-    """The API server would not make a worker pod (quota, admission, an invalid field): its words."""
-    claim_refused: str | None = None
-    """The same of the job's claim."""
-    others: tuple[tuple[NodeFailure, ...], ...] = ()
-    """What each of the other jobs has recorded against nodes."""
-    trusted: frozenset[str] = frozenset()
-    """Nodes whose marks the platform's team wants ignored."""
+    pod_create_error: str | None = None
+    """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
+    claim_create_error: str | None = None
+    """Why the API server last rejected the claim."""
+    other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
+    """The node failures recorded by the other jobs, one tuple per job."""
+    trusted_nodes: frozenset[str] = frozenset()
+    """Nodes that the administrator has exempted from being avoided."""
     may_drill: bool = True
-    """Whether jobs of this cluster may plan faults for themselves."""
+    """Whether the operator allows `spec.drill`."""
     steps_per_second: float = 0.0
-    """Of late. 0: nobody knows."""
+    """The recent training speed, or 0 if it is unknown."""
     never_seen: frozenset[int] = frozenset()
-    """Worker indices of members for which this operator process has not seen any pod."""
+    """The worker indices of members for which this operator process has not seen any pod."""

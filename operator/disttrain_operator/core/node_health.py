@@ -1,7 +1,9 @@
-"""Which nodes fail jobs. A mark is no object of its own: it is what the recorded failures of all jobs add up to now.
+"""Scores nodes by recent failures, so that new pods can prefer healthy nodes.
 
-What a node's failure is worth halves with every hour. What may just as well be the program's fault is only a suspicion, and what
-the same job has shown on another node, too, is taken off: a program that breaks everywhere marks no node.
+Scores are not stored. Each job records failures in `status.recovery.nodeFailures`, and the planner, the metrics and
+`disttrain nodes` add up those of all jobs when needed. A failure's weight halves every hour. A failure that the program
+may have caused has a lower weight, and the same job's worst score on another node is subtracted, so that a program that
+fails everywhere counts against no node.
 """
 
 from __future__ import annotations
@@ -16,31 +18,33 @@ from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import JobSnapshot, NodeFailure
 
 HALF_LIFE = timedelta(hours=1)
-"""Bad hardware breaks the next job within the hour and renews its mark; a node that was rebooted or cut off for a while is
-trusted again the same day without anybody's help. Twice as many failures are held against it only one hour longer."""
-SUSPICIOUS = frozenset({FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE})
-"""What bad hardware, a bad driver or a bad mount looks like from inside a pod."""
-CERTAIN = 1.0
-"""The node was lost, or its kubelet turns pods away: nobody else can be to blame."""
-SUSPICION = 0.4
-"""A signal, a hang, storage, a diverged replica: the node, or the program on it. One alone steers nobody, two within two hours do."""
-STEERS = 0.5
-"""From here on new pods avoid the node: one lost node for an hour."""
-FORGOTTEN = 8 * HALF_LIFE
-"""What is older counts for less than a hundredth of a failure."""
-REMEMBERED = 32
-"""Failures that a job keeps, the newest ones: more in eight hours is the program, or a node that is avoided anyway."""
+"""Bad hardware fails another job within the hour, while a rebooted node is used again the same day without any help.
+
+Twice as many failures keep a node avoided only one hour longer.
+"""
+SUSPICIOUS_CLASSES = frozenset({FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE})
+"""How bad hardware, a bad driver or a bad mount appears from inside a pod."""
+SHARED_FAILURE_CLASSES = SUSPICIOUS_CLASSES | {FailureClass.NODE}
+"""The classes that also affect the pods of other jobs."""
+CERTAIN_WEIGHT = 1.0
+"""The weight of a failure that only the node can have caused: it was lost, or its kubelet rejected a pod."""
+SUSPICIOUS_WEIGHT = 0.4
+"""The weight of any other failure. One stays below `AVOID_THRESHOLD`; two within two hours reach it."""
+AVOID_THRESHOLD = 0.5
+"""The score from which new pods avoid a node. A node that was lost once is avoided for an hour."""
+MAX_AGE = 8 * HALF_LIFE
+"""Older failures are dropped. Their weight is below 1 % of the original."""
+MAX_RECORDED = 32
+"""The number of failures that a job records. More in eight hours point to the program or an already avoided node."""
 MAX_AVOIDED = 32
-"""Nodes named in a pod, the worst ones: a preference against half the cluster helps nobody."""
-SHARED_FAILURE_CLASSES = SUSPICIOUS | {FailureClass.NODE}
-"""What counts for other jobs, too."""
-EVERY_NODE = "*"
-"""Trusted: all nodes. Nothing is steered then."""
+"""The number of nodes that a pod's affinity names. A preference against half of the cluster would be useless."""
+ALL_NODES = "*"
+"""The entry of `trustedNodes` that turns avoidance off."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeScore:
-    """What is held against one node."""
+    """A node's current score, its number of recent failures and the time of the last one."""
 
     node: str
     score: float
@@ -49,68 +53,76 @@ class NodeScore:
 
     @property
     def is_avoided(self) -> bool:
-        """New pods avoid the node."""
-        return self.score >= STEERS
+        """Whether new pods avoid the node."""
+        return self.score >= AVOID_THRESHOLD
 
     @property
     def avoided_for(self) -> timedelta:
-        """For how long, if nothing more happens."""
-        return HALF_LIFE * max(0.0, math.log2(self.score / STEERS)) if self.score > 0 else timedelta(0)
+        """How long the node remains avoided if it has no further failures."""
+        return HALF_LIFE * max(0.0, math.log2(self.score / AVOID_THRESHOLD)) if self.score > 0 else timedelta(0)
 
 
-def recorded(known: tuple[NodeFailure, ...], new: NodeFailure, now: datetime) -> tuple[NodeFailure, ...]:
-    """With one more, without those that nobody remembers."""
-    kept = (f for f in known if now - f.at < FORGOTTEN)
-    return (*kept, new)[-REMEMBERED:]
+def record_failure(failures: tuple[NodeFailure, ...], new: NodeFailure, now: datetime) -> tuple[NodeFailure, ...]:
+    """Append a failure, and drop those beyond `MAX_AGE` and `MAX_RECORDED`."""
+    recent = (f for f in failures if now - f.at < MAX_AGE)
+    return (*recent, new)[-MAX_RECORDED:]
 
 
 def score_nodes(
     jobs: Iterable[tuple[NodeFailure, ...]],
     now: datetime,
-    trusted: frozenset[str] = frozenset(),
-    own: tuple[NodeFailure, ...] = (),
+    trusted_nodes: frozenset[str] = frozenset(),
+    own_failures: tuple[NodeFailure, ...] = (),
 ) -> list[NodeScore]:
-    """All marks, the worst first. `jobs`: what each of them has recorded; `own`: the one that asks. What is a program's fault, if it is not
-    the node's, steers that program alone."""
+    """Return the nodes that have a positive score, highest first.
+
+    Args:
+        jobs: The failures recorded by each job. Only `SHARED_FAILURE_CLASSES` count.
+        now: The time at which the weights are evaluated.
+        trusted_nodes: Nodes to leave out.
+        own_failures: The failures of the job whose pods are to be placed. All classes count.
+    """
     scores: dict[str, float] = defaultdict(float)
     counts: Counter[str] = Counter()
     last: dict[str, datetime] = {}
-    for failures in (own, *(tuple(f for f in job if f.failure_class in SHARED_FAILURE_CLASSES) for job in jobs)):
-        fresh = tuple(f for f in failures if now - f.at < FORGOTTEN)
-        for node, score in _of_one_job(fresh, now).items():
+    shared = (tuple(f for f in job if f.failure_class in SHARED_FAILURE_CLASSES) for job in jobs)
+    for failures in (own_failures, *shared):
+        recent = tuple(f for f in failures if now - f.at < MAX_AGE)
+        for node, score in _score_one_job(recent, now).items():
             scores[node] += score
-        counts.update(f.node for f in fresh)
-        for f in fresh:
+        counts.update(f.node for f in recent)
+        for f in recent:
             last[f.node] = max(last.get(f.node, f.at), f.at)
-    found = [NodeScore(node, score, counts[node], last[node]) for node, score in scores.items() if score > 0]
-    believed = [] if EVERY_NODE in trusted else [m for m in found if m.node not in trusted]
-    return sorted(believed, key=lambda m: (-m.score, m.node))
+    if ALL_NODES in trusted_nodes:
+        return []
+    nodes = (node for node, score in scores.items() if score > 0 and node not in trusted_nodes)
+    return sorted((NodeScore(n, scores[n], counts[n], last[n]) for n in nodes), key=lambda s: (-s.score, s.node))
 
 
-def steering(world: JobSnapshot, own: tuple[NodeFailure, ...], now: datetime) -> list[NodeScore]:
-    """The marks that steer, if the job itself has recorded `own`."""
-    return [m for m in score_nodes(world.others, now, world.trusted, own) if m.is_avoided]
+def list_avoided_scores(snapshot: JobSnapshot, own_failures: tuple[NodeFailure, ...], now: datetime) -> list[NodeScore]:
+    """Return the scores that reach the threshold if the snapshot's job has recorded `own_failures`."""
+    scores = score_nodes(snapshot.other_node_failures, now, snapshot.trusted_nodes, own_failures)
+    return [score for score in scores if score.is_avoided]
 
 
-def avoided(world: JobSnapshot, now: datetime) -> tuple[str, ...]:
-    """The nodes that new pods of the job should rather not be placed on."""
-    if not world.job.spec.avoid_unhealthy_nodes:
+def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]:
+    """Return the names of the nodes that the job's new pods should avoid, worst first."""
+    if not snapshot.job.spec.avoid_unhealthy_nodes:
         return ()
-    return tuple(m.node for m in steering(world, world.job.status.node_failures, now)[:MAX_AVOIDED])
+    return tuple(s.node for s in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now)[:MAX_AVOIDED])
 
 
-def _of_one_job(failures: tuple[NodeFailure, ...], now: datetime) -> dict[str, float]:
-    """What one job says against each node."""
+def _score_one_job(failures: tuple[NodeFailure, ...], now: datetime) -> dict[str, float]:
     certain: dict[str, float] = defaultdict(float)
-    suspicion: dict[str, float] = defaultdict(float)
+    suspicious: dict[str, float] = defaultdict(float)
     for f in failures:
-        worth = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
+        decay = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
         if f.failure_class is FailureClass.NODE:
-            certain[f.node] += CERTAIN * worth
+            certain[f.node] += CERTAIN_WEIGHT * decay
         else:
-            suspicion[f.node] += SUSPICION * worth
-    return {n: certain[n] + max(0.0, suspicion[n] - _elsewhere(suspicion, n)) for n in {*certain, *suspicion}}
+            suspicious[f.node] += SUSPICIOUS_WEIGHT * decay
+    return {n: certain[n] + max(0.0, suspicious[n] - _max_elsewhere(suspicious, n)) for n in {*certain, *suspicious}}
 
 
-def _elsewhere(suspicion: dict[str, float], node: str) -> float:
-    return max((s for n, s in suspicion.items() if n != node), default=0.0)
+def _max_elsewhere(scores: dict[str, float], node: str) -> float:
+    return max((score for other, score in scores.items() if other != node), default=0.0)

@@ -1,7 +1,19 @@
-"""The whole life of a job, top to bottom. Pure: the world in, the answer out.
+"""The entry point of the planner: given a snapshot of one job, decide its next status and actions.
 
-Intent first: an answer either changes the durable numbers (incarnation, attempts, replacing, the end) or acts on pods,
-never both. A crash between the status write and the actions is repaired by the next pass, whoever makes it.
+The reconciler calls `plan` whenever the job, a pod or an agent's report changes. `plan` is pure and level-triggered: it
+looks only at the current state, so a lost, repeated or late event does no harm. `_decide` lists the cases in order of
+priority. A typical job goes through them like this:
+
+1. `_admit` checks the spec and the volume, and records incarnation 1. An incarnation is one process group.
+2. `_reconcile_group` creates the Service, the claim and the pods. When the agents of all members have connected, it
+   sends each one its group rank and the rendezvous address, and they start their ranks.
+3. When a member fails, `_handle_failures` finds the root cause, and `restart` records the next incarnation or fails
+   the job. Step 2 then replaces dead pods and forms the new group. Healthy pods are reused.
+4. When all members have finished, `finish` marks the job as succeeded and later cleans up.
+
+Intent is recorded first. A plan that starts a new incarnation or ends the job has no actions; it only changes the
+status and requeues the job. The next plan acts on the written status. The operator can therefore crash at any point
+without charging a failure twice or leaving a restart half done.
 """
 
 from __future__ import annotations
@@ -14,7 +26,9 @@ from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS
 from disttrain_operator.core import (
     admission,
     conditions,
+    drill,
     elastic,
+    etcd_rollback,
     failure,
     finish,
     goodput,
@@ -25,199 +39,230 @@ from disttrain_operator.core import (
     standby,
     timing,
 )
-from disttrain_operator.core import drill as fire_drill
-from disttrain_operator.core import etcd_rollback as ahead
-from disttrain_operator.core import status as narrate
 from disttrain_operator.core.actions import Action, CreateClaim, CreateService, Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.failure import Found
+from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.status import (
+    compute_state,
+    list_events,
+    next_connect_warning,
+    set_job_condition,
+    update_committed,
+    update_conditions,
+)
+from disttrain_operator.core.wording import format_count
+
+_KUBELET_REASON_SECONDS = 5.0
+"""How long to wait for the kubelet to report why it ended a pod. It does so about a second after the container exits."""
+_ROOT_CAUSE_POLL = timedelta(seconds=SECONDARY_FAILURE_DELAY_SECONDS)
+"""The requeue interval while the root cause is unknown. The kubelet checks its containers equally often."""
+_WRITE_DELAY = timedelta(seconds=0.1)
+"""How long to postpone writes after a secondary failure. The root cause is usually reported within milliseconds."""
 
 
-def plan(world: JobSnapshot, now: datetime) -> Plan:
-    """What the job becomes, what to do, what to say, when to look again."""
-    decided = _decide(world, now)
-    status = decided.status
-    if progress.has_saved(world, status):  # also with the last words of a group that has failed or was told to stop
-        status = narrate.committed(world, status, now)
-    status = replace(status, state=narrate.state(status))
-    if status.incarnation != world.job.status.incarnation:
-        status = replace(status, finished=())
-    if decided.status is not world.job.status:  # a job that is not ours is not clocked either
-        # Or `kubectl wait` would not believe a condition that was set before the spec was last edited.
-        seen = tuple(replace(c, observed_generation=world.job.generation) for c in status.conditions)
-        status = replace(status, conditions=seen)
-        ledger = goodput.stalled(status.goodput, world.job.status.checkpoint, status.checkpoint, now)
-        status = replace(status, goodput=goodput.switch_bucket(ledger, goodput.bucket_of(world.job.spec, status), now))
-    said = narrate.events(world.job.status, status)
-    return replace(decided, status=status, events=decided.events + said)
+def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Decide what to do about one job.
+
+    Args:
+        snapshot: The job, its pods, their agents' reports and the other observed state.
+        now: The current time. The planner never reads a clock.
+
+    Returns:
+        The status to write, the actions to execute after that, the events to record, and when to plan again.
+    """
+    decision = _decide(snapshot, now)
+    status = _update_derived_fields(snapshot, decision.status, now)
+    return replace(decision, status=status, events=decision.events + list_events(snapshot.job.status, status))
 
 
-def _decide(world: JobSnapshot, now: datetime) -> Plan:
-    job, status = world.job, world.job.status
-    if job.deleting or job.spec.managed_by not in (None, admission.OUR_NAME):
-        return Plan(status=status, reason="not ours to touch")
+def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Handle the first case that applies to the job."""
+    job, status = snapshot.job, snapshot.job.status
+    if job.deleting or job.spec.managed_by not in (None, admission.CONTROLLER_NAME):
+        return Plan(status=status, reason="the job is being deleted or is managed by another controller")
     if finish.is_finished(status):
-        return finish.clean_up(world, now)
+        return finish.clean_up(snapshot, now)
     if job.spec.suspend:
-        return finish.suspend(world, now)
+        return finish.suspend(snapshot, now)
     if finish.was_suspended(status) and status.incarnation > 0:
-        return finish.resume(world, now)
+        return finish.resume(snapshot, now)
     if status.incarnation == 0:
-        return _admit(world, now)
+        return _admit(snapshot, now)
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:
-        message = f"active for longer than spec.activeDeadlineSeconds ({_seconds(job.spec.active_deadline)} s)"
-        return finish.fail(world, progress.fold(world, now), now, "DeadlineExceeded", message)
-    if (pod := ahead.ahead(world)) is not None:
-        return ahead.catch_up(world, pod, now)
-    if found := failure.failures(world):
-        return _failed(world, found, now)
-    if (stuck := failure.deadlock(world)) is not None:
-        return restart.restart(world, stuck, (), now)
-    return _go_on(world, now)
+        message = f"active for longer than spec.activeDeadlineSeconds ({_to_seconds(job.spec.active_deadline)} s)"
+        return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, "DeadlineExceeded", message)
+    if (pod := etcd_rollback.find_pod_ahead(snapshot)) is not None:
+        return etcd_rollback.skip_incarnations(snapshot, pod, now)
+    if failures := failure.find_failures(snapshot):
+        return _handle_failures(snapshot, failures, now)
+    if (deadlock := failure.find_deadlock(snapshot)) is not None:
+        return restart.restart_or_fail(snapshot, deadlock, (), now)
+    return _reconcile_group(snapshot, now)
 
 
-def _admit(world: JobSnapshot, now: datetime) -> Plan:
-    """The first incarnation is written down before anything is made."""
-    job, status = world.job, replace(world.job.status, observed_generation=world.job.generation)
+def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
+    """Reject the job or record its first incarnation. Nothing is created yet."""
+    job, status = snapshot.job, replace(snapshot.job.status, observed_generation=snapshot.job.generation)
     if finish.was_suspended(status):
-        status = narrate.with_condition(world, status, ConditionType.SUSPENDED, False, "Resumed", "resumed", now)
-    if no := admission.refusal(world):
-        status = narrate.with_condition(world, status, ConditionType.ADMITTED, False, no.reason, no.message, now)
-        return Plan(status=status, wake_at=now + timing.CLAIM_RETRY if no.waits else None, reason=no.message)
-    message = f"{job.spec.workers} workers"
-    status = narrate.with_condition(
-        world, status, ConditionType.ADMITTED, True, "Accepted", f"accepted: {message}", now
-    )
+        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", "resumed", now)
+    if rejection := admission.find_rejection(snapshot):
+        reason, message = rejection.reason, rejection.message
+        status = set_job_condition(snapshot, status, ConditionType.ADMITTED, False, reason, message, now)
+        return Plan(status=status, requeue_at=now + timing.CLAIM_RETRY if rejection.retryable else None, reason=message)
+    workers = format_count(job.spec.workers, "worker")
+    status = set_job_condition(snapshot, status, ConditionType.ADMITTED, True, "Accepted", f"accepted: {workers}", now)
     return Plan(
-        status=replace(status, incarnation=1, start_time=now, seats=group.default_members(job)),
-        wake_at=now,
-        reason=f"start incarnation 1 with {message}",
+        status=replace(status, incarnation=1, start_time=now, members=group.default_members(job)),
+        requeue_at=now,
+        reason=f"start incarnation 1 with {workers}",
     )
 
 
-def _failed(world: JobSnapshot, found: tuple[Found, ...], now: datetime) -> Plan:
-    """Somebody failed: while only victims have spoken, wait for the culprit's word; then charge and restart."""
-    cause = failure.root_cause(found)
-    if cause.seconds_ago < _WHY_SECONDS and (killed := failure.unexplained(world, cause)):
-        return _wait_for(world, killed, cause, now)
-    if cause.is_victim and (silent := failure.suspects(world)):
-        lost = tuple(map(failure.lost, failure.gone(world))) or failure.leaving(world)
-        if not lost:
-            return _wait_for(world, silent, cause, now)
-        cause, found = lost[0], (*found, *lost)
-    elif cause.is_victim and cause.seconds_ago < _WHY_SECONDS and (ended := failure.stopped(world)):
-        return _wait_for(world, ended, cause, now)
-    elif cause.is_victim and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS and (quiet := failure.unheard(world)):
-        return _any_moment(world, quiet, cause, now) or _wait_for(world, quiet, cause, now)
-    if savers := failure.last_savers(world):
-        return _wait_for(world, savers, cause, now)
-    return restart.restart(world, cause, _doomed(world, found), now)
+def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool = False) -> Plan:
+    """Update the status of the current incarnation, and create or assign whatever it lacks.
 
+    With `observe_only`, which is set while a failure is being diagnosed, the only actions are graceful stop requests.
+    """
+    job, status = snapshot.job, progress.apply_reports(snapshot, now)
+    existing = {pod.uid for pod in snapshot.pods}
+    status = replace(status, replacing=tuple(uid for uid in status.replacing if uid in existing))
+    status = standby.record_failures(snapshot, status, now)
+    status = update_conditions(snapshot, status, now)
 
-_WHY_SECONDS = 5.0
-"""The kubelet says why it has ended a pod about a second behind the end of its container."""
-
-
-_SETTLE = timedelta(seconds=SECONDARY_FAILURE_DELAY_SECONDS)
-"""Also as often as the kubelet looks at its containers."""
-
-
-_MOMENT = timedelta(seconds=0.1)
-"""The culprit's word mostly comes within milliseconds of a victim's."""
-
-
-def _wait_for(world: JobSnapshot, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan:
-    plan = _go_on(world, now, acting=False)
-    wake = timing.earliest(plan.wake_at, now + _SETTLE)
-    return replace(plan, wake_at=wake, reason=_waiting(pods, cause))
-
-
-def _any_moment(world: JobSnapshot, pods: tuple[Pod, ...], cause: Found, now: datetime) -> Plan | None:
-    """Write nothing yet: the word that is awaited would have to wait for that write. None: a moment has gone by, or
-    nobody is there whose word grows older."""
-    left = _MOMENT - timedelta(seconds=cause.seconds_ago)
-    if left <= timedelta(0) or any(p.exit is not None for p in group.seated(world)):
-        return None
-    return Plan(status=world.job.status, wake_at=now + min(left, _MOMENT), reason=_waiting(pods, cause))
-
-
-def _waiting(pods: tuple[Pod, ...], cause: Found) -> str:
-    return f"{cause.message}; waiting for news of {', '.join(p.name for p in pods)}"
-
-
-def _doomed(world: JobSnapshot, found: tuple[Found, ...]) -> tuple[str, ...]:
-    """Members that cannot be used again: ended, lost, or on their way out. A pod whose ranks failed but whose agent lives stays."""
-    gone = {f.pod_uid for f in found if f.failure_class in (FailureClass.NODE, FailureClass.POD)}
-    return tuple(p.uid for p in group.seated(world) if p.exit or p.lost or p.deleting or p.uid in gone)
-
-
-def _go_on(world: JobSnapshot, now: datetime, *, acting: bool = True) -> Plan:
-    """Nothing has failed: keep the children there, the group together, the status true."""
-    job, status = world.job, progress.fold(world, now)
-    present = {p.uid for p in world.pods}
-    status = replace(status, replacing=tuple(u for u in status.replacing if u in present))
-    status = standby.replaced(world, status, now)
-    status = narrate.observed(world, status, now)
     if len(status.finished) == len(group.member_indices(job)):
-        return finish.succeed(world, status, now)
-    if (deadline := _startup(world, status)) is not None and deadline <= now:
-        return finish.fail(world, status, now, "StartupDeadlineExceeded", _not_started(world, status))
-    change = elastic.resize(world, status, now) if acting else None
-    if change is not None and change.at <= now:
-        return elastic.resized(world, status, change.seats, now)
-    if acting and (drill := fire_drill.due(world, status)) is not None:
-        status = replace(status, drills=(*status.drills, drill))
-        return Plan(status=status, wake_at=now, reason=f"fire drill: {drill.fault}, {drill.where}")
-    held = timing.is_held(status, now)
-    saving = graceful_stop.find_saving_pods(world)
-    together = None if held or saving or group.unequal(world) else group.membership(world)
-    actions: tuple[Action, ...] = (
-        (
-            *_children(world),
-            *group.replacements(world, now),
-            *group.assignments(world, together),
-            *fire_drill.strike(world),
-        )
-        if acting
-        else ()
-    )
-    actions += tuple(graceful_stop.request_stops(world))
-    wake = timing.earliest(
-        status.restart_after if held else None,
+        return finish.succeed(snapshot, status, now)
+    startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
+    if startup_deadline is not None and startup_deadline <= now:
+        return finish.fail(snapshot, status, now, "StartupDeadlineExceeded", _describe_slow_start(snapshot, status))
+    resize = None if observe_only else elastic.propose_resize(snapshot, status, now)
+    if resize is not None and resize.at <= now:
+        return elastic.start_resize(snapshot, status, resize.members, now)
+    if not observe_only and (next_drill := drill.find_due_drill(snapshot, status)) is not None:
+        status = replace(status, drills=(*status.drills, next_drill))
+        return Plan(status=status, requeue_at=now, reason=f"fire drill: {next_drill.fault}, {next_drill.where}")
+
+    backing_off = timing.is_backing_off(status, now)
+    saving = graceful_stop.find_saving_pods(snapshot)
+    actions: list[Action] = []
+    if not observe_only:
+        # Agents start their ranks when an assignment contains a membership. Until then they wait.
+        must_wait = backing_off or saving or group.describe_process_mismatch(snapshot)
+        actions += _create_service_and_claim(snapshot)
+        actions += group.reconcile_pods(snapshot, now)
+        actions += group.assign_agents(snapshot, None if must_wait else group.build_membership(snapshot))
+        actions += drill.inject_fault(snapshot)
+    actions += graceful_stop.request_stops(snapshot)
+
+    requeue_at = timing.earliest(
+        status.restart_after if backing_off else None,
         timing.active_deadline(job),
-        deadline,
-        standby.wake_at(world, status, now),
-        failure.silence_ends(world, now),
-        narrate.unheard_at(world, now),
-        change.at if change is not None else None,
+        startup_deadline,
+        standby.next_requeue(snapshot, status, now),
+        failure.next_silence_timeout(snapshot, now),
+        next_connect_warning(snapshot, now),
+        resize.at if resize is not None else None,
     )
-    return Plan(status=status, actions=actions, wake_at=wake, reason=_sentence(status, held, saving))
+    reason = _describe_group(status, backing_off, saving)
+    return Plan(status=status, actions=tuple(actions), requeue_at=requeue_at, reason=reason)
 
 
-def _children(world: JobSnapshot) -> tuple[Action, ...]:
-    wanted: list[Action] = [] if world.service_exists else [CreateService()]
-    claim = world.job.spec.claim
-    if claim is not None and claim.size is not None and world.claim is None:
-        wanted.append(CreateClaim(claim))
-    return tuple(wanted)
+def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...], now: datetime) -> Plan:
+    """Restart the group or fail the job, unless a better explanation or a last checkpoint may still arrive.
+
+    When one rank dies, its peers fail with network errors, and these secondary failures are often reported first. The
+    root cause decides which rule applies and whether the budget is charged, so it is worth a short wait.
+    """
+    cause = failure.find_root_cause(failures)
+    kubelet_may_explain = cause.seconds_ago < _KUBELET_REASON_SECONDS
+    if kubelet_may_explain and (killed := failure.find_unexplained_kill(snapshot, cause)):
+        return _wait_for(snapshot, killed, cause, now)
+    if cause.is_secondary:
+        if suspects := failure.find_suspects(snapshot):
+            lost = failure.find_lost_members(snapshot) or failure.find_replaceable_terminating_members(snapshot)
+            if not lost:
+                return _wait_for(snapshot, suspects, cause, now)
+            cause, failures = lost[0], (*failures, *lost)
+        elif kubelet_may_explain and (stopped := failure.find_stopped_members(snapshot)):
+            return _wait_for(snapshot, stopped, cause, now)
+        elif cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS and (
+            running := failure.find_running_members(snapshot)
+        ):
+            return _wait_without_writing(snapshot, running, cause, now) or _wait_for(snapshot, running, cause, now)
+    if saving := failure.find_last_saving_members(snapshot):
+        return _wait_for(snapshot, saving, cause, now)
+    return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
 
 
-def _startup(world: JobSnapshot, status: Status) -> datetime | None:
-    """Only a job that has never run can miss its startup deadline."""
-    return None if progress.has_run(status) else timing.startup_deadline(world.job)
+def _wait_for(snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime) -> Plan:
+    """Postpone the restart, but keep the status up to date."""
+    decision = _reconcile_group(snapshot, now, observe_only=True)
+    requeue_at = timing.earliest(decision.requeue_at, now + _ROOT_CAUSE_POLL)
+    return replace(decision, requeue_at=requeue_at, reason=_describe_wait(pods, cause))
 
 
-def _not_started(world: JobSnapshot, status: Status) -> str:
+def _wait_without_writing(
+    snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime
+) -> Plan | None:
+    """Postpone the restart and leave the status unchanged, because a write would delay handling the awaited report.
+
+    Returns None after `_WRITE_DELAY`, and if a member has exited, because a termination message does not age.
+    """
+    remaining = _WRITE_DELAY - timedelta(seconds=cause.seconds_ago)
+    if remaining <= timedelta(0) or any(pod.exit is not None for pod in group.all_member_pods(snapshot)):
+        return None
+    requeue_at = now + min(remaining, _WRITE_DELAY)
+    return Plan(status=snapshot.job.status, requeue_at=requeue_at, reason=_describe_wait(pods, cause))
+
+
+def _find_pods_to_replace(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...]) -> tuple[str, ...]:
+    """Return the UIDs of exited, lost and terminating members. A pod in which only ranks have failed is reused."""
+    lost = {f.pod_uid for f in failures if f.failure_class in (FailureClass.NODE, FailureClass.POD)}
+    return tuple(p.uid for p in group.all_member_pods(snapshot) if p.exit or p.lost or p.deleting or p.uid in lost)
+
+
+def _create_service_and_claim(snapshot: JobSnapshot) -> list[Action]:
+    actions: list[Action] = [] if snapshot.service_exists else [CreateService()]
+    claim = snapshot.job.spec.claim
+    if claim is not None and claim.size is not None and snapshot.claim is None:
+        actions.append(CreateClaim(claim))
+    return actions
+
+
+def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Update the status fields that follow from the decision in the same way in every case."""
+    job = snapshot.job
+    is_untouched = status is job.status
+    if progress.has_new_checkpoint(snapshot, status):  # A group that is stopping or has failed can still commit one.
+        status = update_committed(snapshot, status, now)
+    status = replace(status, state=compute_state(status))
+    if status.incarnation != job.status.incarnation:
+        status = replace(status, finished=())
+    if is_untouched:
+        return status
+    # `kubectl wait` ignores a condition whose observedGeneration is older than the spec.
+    status = replace(
+        status, conditions=tuple(replace(c, observed_generation=job.generation) for c in status.conditions)
+    )
+    ledger = goodput.record_checkpoint_stall(status.goodput, job.status.checkpoint, status.checkpoint, now)
+    return replace(status, goodput=goodput.switch_bucket(ledger, goodput.select_bucket(job.spec, status), now))
+
+
+def _describe_wait(pods: tuple[Pod, ...], cause: MemberFailure) -> str:
+    return f"{cause.message}; waiting for the state of {', '.join(pod.name for pod in pods)}"
+
+
+def _describe_slow_start(snapshot: JobSnapshot, status: Status) -> str:
     ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
-    because = f": {ready.message}" if ready is not None else ""
-    return f"not running within spec.startupDeadlineSeconds ({_seconds(world.job.spec.startup_deadline)} s){because}"
+    detail = f": {ready.message}" if ready is not None else ""
+    seconds = _to_seconds(snapshot.job.spec.startup_deadline)
+    return f"not running within spec.startupDeadlineSeconds ({seconds} s){detail}"
 
 
-def _sentence(status: Status, held: bool, saving: tuple[Pod, ...]) -> str:
+def _describe_group(status: Status, backing_off: bool, saving: tuple[Pod, ...]) -> str:
     if saving:
-        return f"waiting for the ranks in {', '.join(p.name for p in saving)} to save and exit"
-    if held:
+        return f"waiting for the ranks in {', '.join(pod.name for pod in saving)} to save and exit"
+    if backing_off:
         return "backing off before the next incarnation"
     running = conditions.find(status.conditions, ConditionType.RUNNING)
     if running is not None and running.status == "True":
@@ -226,5 +271,5 @@ def _sentence(status: Status, held: bool, saving: tuple[Pod, ...]) -> str:
     return ready.message if ready is not None else "starting"
 
 
-def _seconds(length: timedelta | None) -> int:
-    return int(length.total_seconds()) if length is not None else 0
+def _to_seconds(duration: timedelta | None) -> int:
+    return int(duration.total_seconds()) if duration is not None else 0

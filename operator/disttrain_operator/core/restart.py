@@ -1,4 +1,8 @@
-"""One failure: charge it, write down the next incarnation, or end the job."""
+"""The response to a failure: record it, charge the budget, and start the next incarnation or fail the job.
+
+`plan` calls this module once it has found the root cause. The resulting plan only changes the status. Pods are replaced
+and agents are reassigned by the following reconcile.
+"""
 
 from __future__ import annotations
 
@@ -7,150 +11,192 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core import budget, failure, finish, goodput, graceful_stop, group, progress, timing
-from disttrain_operator.core import drill as fire_drill
-from disttrain_operator.core import membership as seating
-from disttrain_operator.core import node_health as marks
-from disttrain_operator.core import status as narrate
+from disttrain_operator.core import (
+    budget,
+    drill,
+    failure,
+    finish,
+    goodput,
+    graceful_stop,
+    group,
+    membership,
+    node_health,
+    progress,
+    timing,
+)
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.failure import Found
-from disttrain_operator.core.model import Job, JobSnapshot, NodeFailure, Recovery, RuleAction, Status
+from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, Job, JobSnapshot, NodeFailure, Recovery, RuleAction, Status
+from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.wording import format_count
 
-MAX_CAUSE = 1000
-MAX_TRACEBACK = 4000
-"""Kept in status after the pods are gone; enough for the frames that matter."""
-_ROUNDED = timedelta(milliseconds=10)
-"""Times in the status have milliseconds."""
-MAX_AGO = timedelta(seconds=60)
-"""An agent's age counter is not trusted beyond that, unless the group has gone on for longer."""
-
-
-def restart(world: JobSnapshot, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
-    """The plan after a failure. `doomed`: pods that cannot be used again."""
-    plan = _restart(world, cause, doomed, now)
-    return replace(plan, events=(*plan.events, *_newly_avoided(world, plan.status, now)))
+MAX_TRACEBACK_LENGTH = 4000
+"""The number of characters at the end of a traceback that the status stores, so that they outlive the pod."""
+MAX_FAILURE_AGE = timedelta(seconds=60)
+"""The limit on a reported failure's age, unless the current goodput bucket has been open for longer."""
+_TIME_TOLERANCE = timedelta(milliseconds=10)
+"""Allows for the rounding of status timestamps to milliseconds."""
 
 
-def _restart(world: JobSnapshot, cause: Found, doomed: tuple[str, ...], now: datetime) -> Plan:
-    spec, status = world.job.spec, fire_drill.apply_failure(world, progress.fold(world, now), cause)
-    verdict, before = failure.verdict(spec, cause), status.last_recovery
-    charged = verdict is RuleAction.RESTART_GROUP
-    event = _recorded(world.job, status, cause, now)
-    progressed = budget.progressed(spec, status, now)
-    account = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
+def restart_or_fail(
+    snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Record a failure and decide whether the job continues.
+
+    Args:
+        snapshot: The observed state.
+        cause: The root cause.
+        pods_to_replace: The UIDs of the members that cannot be reused.
+        now: The current time.
+    """
+    plan = _decide(snapshot, cause, pods_to_replace, now)
+    return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
+
+
+def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+    spec, status = snapshot.job.spec, drill.apply_failure(snapshot, progress.apply_reports(snapshot, now), cause)
+    action, previous = failure.select_action(spec, cause), status.last_recovery
+    charged = action is RuleAction.RESTART_GROUP
+    recovery = _build_recovery(snapshot.job, status, cause, now)
+    progressed = budget.has_progressed(spec, status, now)
+    usage = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
     status = replace(
-        status, last_recovery=event, drills=fire_drill.results(status, event, None), charges=account.charges, charged_step=account.verified_step,
-        without_progress=account.without_progress, attempts=status.attempts + charged,
-        goodput=goodput.detected(status.goodput, now - event.failed_at, now),
-        node_failures=_against_node(status, event, cause, verdict, now),
-    )  # fmt: skip
-    who = f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
-    who = f"fire drill {event.drill}: {who}" if event.drill is not None else who
-    if verdict is RuleAction.FAIL:
-        return finish.fail(world, status, now, cause.failure_class, f"{who}: {cause.message}")
-    if charged and len(account.charges) > spec.max_failures:
-        limit = f"failure {len(account.charges)}, allowed are {spec.max_failures} (spec.recovery.budget.failures)"
-        return finish.fail(world, status, now, "BudgetExhausted", f"{limit}; last: {who}: {cause.message}")
-    worn = () if progressed or not charged else _worn(world, before, cause)
-    if worn and before is not None:  # another pod there would prove no more
-        status = replace(status, node_failures=_both_against_node(status, before, event, now))
-    if charged and not worn and (sentence := budget.stuck(account, before, event)):
-        return finish.fail(world, status, now, "NoProgress", f"{who} {sentence}")
-    delay = timing.restart_delay(account.without_progress, charged=charged, progressed=progressed)
-    if status.restart_after is not None and timing.is_held(status, now):  # a pod that goes meanwhile shortens it not
-        delay = max(delay, status.restart_after - now)
-    what = f"{who}: {cause.message}{f'; again without progress, so pod {cause.pod} is replaced' if worn else ''}"
-    return _next_incarnation(world, status, what, (*doomed, *worn), delay, now)
+        status,
+        last_recovery=recovery,
+        drills=drill.update_records(status, recovery, None),
+        charges=usage.charges,
+        charged_step=usage.committed_step,
+        without_progress=usage.without_progress,
+        attempts=status.attempts + charged,
+        goodput=goodput.record_detection(status.goodput, now - recovery.failed_at, now),
+        node_failures=_record_node_failure(status, recovery, cause, action, now),
+    )
+    origin = f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
+    if recovery.drill is not None:
+        origin = f"fire drill {recovery.drill}: {origin}"
+    message = f"{origin}: {cause.message}"
+
+    if action is RuleAction.FAIL:
+        return finish.fail(snapshot, status, now, cause.failure_class, message)
+    if charged and len(usage.charges) > spec.max_failures:
+        limit = (
+            f"{format_count(len(usage.charges), 'failure')}, but spec.recovery.budget.failures is {spec.max_failures}"
+        )
+        return finish.fail(snapshot, status, now, "BudgetExhausted", f"{limit}; last: {message}")
+    if charged and not progressed and previous is not None and (uid := _find_suspect_pod(snapshot, previous, cause)):
+        status = replace(status, node_failures=_record_repeated_failure(status, previous, recovery, now))
+        pods_to_replace += (uid,)
+        message += f"; again without progress, so pod {cause.pod} is replaced"
+    elif charged and (repetition := budget.describe_repeated_error(usage, previous, recovery)):
+        return finish.fail(snapshot, status, now, "NoProgress", f"{origin} {repetition}")
+
+    delay = timing.restart_delay(usage.without_progress, charged=charged, progressed=progressed)
+    if status.restart_after is not None and timing.is_backing_off(status, now):
+        delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
+    return _start_next_incarnation(snapshot, status, message, pods_to_replace, delay, now)
 
 
-def _worn(world: JobSnapshot, before: Recovery | None, cause: Found) -> tuple[str, ...]:
-    """The UID of a pod that has failed twice in a row, and not another of its name: a GPU that is gone looks like a bug, and nothing is proven
-    until the program has failed in another pod. It stays when it alone has the state of training, and when the fault is outside."""
-    known = world.job.status
-    alone = len(group.member_indices(world.job)) == 1 and known.progress is not None and known.checkpoint is None
-    if before is None or before.pod != cause.pod or before.drill is not None or alone:
-        return ()
-    if cause.is_victim or cause.failure_class is FailureClass.OUTAGE:
-        return ()
-    return tuple(p.uid for p in world.pods if p.uid == cause.pod_uid and p.incarnation <= before.incarnation)
+def _start_next_incarnation(
+    snapshot: JobSnapshot,
+    status: Status,
+    message: str,
+    pods_to_replace: tuple[str, ...],
+    delay: timedelta,
+    now: datetime,
+) -> Plan:
+    incarnation = status.incarnation + 1
+    failure_class = status.last_recovery.failure_class if status.last_recovery else "Unknown"
+    members = membership.choose_members(snapshot, pods_to_replace)
+    when = f" in {int(delay.total_seconds())} s" if delay else ""
+    message += f"{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts{when}"
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
+    status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
+    status = set_job_condition(snapshot, status, ConditionType.RESTARTING, True, failure_class, message, now)
+    status = replace(
+        status,
+        incarnation=incarnation,
+        members=members,
+        recoveries=status.recoveries + 1,
+        replacing=membership.extend_replacing(snapshot, members, pods_to_replace),
+        restart_after=now + delay if delay else None,
+    )
+    return Plan(status=status, requeue_at=now, reason=message)
 
 
-def _both_against_node(status: Status, before: Recovery, event: Recovery, now: datetime) -> tuple[NodeFailure, ...]:
-    """One suspicion does not keep the next pod away from a node, two do. Those of a program's errors steer its own pods alone."""
-    found = status.node_failures
-    for failed in (before, event):
-        at = _known_at(failed)
-        if failed.node is not None and not any(abs(f.at - at) < _ROUNDED for f in found):
-            found = marks.recorded(found, NodeFailure(failed.node, failed.failure_class, at), now)
-    return found
-
-
-def _against_node(
-    status: Status, event: Recovery, cause: Found, verdict: RuleAction, now: datetime
-) -> tuple[NodeFailure, ...]:
-    """What the job holds against nodes from now on. A suspicion that the job's own rules tell to ignore is none."""
-    suspicious = cause.is_suspicious and verdict is not RuleAction.IGNORE
-    if cause.node is None or event.drill is not None or not (cause.node_at_fault or suspicious):
-        return status.node_failures
-    return marks.recorded(status.node_failures, NodeFailure(cause.node, cause.failure_class, _known_at(event)), now)
-
-
-def _known_at(failed: Recovery) -> datetime:
-    """A mark fades from then: a hang that lasted an hour is no old one."""
-    return failed.failed_at + timedelta(seconds=failed.detect_seconds or 0.0)
-
-
-def _newly_avoided(world: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
-    """Said when a mark begins to steer, not at every failure that renews it."""
-    before = {m.node for m in marks.steering(world, world.job.status.node_failures, now)}
-    for mark in marks.steering(world, status.node_failures, now):
-        if mark.node not in before:
-            often = "a failure" if mark.failures == 1 else f"{mark.failures} failures"
-            minutes = max(1, round(mark.avoided_for.total_seconds() / 60))
-            message = (
-                f"{often} of late on node {mark.node}: for the next {minutes} min new worker pods prefer other nodes"
-            )
-            yield Event("NodeAvoided", message, warning=True)
-
-
-def _recorded(job: Job, status: Status, cause: Found, now: datetime) -> Recovery:
-    seen = status.progress.step if status.progress is not None else None
-    began = status.goodput.since  # no failure is older than what it has ended
-    most = max(now - began, MAX_AGO) if began is not None else MAX_AGO
-    ago = timedelta(seconds=min(cause.lasted, most.total_seconds()))
+def _build_recovery(job: Job, status: Status, cause: MemberFailure, now: datetime) -> Recovery:
+    reported_step = status.progress.step if status.progress is not None else None
+    since = status.goodput.since  # A failure cannot be older than the activity that it interrupted.
+    max_age = max(now - since, MAX_FAILURE_AGE) if since is not None else MAX_FAILURE_AGE
+    age = timedelta(seconds=min(cause.age_seconds, max_age.total_seconds()))
     return Recovery(
         incarnation=status.incarnation,
-        cause=cause.message[:MAX_CAUSE],
+        cause=cause.message[:MAX_CAUSE_LENGTH],
         failure_class=cause.failure_class,
-        failed_at=now - ago,
-        detect_seconds=round(ago.total_seconds(), 3),
+        failed_at=now - age,
+        detect_seconds=round(age.total_seconds(), 3),
         rank=cause.rank,
         pod=cause.pod,
         node=cause.node,
         exit_code=cause.exit_code,
-        step=cause.step if cause.step is not None else seen,
-        traceback=cause.traceback[-MAX_TRACEBACK:] if cause.traceback else None,
-        drill=fire_drill.fault_of(job, status, cause),
+        step=cause.step if cause.step is not None else reported_step,
+        traceback=cause.traceback[-MAX_TRACEBACK_LENGTH:] if cause.traceback else None,
+        drill=drill.find_injected_fault(job, status, cause),
     )
 
 
-def _next_incarnation(
-    world: JobSnapshot, status: Status, what: str, doomed: tuple[str, ...], delay: timedelta, now: datetime
-) -> Plan:
-    n, kind = status.incarnation + 1, status.last_recovery.failure_class if status.last_recovery else "Unknown"
-    after = f" in {int(delay.total_seconds())} s" if delay else ""
-    seats = seating.after_loss(world, doomed)
-    message = f"{what}{seating.moves(world, seats)}; incarnation {n} starts{after}"
-    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(world) else "Restarting"
-    status = narrate.with_condition(world, status, ConditionType.RUNNING, False, reason, message, now)
-    status = narrate.with_condition(world, status, ConditionType.RESTARTING, True, kind, message, now)
-    status = replace(
-        status,
-        incarnation=n,
-        seats=seats,
-        recoveries=status.recoveries + 1,
-        replacing=seating.replacing(world, seats, doomed),
-        restart_after=now + delay if delay else None,
+def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFailure) -> str | None:
+    """Return the UID of the pod if the same pod, not just one of the same name, has failed twice in a row.
+
+    A broken GPU looks like a bug, so the program is blamed only after it has also failed in another pod. The pod is not
+    replaced if it has the only copy of the training state or if the cause is external.
+    """
+    status = snapshot.job.status
+    has_unsaved_steps = status.progress is not None and status.checkpoint is None
+    has_only_copy = has_unsaved_steps and len(group.member_indices(snapshot.job)) == 1
+    if previous.pod != cause.pod or previous.drill is not None or has_only_copy:
+        return None
+    if cause.is_secondary or cause.failure_class is FailureClass.OUTAGE:
+        return None
+    return next(
+        (p.uid for p in snapshot.pods if p.uid == cause.pod_uid and p.incarnation <= previous.incarnation), None
     )
-    return Plan(status=status, wake_at=now, reason=message)
+
+
+def _record_node_failure(
+    status: Status, recovery: Recovery, cause: MemberFailure, action: RuleAction, now: datetime
+) -> tuple[NodeFailure, ...]:
+    """Add the failure to the node failures if the node may be at fault. An Ignore rule overrides a mere suspicion."""
+    is_suspect = cause.is_node_suspect and action is not RuleAction.IGNORE
+    if cause.node is None or recovery.drill is not None or not (cause.node_at_fault or is_suspect):
+        return status.node_failures
+    new = NodeFailure(cause.node, cause.failure_class, _get_detection_time(recovery))
+    return node_health.record_failure(status.node_failures, new, now)
+
+
+def _record_repeated_failure(
+    status: Status, previous: Recovery, recovery: Recovery, now: datetime
+) -> tuple[NodeFailure, ...]:
+    """Record both failures of a suspect pod, because it takes two to move its replacement to another node."""
+    failures = status.node_failures
+    for entry in (previous, recovery):
+        at = _get_detection_time(entry)
+        if entry.node is not None and not any(abs(f.at - at) < _TIME_TOLERANCE for f in failures):
+            failures = node_health.record_failure(failures, NodeFailure(entry.node, entry.failure_class, at), now)
+    return failures
+
+
+def _get_detection_time(recovery: Recovery) -> datetime:
+    """Return the time from which a node failure decays. A hang that lasted an hour must still count in full."""
+    return recovery.failed_at + timedelta(seconds=recovery.detect_seconds or 0.0)
+
+
+def _list_node_avoided_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
+    """Yield an event for each node whose score has just reached the threshold."""
+    before = {s.node for s in node_health.list_avoided_scores(snapshot, snapshot.job.status.node_failures, now)}
+    for score in node_health.list_avoided_scores(snapshot, status.node_failures, now):
+        if score.node not in before:
+            failures = format_count(score.failures, "recent failure")
+            minutes = max(1, round(score.avoided_for.total_seconds() / 60))
+            message = f"{failures} on node {score.node}: for the next {minutes} min new worker pods prefer other nodes"
+            yield Event("NodeAvoided", message, warning=True)

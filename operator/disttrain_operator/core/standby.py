@@ -1,4 +1,8 @@
-"""Pods that hold no seat and die while they wait: made again with back-off, said to people, charged to nobody."""
+"""Handles the failure of a standby, which is a pod that waits outside the group to replace a lost member.
+
+Such a failure neither restarts the group nor charges the budget. It is recorded in the status, and `group` recreates
+the pod with a back-off. `membership` promotes standbys to members.
+"""
 
 from __future__ import annotations
 
@@ -6,40 +10,43 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_operator.core import failure, group, timing
-from disttrain_operator.core.model import JobSnapshot, Pod, StandbyTrouble, Status
-
-MAX_CAUSE = 1000
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, StandbyFailures, Status
 
 
-def replaced(world: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Standbys that are lost are written down, and made again later. The group goes on as if nothing had happened."""
-    lost = [p for p in group.unseated(world) if p.exit is not None or p.lost is not None or p.deleting]
-    if not lost:
+def record_failures(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Add exited, lost and deleted standbys to `status.replacing`, and advance the standby back-off."""
+    failed = [p for p in group.standby_pods(snapshot) if p.exit is not None or p.lost is not None or p.deleting]
+    if not failed:
         return status
-    before, cause = status.standby_trouble, _cause(lost[0])
-    quiet = before is None or now - before.failed_at >= timing.STANDBY_QUIET
-    failures = 1 if quiet or before is None else before.failures + 1
-    trouble = StandbyTrouble(failures=failures, failed_at=now, cause=cause[:MAX_CAUSE])
-    return replace(status, replacing=(*status.replacing, *(p.uid for p in lost)), standby_trouble=trouble)
+    recent = _get_recent_failures(status, now)
+    count = recent.failures + 1 if recent is not None else 1
+    failures = StandbyFailures(failures=count, failed_at=now, cause=_describe_cause(failed[0])[:MAX_CAUSE_LENGTH])
+    return replace(status, replacing=(*status.replacing, *(pod.uid for pod in failed)), standby_failures=failures)
 
 
-def _cause(pod: Pod) -> str:
-    ended_well = pod.lost is None and pod.exit is not None and pod.exit.exit_code == 0
-    return f"pod {pod.name} ended while it waited" if ended_well else failure.why_dead(pod)[1]
-
-
-def trouble(status: Status, now: datetime) -> tuple[str, str] | None:
-    """Reason and sentence while standbys keep dying."""
-    found = status.standby_trouble
-    if found is None or now - found.failed_at >= timing.STANDBY_QUIET:
+def describe_failures(status: Status, now: datetime) -> str | None:
+    """Return a condition message if a standby has failed recently."""
+    recent = _get_recent_failures(status, now)
+    if recent is None:
         return None
-    often = "once" if found.failures == 1 else f"{found.failures} times in a row"
-    return "StandbyFailing", f"a standby died {often} while it waited, the workers are not affected: {found.cause}"
+    times = "once" if recent.failures == 1 else f"{recent.failures} times in a row"
+    return f"an idle standby failed {times}, which does not affect the workers: {recent.cause}"
 
 
-def wake_at(world: JobSnapshot, status: Status, now: datetime) -> datetime | None:
-    """When the next thing is due that no event will announce."""
-    if status.standby_trouble is not world.job.status.standby_trouble:
-        return now  # written down, not acted upon yet
-    held = timing.standby_is_held(status, now) and group.missing(world)
-    return timing.standby_retry(status) if held else None
+def next_requeue(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+    """Return when a standby next needs to be deleted or created."""
+    if status.standby_failures is not snapshot.job.status.standby_failures:
+        return now  # The failure has just been recorded, and the next reconcile acts on it.
+    is_waiting = timing.is_standby_backing_off(status, now) and group.missing_indices(snapshot)
+    return timing.standby_retry_time(status) if is_waiting else None
+
+
+def _get_recent_failures(status: Status, now: datetime) -> StandbyFailures | None:
+    failures = status.standby_failures
+    return failures if failures is not None and now - failures.failed_at < timing.STANDBY_BACKOFF_RESET else None
+
+
+def _describe_cause(pod: Pod) -> str:
+    if pod.lost is None and pod.exit is not None and pod.exit.exit_code == 0:
+        return f"pod {pod.name} exited while it was idle"
+    return failure.classify_dead_pod(pod)[1]

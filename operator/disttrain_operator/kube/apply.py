@@ -1,5 +1,8 @@
-"""Does what a plan asks for. Everything here may have been done before, by a pass that died or whose reply was lost: what is
-already as wanted is success. One failure does not stop the rest."""
+"""Executes a plan's actions against the API server and the agents.
+
+Every action is idempotent, because an earlier reconcile may have executed it and then crashed or lost the response. A
+failed action does not stop the others. The reconciler gets the failures and decides how to retry them.
+"""
 
 from __future__ import annotations
 
@@ -28,82 +31,90 @@ from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
 from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.observe_pod import pod as observe_pod
+from disttrain_operator.kube.observe_pod import parse_pod
 from disttrain_operator.manifests import claim, pod, service
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
 from disttrain_operator.manifests.pod import AgentEndpoint
 
-AT_ONCE = 8
-"""Requests of one pass under way: a quarter of all connections, so that a job of a thousand workers does not keep the others waiting."""
-CREATING_SECONDS = 2.0
-"""A pass begins no more pods after this long. Where a webhook makes each of them take seconds, a failure would wait for hundreds."""
+MAX_CONCURRENT_REQUESTS = 8
+"""The limit per reconcile, a quarter of all connections, so that a large job does not starve the others."""
+POD_CREATION_SECONDS = 2.0
+"""After this time a reconcile starts no more pod creations.
+
+With a slow admission webhook, the handling of a failure would otherwise wait for hundreds of them.
+"""
 
 
 class Postponed(Exception):
-    """The pass has taken long enough: the next one goes on with it."""
+    """The pod was not created because the reconcile ran out of time. The next one continues."""
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
-    """An action that was not done."""
+class FailedAction:
+    """An action and the error that prevented it."""
 
     action: Action
     error: Exception
 
     @property
-    def sentence(self) -> str:
-        """For events and logs."""
+    def message(self) -> str:
+        """A description for conditions, events and logs."""
         return f"cannot {describe(self.action)}: {self.error}"
 
 
 @dataclass(frozen=True, slots=True)
 class Applier:
-    """Writes children, and takes what the API server answers into the cache at once."""
+    """Executes actions, and puts the API server's responses into the cache without waiting for the watch."""
 
     api: Api
     cache: Cache
     lookups: Lookups
     assign: Callable[[str, Assignment], object]
-    stream: Callable[[], AgentEndpoint]
+    get_endpoint: Callable[[], AgentEndpoint]
     clock: Callable[[], float] = time.monotonic
 
-    def tell(self, actions: Iterable[Action]) -> None:
-        """What agents are told costs no request, and is not told twice: it may be said ahead of the rest."""
+    def send_assignments(self, actions: Iterable[Action]) -> None:
+        """Send only the assignments. They need no API request and are deduplicated, so they can go ahead of `apply`."""
         for action in actions:
             if isinstance(action, Assign):
                 self.assign(action.pod_uid, action.assignment)
 
-    async def apply(self, job: Job, actions: Iterable[Action], now: datetime) -> tuple[Problem, ...]:
-        """Service and claim first: pods that wait for a claim are tried again by the scheduler only after a while."""
-        found = tuple(actions)
-        first = [a for a in found if isinstance(a, CreateService | CreateClaim)]
-        rest = [a for a in found if not isinstance(a, CreateService | CreateClaim)]
-        problems: list[Problem | None] = []
-        gate = asyncio.Semaphore(AT_ONCE)
-        for stage in (first, rest):
-            until = self.clock() + CREATING_SECONDS
-            problems += await asyncio.gather(*(self._try(job, action, now, gate, until) for action in stage))
-        return tuple(p for p in problems if p is not None)
+    async def apply(self, job: Job, actions: Iterable[Action], now: datetime) -> tuple[FailedAction, ...]:
+        """Execute the actions concurrently and return those that failed.
 
-    async def _try(
-        self, job: Job, action: Action, now: datetime, gate: asyncio.Semaphore, until: float
-    ) -> Problem | None:
+        The Service and the claim come first, because the scheduler is slow to retry a pod whose claim was missing.
+        """
+        actions = tuple(actions)
+        first = [a for a in actions if isinstance(a, CreateService | CreateClaim)]
+        rest = [a for a in actions if not isinstance(a, CreateService | CreateClaim)]
+        results: list[FailedAction | None] = []
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        for batch in (first, rest):
+            deadline = self.clock() + POD_CREATION_SECONDS
+            results += await asyncio.gather(
+                *(self._try_execute(job, action, now, semaphore, deadline) for action in batch)
+            )
+        return tuple(failure for failure in results if failure is not None)
+
+    async def _try_execute(
+        self, job: Job, action: Action, now: datetime, semaphore: asyncio.Semaphore, deadline: float
+    ) -> FailedAction | None:
         try:
-            async with gate:
-                if isinstance(action, CreatePod) and self.clock() > until:
-                    return Problem(action, Postponed("later"))
-                await self._do(job, action, now)
+            async with semaphore:
+                if isinstance(action, CreatePod) and self.clock() > deadline:
+                    return FailedAction(action, Postponed("postponed to the next reconcile"))
+                await self._execute(job, action, now)
         except (ClusterError, SpecError) as error:
-            return Problem(action, error)
+            return FailedAction(action, error)
         return None
 
-    async def _do(self, job: Job, action: Action, now: datetime) -> None:
+    async def _execute(self, job: Job, action: Action, now: datetime) -> None:
         match action:
             case CreateService():
                 await self._create_service(job)
-            case CreateClaim(wanted):
-                await self._create_claim(job, wanted)
+            case CreateClaim(request):
+                await self._create_claim(job, request)
             case CreatePod():
                 await self._create_pod(job, action, now)
             case DeletePod(name, uid, force):
@@ -117,44 +128,44 @@ class Applier:
 
     async def _create_service(self, job: Job) -> None:
         try:
-            await self.api.create(SERVICES, service.service(job))
-        except AlreadyExists:  # whose it is, the next look says
-            self.lookups.changed(job)
+            await self.api.create(SERVICES, service.build_service(job))
+        except AlreadyExists:  # The next lookup checks its owner.
+            self.lookups.invalidate(job)
         else:
-            self.lookups.service_made(job)
+            self.lookups.record_service_created(job)
 
-    async def _create_claim(self, job: Job, wanted: ClaimSpec) -> None:
+    async def _create_claim(self, job: Job, request: ClaimSpec) -> None:
         with suppress(AlreadyExists):
-            await self.api.create(CLAIMS, claim.claim(job, wanted))
-        self.lookups.changed(job)
+            await self.api.create(CLAIMS, claim.build_claim(job, request))
+        self.lookups.invalidate(job)
 
-    async def _create_pod(self, job: Job, wanted: CreatePod, now: datetime) -> None:
-        index = wanted.index
+    async def _create_pod(self, job: Job, request: CreatePod, now: datetime) -> None:
+        index = request.index
         try:
-            body = pod.build_pod(job, index, wanted.incarnation, self.stream(), wanted.avoid)
-            made = await self.api.create(PODS, body)
+            body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
+            created = await self.api.create(PODS, body)
         except AlreadyExists:
-            made = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))
-        if self.cache.pod_seen(made) != (job.namespace, job.name):
-            self._stranger(job, index, made, now)
+            created = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))
+        if self.cache.update_pod(created) != (job.namespace, job.name):
+            self._record_unlabeled_pod(job, index, created, now)
 
-    def _stranger(self, job: Job, index: int, found: Raw, now: datetime) -> None:
-        """A pod without our label took the name: no watch will show it, so it is remembered here."""
-        stranger = replace(observe_pod(found), index=index, foreign=controller_uid(found) != job.uid)
-        self.lookups.stranger((job.namespace, job.name), stranger, now)
+    def _record_unlabeled_pod(self, job: Job, index: int, obj: Raw, now: datetime) -> None:
+        """Remember a pod that has a worker's name but lacks the job label, because the watch does not show it."""
+        unlabeled = replace(parse_pod(obj), index=index, foreign=controller_uid(obj) != job.uid)
+        self.lookups.add_unlabeled_pod((job.namespace, job.name), unlabeled, now)
 
     async def _delete_pod(self, job: Job, name: str, uid: str, force: bool) -> None:
         try:
-            left = await self.api.delete(PODS, job.namespace, name, uid, grace=0 if force else None)
-        except (NotFound, Conflict):  # gone, and perhaps another has its name by now
-            left = None
-        if left is None or (force and not left.get("metadata", {}).get("finalizers")):
-            self.cache.pod_gone(uid)
+            terminating = await self.api.delete(PODS, job.namespace, name, uid, grace=0 if force else None)
+        except (NotFound, Conflict):  # The pod is gone, and its name may have been reused.
+            terminating = None
+        if terminating is None or (force and not terminating.get("metadata", {}).get("finalizers")):
+            self.cache.delete_pod(uid)
         else:
-            self.cache.pod_seen(left)
+            self.cache.update_pod(terminating)
 
     async def _delete_job(self, job: Job) -> None:
         try:
             await self.api.delete(JOBS, job.namespace, job.name, job.uid)
         except (NotFound, Conflict):
-            self.cache.job_gone(job.uid)
+            self.cache.delete_job(job.uid)

@@ -1,8 +1,9 @@
-"""What the watches have told, and what our own writes have answered: jobs and worker pods, stripped to what is planned by.
+"""The in-memory cache of parsed jobs and worker pods, the counterpart of an informer's store.
 
-A watch may be behind our own writes. Between two sights of an object the newer one is kept: API servers count resource
-versions up (documented as comparable since Kubernetes 1.35, true before); where they are not numbers, the last sight wins.
-Nothing unsafe hangs on it: status writes carry the resourceVersion, deletes the UID, creates a name.
+Watch events and the responses to the operator's own writes both update it. A watch can lag behind those writes, so the
+higher resourceVersion wins. Versions are documented as comparable since Kubernetes 1.35 and were before in practice. If
+they are not numeric, the last update wins. A stale cache is safe, because status writes carry the resourceVersion,
+deletes carry the UID, and pods have fixed names.
 """
 
 from __future__ import annotations
@@ -14,28 +15,28 @@ from dataclasses import dataclass, replace
 from disttrain_operator.core.model import Job, NodeFailure, Pod
 from disttrain_operator.kube import observe
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
-from disttrain_operator.kube.observe_pod import pod as observe_pod
+from disttrain_operator.kube.observe_pod import parse_pod
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import controller_uid
 
 Key = tuple[str, str]
-"""Namespace and job name."""
+"""A job's namespace and name."""
 
-TOMBSTONES = 4096
-"""Deleted UIDs that are remembered: the answer to a write of ours may arrive after the news that its object is gone."""
+MAX_TOMBSTONES = 4096
+"""The number of deleted UIDs to remember. The response to a write can arrive after the object's deletion event."""
 
 
 @dataclass(frozen=True, slots=True)
-class SeenJob:
-    """A job and the version of it that was seen."""
+class CachedJob:
+    """A job and its resourceVersion."""
 
     job: Job
     version: str
 
 
 @dataclass(frozen=True, slots=True)
-class SeenPod:
-    """A pod, who owns it, and the version of it that was seen."""
+class CachedPod:
+    """A pod, the UID of its controller, and its resourceVersion."""
 
     pod: Pod
     owner: str | None
@@ -43,151 +44,159 @@ class SeenPod:
 
 
 class Cache:
-    """Only the handlers, the reconciler's own writes, and the resync change it."""
+    """Jobs and pods by job key. The watch handlers, the reconciler's writes and `Resync` update it."""
 
     def __init__(self) -> None:
-        self._jobs: dict[Key, SeenJob] = {}
-        self._pods: dict[Key, dict[str, SeenPod]] = {}
+        self._jobs: dict[Key, CachedJob] = {}
+        self._pods: dict[Key, dict[str, CachedPod]] = {}
         self._key_of_pod: dict[str, Key] = {}
         self._key_of_job: dict[str, Key] = {}
         self._node_failures: dict[str, tuple[NodeFailure, ...]] = {}
-        """By the UID of the job that has recorded them; most jobs have none."""
-        self._gone: OrderedDict[str, None] = OrderedDict()
+        """The node failures by job UID, only for the few jobs that have any."""
+        self._tombstones: OrderedDict[str, None] = OrderedDict()
         self._unreadable: dict[str, dict[str, str]] = {}
-        """Kind → UID → version."""
+        """The resourceVersion of each object that could not be parsed, by plural name and UID."""
 
-    def job(self, key: Key) -> SeenJob | None:
-        """The job as last seen."""
+    def job(self, key: Key) -> CachedJob | None:
+        """Return the cached job, or None."""
         return self._jobs.get(key)
 
-    def jobs(self) -> Iterator[SeenJob]:
-        """All of them."""
+    def jobs(self) -> Iterator[CachedJob]:
+        """Return all cached jobs."""
         return iter(self._jobs.values())
 
-    def node_failures(self, but: str = "") -> tuple[tuple[NodeFailure, ...], ...]:
-        """What each job, but the one of that UID, has recorded against nodes."""
-        return tuple(failures for uid, failures in self._node_failures.items() if uid != but)
+    def node_failures(self, exclude_uid: str = "") -> tuple[tuple[NodeFailure, ...], ...]:
+        """Return the node failures of each job that has any, except the job with `exclude_uid`."""
+        return tuple(failures for uid, failures in self._node_failures.items() if uid != exclude_uid)
 
     def pods(self, key: Key, owner: str) -> tuple[Pod, ...]:
-        """The pods that carry the job's label; those that the job does not own are marked as foreign."""
-        seen = self._pods.get(key, {}).values()
-        return tuple(s.pod if s.owner == owner else replace(s.pod, foreign=True) for s in seen)
+        """Return the pods with the job's label. Those not controlled by the UID `owner` are marked as foreign."""
+        cached = self._pods.get(key, {}).values()
+        return tuple(s.pod if s.owner == owner else replace(s.pod, foreign=True) for s in cached)
 
     def key_of_pod(self, uid: str) -> Key | None:
-        """Whose worker a pod is."""
+        """Return the key of the job to which a cached pod belongs."""
         return self._key_of_pod.get(uid)
 
-    def has_met(self, uid: str) -> bool:
-        """Whether the job or pod of that UID was ever seen, be it gone since."""
+    def has_seen(self, uid: str) -> bool:
+        """Return whether a job or pod with this UID has been seen, even if it was deleted since."""
         return (
             uid in self._key_of_pod
             or uid in self._key_of_job
-            or uid in self._gone
+            or uid in self._tombstones
             or any(uid in known for known in self._unreadable.values())
         )
 
     def job_versions(self) -> dict[str, str]:
-        """UID → version."""
+        """Return the resourceVersion of each known job by UID."""
         return {s.job.uid: s.version for s in self._jobs.values()} | self._unreadable.get(JOBS.plural, {})
 
     def pod_versions(self) -> dict[str, str]:
-        """UID → version."""
+        """Return the resourceVersion of each known pod by UID."""
         known = {s.pod.uid: s.version for pods in self._pods.values() for s in pods.values()}
         return known | self._unreadable.get(PODS.plural, {})
 
-    def job_seen(self, found: Raw, *, certain: bool = False) -> Key:
-        """Take a sight of a job, unless a newer one is known. A `certain` one is how it is now, whatever was known: versions go
-        back when etcd is restored from a backup."""
-        key, uid, version = _identity(found)
+    def update_job(self, obj: Raw, *, force: bool = False) -> Key:
+        """Store a job unless it was deleted or a newer version is cached, and return its key.
+
+        `force` skips the version check. It is for a fresh read, because versions decrease when etcd is restored.
+        """
+        key, uid, version = _get_identity(obj)
         known = self._jobs.get(key)
-        if uid not in self._gone and (certain or known is None or not is_older(version, known.version)):
+        if uid not in self._tombstones and (force or known is None or not is_older(version, known.version)):
             if known is not None and known.job.uid != uid:
                 self._key_of_job.pop(known.job.uid, None)
                 self._node_failures.pop(known.job.uid, None)
-            self._jobs[key] = seen = SeenJob(
-                observe.parse_job(found, known.job if known is not None else None), version
+            self._jobs[key] = cached = CachedJob(
+                observe.parse_job(obj, known.job if known is not None else None), version
             )
             self._key_of_job[uid] = key
-            self._take_failures(seen.job)
+            self._index_node_failures(cached.job)
         return key
 
-    def job_gone(self, uid: str) -> Key | None:
-        """It does not exist any more; a successor of the same name stays. Returns which it was, when that is known."""
-        self._bury(uid)
+    def delete_job(self, uid: str) -> Key | None:
+        """Remove a job by UID, which spares a successor of the same name. Return its key if it was cached."""
+        self._add_tombstone(uid)
         self._node_failures.pop(uid, None)
         key = self._key_of_job.pop(uid, None)
         if key is not None:
             del self._jobs[key]
         return key
 
-    def _take_failures(self, job: Job) -> None:
+    def _index_node_failures(self, job: Job) -> None:
         if job.status.node_failures:
             self._node_failures[job.uid] = job.status.node_failures
         else:
             self._node_failures.pop(job.uid, None)
 
-    def pod_seen(self, found: Raw) -> Key | None:
-        """Take a sight of a pod, unless a newer one is known. None: it carries no job's label."""
-        job = observe.job_of(found)
+    def update_pod(self, obj: Raw) -> Key | None:
+        """Store a pod unless it was deleted or a newer version is cached.
+
+        Return its job's key, or None without a label.
+        """
+        job = observe.get_job_label(obj)
         if job is None:
             return None
-        (namespace, name), uid, version = _identity(found)
+        (namespace, name), uid, version = _get_identity(obj)
         key = (namespace, job)
-        if (before := self._key_of_pod.get(uid)) not in (None, key):  # somebody has changed its label
-            if is_older(version, self._pods[before][name].version):
-                return before
-            self._forget(before, uid)
+        if (old_key := self._key_of_pod.get(uid)) not in (None, key):  # Its job label has changed.
+            if is_older(version, self._pods[old_key][name].version):
+                return old_key
+            self._remove_pod(old_key, uid)
         pods = self._pods.setdefault(key, {})
         known = pods.get(name)
-        if uid not in self._gone and (known is None or not is_older(version, known.version)):
+        if uid not in self._tombstones and (known is None or not is_older(version, known.version)):
             if known is not None and known.pod.uid != uid:
                 self._key_of_pod.pop(known.pod.uid, None)
-            pods[name] = SeenPod(observe_pod(found), controller_uid(found), version)
+            pods[name] = CachedPod(parse_pod(obj), controller_uid(obj), version)
             self._key_of_pod[uid] = key
         return key
 
-    def pod_gone(self, uid: str) -> Key | None:
-        """It does not exist any more. Returns whose it was, when that is known."""
-        self._bury(uid)
+    def delete_pod(self, uid: str) -> Key | None:
+        """Remove a pod by UID. Return its job's key if it was cached."""
+        self._add_tombstone(uid)
         key = self._key_of_pod.pop(uid, None)
         if key is not None:
-            self._forget(key, uid)
+            self._remove_pod(key, uid)
         return key
 
-    def _forget(self, key: Key, uid: str) -> None:
-        left = {name: s for name, s in self._pods.get(key, {}).items() if s.pod.uid != uid}
-        if left:
-            self._pods[key] = left
+    def _remove_pod(self, key: Key, uid: str) -> None:
+        remaining = {name: s for name, s in self._pods.get(key, {}).items() if s.pod.uid != uid}
+        if remaining:
+            self._pods[key] = remaining
         else:
             self._pods.pop(key, None)
 
-    def unreadable(self, kind: Kind, found: Raw) -> None:
-        """An object that is there, and of which nothing is understood: one must not make the operator wait for ever for the sight of it."""
-        _, uid, version = _identity(found)
+    def mark_unreadable(self, kind: Kind, obj: Raw) -> None:
+        """Record an object that cannot be parsed, so that `Resync` does not wait for it forever."""
+        _, uid, version = _get_identity(obj)
         self._unreadable.setdefault(kind.plural, {})[uid] = version
 
-    def readable(self, kind: Kind, uid: str) -> None:
-        """It was understood."""
+    def mark_readable(self, kind: Kind, uid: str) -> None:
+        """Undo `mark_unreadable` after the object has been parsed."""
         self._unreadable.get(kind.plural, {}).pop(uid, None)
 
-    def back(self, uid: str) -> None:
-        """A watch tells of it anew, though it had gone: somebody has taken its label off, and put it on again."""
-        self._gone.pop(uid, None)
+    def clear_tombstone(self, uid: str) -> None:
+        """Allow a UID to return.
 
-    def _bury(self, uid: str) -> None:
+        The watch reports a pod as deleted and added when its label is removed and restored.
+        """
+        self._tombstones.pop(uid, None)
+
+    def _add_tombstone(self, uid: str) -> None:
         for known in self._unreadable.values():
             known.pop(uid, None)
-        self._gone[uid] = None
-        while len(self._gone) > TOMBSTONES:
-            self._gone.popitem(last=False)
+        self._tombstones[uid] = None
+        while len(self._tombstones) > MAX_TOMBSTONES:
+            self._tombstones.popitem(last=False)
 
 
-def _identity(found: Raw) -> tuple[Key, str, str]:
-    meta = raw.obj(found, "metadata")
+def _get_identity(obj: Raw) -> tuple[Key, str, str]:
+    meta = raw.obj(obj, "metadata")
     key = (raw.text(meta, "namespace") or "", raw.text(meta, "name") or "")
     return key, raw.text(meta, "uid") or "", raw.text(meta, "resourceVersion") or ""
 
 
 def is_older(version: str, known: str) -> bool:
-    """Whether `version` certainly came before `known`."""
+    """Return whether resourceVersion `version` is known to precede `known`."""
     return version.isdecimal() and known.isdecimal() and int(version) < int(known)

@@ -1,7 +1,7 @@
-"""The operator's time of day: it follows the machine's clock, but never jumps.
+"""A wall clock that follows the system clock but never jumps.
 
-Deadlines, back-off and time to live are times of day, so that they outlive the operator. A clock that is set while it runs would
-end jobs that have hours left, or hold a restart for an hour. So a step of the machine's clock is made up for slowly.
+Deadlines, back-offs and TTLs are stored as wall-clock times so that they survive a restart. A step of the system clock
+could end jobs that have hours left or delay a restart for an hour, so the operator slews toward the new time instead.
 """
 
 from __future__ import annotations
@@ -11,13 +11,12 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-RATE = 0.1
-"""A step is made up for by going this much faster or slower: a duration that is measured meanwhile is wrong by a tenth at most, a clock
-that was an hour off is right again after ten."""
-WORTH_SAYING = timedelta(seconds=1)
-"""NTP moves a healthy clock by milliseconds."""
+SLEW_RATE = 0.1
+"""How much faster or slower the clock runs while it slews. An offset of one hour is corrected in ten."""
+MIN_LOGGED_STEP = timedelta(seconds=1)
+"""The smallest step that is logged. NTP adjusts a healthy clock by milliseconds."""
 
 
 def _wall() -> datetime:
@@ -25,30 +24,31 @@ def _wall() -> datetime:
 
 
 class SteadyClock:
-    """Called: the time of day. It never goes back, and never runs more than a tenth too fast or too slow."""
+    """A callable that returns the current UTC time.
+
+    It is monotonic, and its rate is within `SLEW_RATE` of real time.
+    """
 
     def __init__(self, wall: Callable[[], datetime] = _wall, clock: Callable[[], float] = time.monotonic) -> None:
         self._wall = wall
         self._clock = clock
-        self._now, self._at = wall(), clock()
-        self._off = timedelta(0)
+        self._now, self._last_tick = wall(), clock()
+        self._offset = timedelta(0)
 
     def __call__(self) -> datetime:
-        at = self._clock()
-        passed, self._at = timedelta(seconds=at - self._at), at
-        due = self._wall() - self._now - passed
-        self._say(due)
-        most = passed * RATE
-        made_up = max(-most, min(most, due))
-        self._now += passed + made_up
-        self._off = due - made_up
+        tick = self._clock()
+        elapsed, self._last_tick = timedelta(seconds=tick - self._last_tick), tick
+        offset = self._wall() - self._now - elapsed
+        self._log_step(offset)
+        max_correction = elapsed * SLEW_RATE
+        correction = max(-max_correction, min(max_correction, offset))
+        self._now += elapsed + correction
+        self._offset = offset - correction
         return self._now
 
-    def _say(self, due: timedelta) -> None:
-        """Once for each step."""
-        step = due - self._off
-        if abs(step) >= WORTH_SAYING:
+    def _log_step(self, offset: timedelta) -> None:
+        """Log each step of the system clock once."""
+        step = offset - self._offset
+        if abs(step) >= MIN_LOGGED_STEP:
             seconds = step.total_seconds()
-            log.warning(
-                "the clock of this machine was set by %+.1f s: deadlines and back-off do not follow at once", seconds
-            )
+            logger.warning("the system clock jumped by %+.1f s; deadlines and back-offs follow gradually", seconds)

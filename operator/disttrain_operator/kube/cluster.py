@@ -1,5 +1,8 @@
-"""The API server over HTTP. The only module that imports `kubernetes`: its configuration and transport, never its models
-(typed pods cost five to ten times the memory and the time of plain dicts)."""
+"""The HTTP client for the Kubernetes API server.
+
+This is the only module that imports `kubernetes`. It uses that package's configuration and transport but not its
+models, because typed pods take five to ten times the memory and time of plain dicts.
+"""
 
 from __future__ import annotations
 
@@ -19,27 +22,27 @@ from kubernetes.aio.client.configuration import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 
 from disttrain_operator.kube import errors
-from disttrain_operator.kube.kinds import Kind, Listed, Raw
+from disttrain_operator.kube.kinds import Kind, ObjectVersion, Raw
 
 TIMEOUT = aiohttp.ClientTimeout(total=30, sock_connect=10)
-"""An API server answers in milliseconds; after this long the reply is lost."""
+"""The API server normally responds in milliseconds. After this time the response is considered lost."""
 CONNECTIONS = 32
-"""Requests under way at once: enough to hide the fsync of etcd (4 ms), too few to look like an attack."""
-TRIES = 4
+"""The number of concurrent requests: enough to hide etcd's 4 ms fsync without overloading the server."""
+MAX_ATTEMPTS = 4
 MAX_WAIT = 10.0
-"""A 429 has not been executed, so it is asked again here, when the server said; longer waits are the queue's."""
-PAGE = 20
-"""Labels, annotations and managed fields of one object may have a megabyte, and in memory fifteen times that."""
-METADATA = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json"
+"""The longest wait in seconds before a 429 response is retried here. Longer waits are left to the work queue."""
+PAGE_SIZE = 20
+"""The page size of lists. One object's metadata can be a megabyte of JSON, and 15 times that in memory."""
+METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json"
 TOKEN_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 
-Count = Callable[[str, str, int], None]
-"""(verb, resource, code): for metrics."""
+RequestCounter = Callable[[str, str, int], None]
+"""Called with the verb, the resource and the HTTP status of each request. The status is 0 without a response."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Credentials:
-    """How to reach the API server, for those who bring a client of their own (kopf)."""
+    """The connection settings for the API server, for kopf, which has its own HTTP client."""
 
     server: str
     ca_path: str | None
@@ -50,8 +53,8 @@ class Credentials:
     proxy: str | None
 
 
-async def load() -> Configuration:
-    """$KUBECONFIG if set, else the pod's service account, else ~/.kube/config."""
+async def load_configuration() -> Configuration:
+    """Load the configuration from $KUBECONFIG, or else the pod's service account, or else ~/.kube/config."""
     configuration = Configuration()
     if "KUBECONFIG" not in os.environ and TOKEN_FILE.exists():
         kube_config.load_incluster_config(client_configuration=configuration)  # type: ignore[no-untyped-call]
@@ -59,27 +62,27 @@ async def load() -> Configuration:
         file = os.environ.get("KUBECONFIG")
         await kube_config.load_kube_config(config_file=file, client_configuration=configuration)  # type: ignore[no-untyped-call]
     configuration.connection_pool_maxsize = CONNECTIONS
-    # aiohttp would look for ~/.netrc in a thread at every request: a third of the time of a write.
+    # aiohttp would look for ~/.netrc in a thread on every request, which takes a third of the time of a write.
     configuration.client_session_kwargs = {"trust_env": False}
     return configuration
 
 
-class Cluster:
-    """Implements `kinds.Api`. Used as an async context manager."""
+class KubeClient:
+    """Implements `kinds.Api` over HTTP. Use it as an async context manager."""
 
-    def __init__(self, configuration: Configuration, count: Count = lambda verb, resource, code: None) -> None:
+    def __init__(self, configuration: Configuration, count: RequestCounter = lambda verb, resource, code: None) -> None:
         self._configuration = configuration
         self._count = count
         self._rest = RESTClientObject(configuration)
 
-    async def __aenter__(self) -> Cluster:
+    async def __aenter__(self) -> KubeClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._rest.close()
 
     async def credentials(self) -> Credentials:
-        """Fresh ones: a service account's token is renewed on disk."""
+        """Return the current credentials. The kubelet rotates a service account's token on disk."""
         settings = await self._configuration.auth_settings()
         bearer = settings.get("BearerToken", {}).get("value")
         return Credentials(
@@ -93,78 +96,82 @@ class Cluster:
         )
 
     async def get(self, kind: Kind, namespace: str, name: str) -> Raw:
-        """The object."""
-        return await self._ask("get", kind, kind.path(namespace, name))
+        """Return an object."""
+        return await self._request("get", kind, kind.path(namespace, name))
 
     async def create(self, kind: Kind, body: Raw) -> Raw:
-        """The object as it was made."""
-        return await self._ask("create", kind, kind.path(body["metadata"].get("namespace")), body)
+        """Create an object and return it as stored."""
+        return await self._request("create", kind, kind.path(body["metadata"].get("namespace")), body)
 
     async def replace(self, kind: Kind, body: Raw, sub: str | None = None) -> Raw:
-        """Write over, guarded by the body's resourceVersion."""
+        """Update an object or its subresource `sub` if the body's resourceVersion is current."""
         meta = body["metadata"]
-        return await self._ask("update", kind, kind.path(meta["namespace"], meta["name"], sub), body)
+        return await self._request("update", kind, kind.path(meta["namespace"], meta["name"], sub), body)
 
     async def delete(self, kind: Kind, namespace: str, name: str, uid: str, grace: int | None = None) -> Raw | None:
-        """The object while it is on its way out; None when it is gone at once."""
+        """Delete an object if it has this UID. Return it if it is still terminating, and otherwise None."""
         options: Raw = {"preconditions": {"uid": uid}, "propagationPolicy": "Background"}
         if grace is not None:
             options["gracePeriodSeconds"] = grace
-        reply = await self._ask("delete", kind, kind.path(namespace, name), options)
-        return None if reply.get("kind") == "Status" else reply
+        response = await self._request("delete", kind, kind.path(namespace, name), options)
+        return None if response.get("kind") == "Status" else response
 
-    async def listing(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[Listed]:
-        """Who is there now: metadata only, page by page, without a resourceVersion (a consistent read)."""
+    async def list_metadata(
+        self, kind: Kind, namespace: str | None, selector: str = ""
+    ) -> AsyncIterator[ObjectVersion]:
+        """Yield the matching objects from a consistent, paginated list of metadata."""
         token: str | None = ""
         while token is not None:
-            query = {"limit": str(PAGE), "labelSelector": selector, "continue": token}
+            query = {"limit": str(PAGE_SIZE), "labelSelector": selector, "continue": token}
             path = f"{kind.path(namespace)}?{urlencode({k: v for k, v in query.items() if v})}"
-            reply = await self._ask("list", kind, path, accept=METADATA)
-            for item in reply.get("items") or []:
+            response = await self._request("list", kind, path, accept=METADATA_MEDIA_TYPE)
+            for item in response.get("items") or []:
                 meta = item.get("metadata", {})
-                yield Listed(
+                yield ObjectVersion(
                     meta.get("namespace", ""), meta["name"], meta.get("uid", ""), meta.get("resourceVersion", "")
                 )
-            token = reply.get("metadata", {}).get("continue") or None
+            token = response.get("metadata", {}).get("continue") or None
 
-    async def _ask(
+    async def _request(
         self, verb: str, kind: Kind, path: str, body: Raw | None = None, accept: str = "application/json"
     ) -> Raw:
         tries = 1
         while True:
             try:
-                return await self._once(verb, kind, path, body, accept)
+                return await self._send(verb, kind, path, body, accept)
             except errors.ClusterError as error:
-                if error.code != 429 or tries == TRIES:
+                if error.code != 429 or tries == MAX_ATTEMPTS:
                     raise
                 wait = min(1.0 if error.retry_after is None else error.retry_after, MAX_WAIT)
             tries += 1
             await asyncio.sleep(wait * random.uniform(1.0, 1.5))
 
-    async def _once(self, verb: str, kind: Kind, path: str, body: Raw | None, accept: str) -> Raw:
-        what = f"{verb} {path.partition('?')[0]}"
+    async def _send(self, verb: str, kind: Kind, path: str, body: Raw | None, accept: str) -> Raw:
+        description = f"{verb} {path.partition('?')[0]}"
         headers = {"Accept": accept, "Content-Type": "application/json", "User-Agent": "disttrain-operator"}
         method = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT", "delete": "DELETE"}[verb]
         try:
             if bearer := (await self._configuration.auth_settings()).get("BearerToken"):
                 headers["Authorization"] = bearer["value"] or ""
             url = self._configuration.host + path
-            reply = await self._rest.request(method, url, headers, body, _request_timeout=TIMEOUT)  # type: ignore[no-untyped-call]
-            text = await reply.read()
+            response = await self._rest.request(method, url, headers, body, _request_timeout=TIMEOUT)  # type: ignore[no-untyped-call]
+            text = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             self._count(verb, kind.plural, 0)
-            raise errors.Unanswered(f"{what}: no reply: {str(error) or type(error).__name__}") from error
-        self._count(verb, kind.plural, reply.status)
-        return _parse(reply.status, text, reply.headers.get("Retry-After"), what)
+            raise errors.NoResponse(f"{description}: no reply: {str(error) or type(error).__name__}") from error
+        self._count(verb, kind.plural, response.status)
+        return _parse_response(response.status, text, response.headers.get("Retry-After"), description)
 
 
-def _parse(code: int, text: bytes, retry_after: str | None, what: str) -> Raw:
+def _parse_response(code: int, text: bytes, retry_after: str | None, description: str) -> Raw:
     try:
-        found: Any = json.loads(text) if text else {}
-    except ValueError:  # a proxy between us and the API server speaks HTML
-        found = {"message": text[:200].decode(errors="replace")}
-    answer: Raw = found if isinstance(found, dict) else {"message": str(found)[:200]}
+        parsed: Any = json.loads(text) if text else {}
+    except ValueError:  # A proxy in front of the API server may respond with HTML.
+        parsed = {"message": text[:200].decode(errors="replace")}
+    body: Raw = parsed if isinstance(parsed, dict) else {"message": str(parsed)[:200]}
     if code < 400:
-        return answer
+        return body
     seconds = float(retry_after) if retry_after and retry_after.isdecimal() else None
-    raise errors.of_reply(code, str(answer.get("reason", "")), str(answer.get("message", "")), seconds, what)
+    raise errors.error_from_response(
+        code, str(body.get("reason", "")), str(body.get("message", "")), seconds, description
+    )

@@ -1,58 +1,59 @@
-"""What the cluster can answer. The class is the retry policy.
+"""The errors of API requests. The class determines how a caller reacts.
 
-SpecError (manifests.errors)   the user edits the job: never retried, shown in its conditions
-ClusterError                   the cluster recovers: retried with back-off
-├── NotFound                   success for a delete
-├── AlreadyExists              success for a create, if the object is ours
-├── Conflict                   somebody wrote in between (or the UID is another's): look again
-├── Refused                    the API server says no to what was asked: a person must act
-└── Unanswered                 no reply; a write may have been applied, which the next pass will see
+ClusterError         Retried with a back-off.
+├── NotFound         Counts as success for a delete.
+├── AlreadyExists    Counts as success for a create, if the job owns the object.
+├── Conflict         The object was modified or has another UID. Read it again.
+├── Rejected         The request is not allowed. A person must fix the cause.
+└── NoResponse       A write may have been applied. The next reconcile finds out.
+
+An invalid spec raises `manifests.errors.SpecError` instead, which is never retried.
 """
 
 from __future__ import annotations
 
 
 class ClusterError(Exception):
-    """The API server did not do what was asked."""
+    """An API request failed. `code` is the HTTP status, if there was a response."""
 
     def __init__(self, message: str, *, code: int | None = None, retry_after: float | None = None) -> None:
         super().__init__(message)
         self.code = code
         self.retry_after = retry_after
-        """Seconds, when the API server named them."""
+        """The seconds from the response's Retry-After header."""
 
 
 class NotFound(ClusterError):
-    """404."""
+    """The object does not exist (404)."""
 
 
 class AlreadyExists(ClusterError):
-    """409 on a create."""
+    """An object of that name already exists (409 on a create)."""
 
 
 class Conflict(ClusterError):
-    """409 on a write: a stale resourceVersion, or a UID precondition that does not hold."""
+    """The resourceVersion or the UID precondition does not match (409 on an update or delete)."""
 
 
-class Refused(ClusterError):
-    """400, 403, 405, 422: invalid, forbidden, over quota, not admitted."""
+class Rejected(ClusterError):
+    """The request is invalid, forbidden, over quota or denied by admission (400, 403, 405 or 422)."""
 
 
-class Unanswered(ClusterError):
-    """Connection lost or timed out."""
+class NoResponse(ClusterError):
+    """The connection was lost or the request timed out."""
 
 
 _BY_CODE: dict[int, type[ClusterError]] = {
-    400: Refused,
-    403: Refused,
+    400: Rejected,
+    403: Rejected,
     404: NotFound,
-    405: Refused,
+    405: Rejected,
     409: Conflict,
-    422: Refused,
+    422: Rejected,
 }
 
 
-def of_reply(code: int, reason: str, message: str, retry_after: float | None, what: str) -> ClusterError:
-    """The error that a reply stands for. `reason` is the machine-readable word of the Status object."""
+def error_from_response(code: int, reason: str, message: str, retry_after: float | None, request: str) -> ClusterError:
+    """Return the error for a response. `reason` and `message` come from its Status object."""
     kind = AlreadyExists if reason == "AlreadyExists" else _BY_CODE.get(code, ClusterError)
-    return kind(f"{what}: {message or reason or code}", code=code, retry_after=retry_after)
+    return kind(f"{request}: {message or reason or code}", code=code, retry_after=retry_after)

@@ -1,4 +1,4 @@
-"""/healthz, /readyz and /metrics. A probe fails with a sentence that says what is wrong."""
+"""The HTTP server for /healthz, /readyz and /metrics. The body of a failed probe explains the problem."""
 
 from __future__ import annotations
 
@@ -10,42 +10,43 @@ from aiohttp import web
 
 from disttrain_operator.kube.metrics import Metrics
 
-EXPOSITION = "text/plain; version=0.0.4; charset=utf-8"
-FRESH_SECONDS = 1.0
-"""Metrics are made anew once in so long at most: whoever reaches the port may ask, and the lease is renewed on the same loop."""
+METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+METRICS_CACHE_SECONDS = 1.0
+"""How long rendered metrics are reused. Scrapes are unauthenticated and share the event loop with lease renewal."""
 
 Check = Callable[[], str | None]
-"""A sentence when something is wrong."""
+"""Returns an error message, or None if the component is healthy."""
 
 
 class HealthServer:
-    """Plain HTTP, for the kubelet and Prometheus."""
+    """Serves the kubelet's probes and the Prometheus metrics over plain HTTP."""
 
     def __init__(self, metrics: Metrics, live: Mapping[str, Check], ready: Mapping[str, Check]) -> None:
-        self._made, self._text = -math.inf, b""
+        self._rendered_at, self._text = -math.inf, b""
 
         async def healthz(request: web.Request) -> web.Response:
-            return _answer(live)
+            return _run_checks(live)
 
         async def readyz(request: web.Request) -> web.Response:
-            return _answer(ready)
+            return _run_checks(ready)
 
         async def scrape(request: web.Request) -> web.Response:
-            if (now := time.monotonic()) - self._made >= FRESH_SECONDS:
-                self._made, self._text = now, metrics.text()
-            return _last(web.Response(body=self._text, headers={"Content-Type": EXPOSITION}))
+            if (now := time.monotonic()) - self._rendered_at >= METRICS_CACHE_SECONDS:
+                self._rendered_at, self._text = now, metrics.text()
+            return _close_after(web.Response(body=self._text, headers={"Content-Type": METRICS_CONTENT_TYPE}))
 
         application = web.Application()
         application.router.add_get("/healthz", healthz)
         application.router.add_get("/readyz", readyz)
         application.router.add_get("/metrics", scrape)
-        self._runner = web.AppRunner(  # anybody may ask: a request that never ends must cost little, and not for long
+        # Clients are unauthenticated, so an endless request must use little memory and time.
+        self._runner = web.AppRunner(
             application, access_log=None, shutdown_timeout=1.0, keepalive_timeout=10.0,
             max_headers=32, max_field_size=1024, max_line_size=1024,
         )  # fmt: skip
 
     async def start(self, host: str | None, port: int) -> int:
-        """Listen; the port, which is a free one for 0."""
+        """Start listening and return the bound port. Port 0 selects a free one."""
         await self._runner.setup()
         site = web.TCPSite(self._runner, host, port)
         await site.start()
@@ -53,17 +54,17 @@ class HealthServer:
         return bound
 
     async def stop(self) -> None:
-        """Close."""
+        """Stop listening and close all connections."""
         await self._runner.cleanup()
 
 
-def _answer(checks: Mapping[str, Check]) -> web.Response:
+def _run_checks(checks: Mapping[str, Check]) -> web.Response:
     problems = [f"{name}: {problem}" for name, check in checks.items() if (problem := check()) is not None]
     status = 503 if problems else 200
-    return _last(web.Response(text="\n".join(problems) + "\n" if problems else "ok\n", status=status))
+    return _close_after(web.Response(text="\n".join(problems) + "\n" if problems else "ok\n", status=status))
 
 
-def _last(response: web.Response) -> web.Response:
-    """Of its connection: who asks much and reads nothing would keep all answers in memory."""
+def _close_after(response: web.Response) -> web.Response:
+    """Close the connection after this response. A client that pipelines without reading would fill the memory."""
     response.force_close()
     return response

@@ -1,4 +1,7 @@
-"""The kinds of objects that the operator touches, and the few verbs it needs: the seam where tests put another cluster."""
+"""The resource kinds that the operator uses, and the `Api` protocol through which it accesses them.
+
+`client.KubeClient` implements the protocol over HTTP, and the tests implement it in memory.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ Raw = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Where a kind lives in the API."""
+    """A resource kind, given by the path of its API group and its plural name."""
 
     root: str
     plural: str
 
     def path(self, namespace: str | None = None, name: str | None = None, sub: str | None = None) -> str:
-        """The URL path of a collection, an object or a subresource."""
+        """Return the URL path of a collection, an object or a subresource."""
         parts = [self.root, f"namespaces/{namespace}" if namespace else None, self.plural, name, sub]
         return "/" + "/".join(p for p in parts if p)
 
@@ -34,8 +37,8 @@ TOKEN_REVIEWS = Kind("apis/authentication.k8s.io/v1", "tokenreviews")
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
-    """One line of a listing of metadata."""
+class ObjectVersion:
+    """The identity and resourceVersion of an object in a list."""
 
     namespace: str
     name: str
@@ -44,19 +47,19 @@ class Listed:
 
 
 class Api(Protocol):
-    """Every method raises ClusterError and nothing else."""
+    """The API server operations that the operator needs. They raise only `ClusterError`."""
 
     async def get(self, kind: Kind, namespace: str, name: str) -> Raw:
-        """The object."""
+        """Return an object."""
 
     async def create(self, kind: Kind, body: Raw) -> Raw:
-        """The object as it was made."""
+        """Create an object and return it as stored."""
 
     async def replace(self, kind: Kind, body: Raw, sub: str | None = None) -> Raw:
-        """Write over, guarded by the body's resourceVersion."""
+        """Update an object or its subresource `sub` if the body's resourceVersion is current."""
 
     async def delete(self, kind: Kind, namespace: str, name: str, uid: str, grace: int | None = None) -> Raw | None:
-        """The object while it is on its way out; None when it is gone at once. The UID is a precondition."""
+        """Delete an object if it has this UID. Return it if it is still terminating, and otherwise None."""
 
-    def listing(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[Listed]:
-        """Who is there now, by a consistent read."""
+    def list_metadata(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[ObjectVersion]:
+        """Yield the matching objects from a consistent read. A namespace of None means all namespaces."""

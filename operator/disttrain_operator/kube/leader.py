@@ -1,8 +1,8 @@
-"""One operator acts: a Lease says which.
+"""Leader election with a Lease, so that only one operator replica acts.
 
-Own code, because the election of `kubernetes.aio` (37.0) waits up to five minutes for a reply, so that its renew deadline
-does not hold, and dies of a refused connection. Durations are measured on the monotonic clock; the times in the Lease are
-for people and for other implementations, and are never compared with a clock of ours.
+The election in `kubernetes.aio` 37.0 is not used. It waits up to five minutes for a response, which breaks its renew
+deadline, and it fails on a refused connection. Durations are measured on the local monotonic clock. The timestamps in
+the Lease are for people and other implementations, and are never compared with a local clock.
 """
 
 from __future__ import annotations
@@ -19,25 +19,28 @@ from disttrain_operator.kube.errors import ClusterError, NotFound
 from disttrain_operator.kube.kinds import LEASES, Api, Raw
 from disttrain_operator.manifests import raw
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 LEASE_SECONDS = 15
-"""A silent leader is replaced after this long."""
+"""How long a Lease must be unchanged before another replica takes it."""
 RENEW_DEADLINE = 10.0
-"""A leader that could not renew for this long stops acting: well before anybody may replace it."""
+"""How long a leader keeps acting without a renewal. It stops well before it can be replaced."""
 RETRY_SECONDS = 2.0
-"""Client-go's three numbers: the ones that clusters are tuned for."""
+"""The interval between attempts. All three values are client-go's defaults, for which clusters are tuned."""
 
 STALLED_SECONDS = 60.0
-"""The loop comes round every 2 s, or 7 s while the API server is silent."""
+"""The liveness limit for the loop, which normally runs every 2 s, or every 7 s while the API server is unresponsive."""
 
 
 class LeaseLost(Exception):
-    """Somebody else may act by now: this process must end, whatever it was doing."""
+    """The lease could not be renewed. Another replica may be the leader, so this process must exit."""
 
 
 class Leader:
-    """`identity` should stay the same when the container restarts in its pod: then it goes on at once."""
+    """Acquires and renews the Lease. Call the instance to check leadership.
+
+    `identity` should be the pod's name, so that a restarted container regains the lease immediately.
+    """
 
     def __init__(
         self,
@@ -54,83 +57,84 @@ class Leader:
         self.identity = identity
         self._clock = clock
         self._now = now
-        self._seen: tuple[Any, float] | None = None
+        self._observed: tuple[Any, float] | None = None
         self._lease: Raw | None = None
-        self._until: float | None = None
-        self._ticked: float | None = None
+        self._valid_until: float | None = None
+        self._last_attempt: float | None = None
 
     def __call__(self) -> bool:
-        """Whether this process may act now."""
-        return self._until is not None and self._clock() < self._until
+        """Return whether this process is the leader now."""
+        return self._valid_until is not None and self._clock() < self._valid_until
 
-    def problem(self) -> str | None:
-        """A sentence when the loop does not come round any more."""
-        if self._ticked is None or self._clock() - self._ticked < STALLED_SECONDS:
+    def check_health(self) -> str | None:
+        """Return an error message for the liveness probe if the election loop has stalled."""
+        if self._last_attempt is None or self._clock() - self._last_attempt < STALLED_SECONDS:
             return None
-        return f"the lease loop has not come round for {self._clock() - self._ticked:.0f} s"
+        return f"the leader election loop has been stalled for {self._clock() - self._last_attempt:.0f} s"
 
     async def acquire(self) -> None:
-        """Returns as the leader."""
+        """Wait until this process is the leader."""
         while not await self._try():
             await asyncio.sleep(RETRY_SECONDS * random.uniform(0.8, 1.2))
-        log.info("leading as %s", self.identity)
+        logger.info("leading as %s", self.identity)
 
-    async def hold(self) -> None:
-        """Renew until it cannot be renewed: raises LeaseLost."""
+    async def keep_renewing(self) -> None:
+        """Renew the lease until that fails, and then raise `LeaseLost`."""
         while self():
             await asyncio.sleep(RETRY_SECONDS)
             await self._try()
-        self._until = None
+        self._valid_until = None
         raise LeaseLost(f"lease {self._namespace}/{self._name} could not be renewed for {RENEW_DEADLINE:.0f} s")
 
     async def release(self) -> None:
-        """On an orderly end: the next one need not wait."""
+        """Release the lease on shutdown, so that the next leader need not wait for it to expire."""
         if self() and self._lease is not None:
-            self._until = None
+            self._valid_until = None
             try:
                 async with asyncio.timeout(RETRY_SECONDS):
-                    await self._api.replace(LEASES, self._body(self._lease, holder=""))
+                    await self._api.replace(LEASES, self._build_lease(self._lease, holder=""))
             except (ClusterError, TimeoutError) as error:
-                log.warning("lease not released: %s", error)
+                logger.warning("cannot release the lease: %s", error)
 
     async def _try(self) -> bool:
-        self._ticked = started = self._clock()
+        self._last_attempt = started = self._clock()
         try:
             async with asyncio.timeout(RENEW_DEADLINE / 2):
-                taken = await self._take()
+                acquired = await self._acquire_or_renew()
         except (ClusterError, TimeoutError) as error:
-            log.warning("lease: %s", str(error) or type(error).__name__)
+            logger.warning("lease: %s", str(error) or type(error).__name__)
             return False
-        if taken:
-            self._until = started + RENEW_DEADLINE  # counted from before the request: others count from its arrival
-        return taken
+        if acquired:
+            # Counted from before the request, because other replicas count from its arrival.
+            self._valid_until = started + RENEW_DEADLINE
+        return acquired
 
-    async def _take(self) -> bool:
+    async def _acquire_or_renew(self) -> bool:
         try:
             lease = await self._api.get(LEASES, self._namespace, self._name)
         except NotFound:
-            self._lease = await self._api.create(LEASES, self._body(None, holder=self.identity))
+            self._lease = await self._api.create(LEASES, self._build_lease(None, holder=self.identity))
             return True
         spec = raw.obj(lease, "spec")
-        if not self._is_free(spec):
+        if not self._is_available(spec):
             return False
-        self._lease = await self._api.replace(LEASES, self._body(lease, holder=self.identity))
+        self._lease = await self._api.replace(LEASES, self._build_lease(lease, holder=self.identity))
         return True
 
-    def _is_free(self, spec: Any) -> bool:
-        """Ours, nobody's, or unchanged for its whole duration by our own clock."""
+    def _is_available(self, spec: Any) -> bool:
+        """Return whether the lease is ours, has no holder, or has been unchanged for its duration on our clock."""
         holder = raw.text(spec, "holderIdentity")
         if holder is None or holder == self.identity:
             return True
-        mark = (holder, spec.get("renewTime"), spec.get("leaseTransitions"))
+        record = (holder, spec.get("renewTime"), spec.get("leaseTransitions"))
         now = self._clock()
-        if self._seen is None or self._seen[0] != mark:
-            self._seen = (mark, now)
+        if self._observed is None or self._observed[0] != record:
+            self._observed = (record, now)
             return False
-        return now - self._seen[1] >= (raw.number(spec, "leaseDurationSeconds") or LEASE_SECONDS)
+        return now - self._observed[1] >= (raw.number(spec, "leaseDurationSeconds") or LEASE_SECONDS)
 
-    def _body(self, lease: Raw | None, *, holder: str) -> Raw:
-        """Written over the very version that was read."""
+    def _build_lease(self, lease: Raw | None, *, holder: str) -> Raw:
+        """Return the Lease to write, with the resourceVersion that was read."""
         old = raw.obj(lease or {}, "spec")
         stamp = self._now().strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         same = raw.text(old, "holderIdentity") == holder

@@ -1,4 +1,4 @@
-"""One line a message: JSON for machines, text for people. Every line of a pass names its job."""
+"""Configures logging as one JSON or text line per record, and adds the job's name to records from a reconcile."""
 
 from __future__ import annotations
 
@@ -12,78 +12,76 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
-from typing_extensions import override  # typing's own from Python 3.12 on; pydantic brings it
+from typing_extensions import override  # In `typing` from Python 3.12. pydantic depends on this package.
 
-_about: ContextVar[dict[str, Any] | None] = ContextVar("about", default=None)
+_context: ContextVar[dict[str, Any] | None] = ContextVar("log_context", default=None)
 
-NOISY = ("kopf", "aiohttp", "asyncio")
-"""Their INFO tells of every connection; their warnings matter."""
+_VERBOSE_LOGGERS = ("kopf", "aiohttp", "asyncio")
+"""These log every connection at INFO, so only their warnings are shown."""
 
-REPEATED = ("kopf._core.reactor.orchestration", "kopf._core.reactor.running")
-"""What ends a watch ends the process, which says so once; these say it again at every level, with tracebacks."""
+_REPETITIVE_LOGGERS = ("kopf._core.reactor.orchestration", "kopf._core.reactor.running")
+"""These log a fatal watch error repeatedly, with tracebacks. `main` logs it once."""
 
 
 @contextmanager
-def about(**fields: Any) -> Iterator[None]:
-    """Every record within names these."""
-    token = _about.set({**(_about.get() or {}), **fields})
+def log_context(**fields: Any) -> Iterator[None]:
+    """Add fields to every record that is logged inside the block."""
+    token = _context.set({**(_context.get() or {}), **fields})
     try:
         yield
     finally:
-        _about.reset(token)
+        _context.reset(token)
 
 
-def add(**fields: Any) -> None:
-    """Name more in the rest of the present `about`."""
-    if (known := _about.get()) is not None:
-        known.update(fields)
+def add_context(**fields: Any) -> None:
+    """Add fields for the rest of the enclosing `log_context` block."""
+    if (context := _context.get()) is not None:
+        context.update(fields)
 
 
-def configure(level: str, form: str) -> None:
-    """The root logger writes to stderr."""
+def configure(level: str, log_format: str) -> None:
+    """Send the root logger to stderr in the format "json" or "text"."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     if level.lower() != "debug":
-        for name in NOISY:
+        for name in _VERBOSE_LOGGERS:
             logging.getLogger(name).setLevel(logging.WARNING)
-        for name in REPEATED:
+        for name in _REPETITIVE_LOGGERS:
             logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
-def _fields(record: logging.LogRecord) -> dict[str, Any]:
+def _get_fields(record: logging.LogRecord) -> dict[str, Any]:
     at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    found = {"time": at, "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
-    return found | (_about.get() or {})
+    fields = {"time": at, "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
+    return fields | (_context.get() or {})
 
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-"""A pod's words may be in a message, and must neither look like another line nor move the cursor of who reads it."""
+"""Control characters. A message can contain text from a pod, which must not forge a line or control a terminal."""
 
 
-def _shown(found: re.Match[str]) -> str:
-    return repr(found[0])[1:-1]
+def _escape(match: re.Match[str]) -> str:
+    return repr(match[0])[1:-1]
 
 
 class JsonFormatter(logging.Formatter):
-    """`{"time": …, "level": …, "message": …, "namespace": …, "job": …, "incarnation": …}`."""
+    """Formats a record as JSON with the time, level, logger and message, and the fields of `log_context`."""
 
     @override
     def format(self, record: logging.LogRecord) -> str:
-        """One line."""
-        fields = _fields(record)
+        fields = _get_fields(record)
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
         return json.dumps(fields, default=str)
 
 
 class TextFormatter(logging.Formatter):
-    """`time level [namespace/job] message`."""
+    """Formats a record as `time level [namespace/job] message`, followed by any traceback."""
 
     @override
     def format(self, record: logging.LogRecord) -> str:
-        """One line, and the traceback below it."""
-        fields = _fields(record)
+        fields = _get_fields(record)
         job = f" [{fields['namespace']}/{fields['job']}]" if "job" in fields else ""
-        line = f"{fields['time']} {fields['level']:7}{job} {_CONTROL.sub(_shown, fields['message'])}"
+        line = f"{fields['time']} {fields['level']:7}{job} {_CONTROL.sub(_escape, fields['message'])}"
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line

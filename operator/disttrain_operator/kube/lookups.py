@@ -1,4 +1,7 @@
-"""Children that are looked up when a pass needs them instead of being watched: the Service and the claim of a job."""
+"""Reads and caches the objects that the operator does not watch: a job's Service, its claim and unlabeled pods.
+
+The reconciler gets them by name when their cache entry has expired, and requeues the job for the next expiry.
+"""
 
 from __future__ import annotations
 
@@ -15,84 +18,88 @@ from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Api, Kind, Raw
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import controller_uid
 
-SETTLED = timedelta(minutes=5)
-"""How long a bound claim and a Service are believed: nobody deletes them in a normal life."""
-UNSETTLED = timedelta(seconds=5)
-"""How long a claim that is missing, pending or going is believed: somebody is waiting for it."""
-STRANGER = timedelta(seconds=30)
-"""How long an object that has our name without being ours is believed to be still there."""
+STABLE_TTL = timedelta(minutes=5)
+"""How long a Service and a bound claim are cached. They are rarely deleted."""
+PENDING_TTL = timedelta(seconds=5)
+"""How long the result is cached while the job is waiting for a missing, pending or terminating object."""
+CONFLICT_TTL = timedelta(seconds=30)
+"""How long an object that has one of the job's names but belongs to something else is assumed to exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Children:
-    """What was found, until when it holds, and what somebody should know about it."""
+    """A job's Service and claim, the expiry of this result, and warnings about name conflicts."""
 
     service_exists: bool
     claim: Claim | None
-    until: datetime
-    notes: tuple[str, ...] = ()
+    expires_at: datetime
+    warnings: tuple[str, ...] = ()
 
 
 class Lookups:
-    """A memory with an end. Only namespaced GETs of two names a job; no watch, no list."""
+    """A cache with expiry. It makes at most two namespaced GET requests per job, and no list or watch."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
-        self._found: dict[Key, tuple[str, Children]] = {}
-        self._strangers: dict[Key, dict[str, tuple[Pod, datetime]]] = {}
+        self._children_by_job: dict[Key, tuple[str, Children]] = {}
+        self._unlabeled_pods: dict[Key, dict[str, tuple[Pod, datetime]]] = {}
 
-    async def children(self, job: Job, now: datetime) -> Children:
-        """As remembered for this very job, or as they are."""
+    async def get_children(self, job: Job, now: datetime) -> Children:
+        """Return the cached result for this job's UID, or fetch a new one."""
         key = (job.namespace, job.name)
-        uid, known = self._found.get(key, ("", None))
-        if known is not None and uid == job.uid and now < known.until:
-            return known
-        wanted = job.spec.claim
+        uid, cached = self._children_by_job.get(key, ("", None))
+        if cached is not None and uid == job.uid and now < cached.expires_at:
+            return cached
+        requested = job.spec.claim
         service, claim = await asyncio.gather(
             self._get(SERVICES, job.namespace, names.service_name(job.name)),
-            self._get(CLAIMS, job.namespace, wanted.name) if wanted is not None else _nothing(),
+            self._get(CLAIMS, job.namespace, requested.name) if requested is not None else _nothing(),
         )
-        found = _children(job, service, claim, now)
-        self._found[key] = (job.uid, found)
-        return found
+        children = _build_children(job, service, claim, now)
+        self._children_by_job[key] = (job.uid, children)
+        return children
 
-    def changed(self, job: Job) -> None:
-        """Something was made: look again."""
-        self._found.pop((job.namespace, job.name), None)
+    def invalidate(self, job: Job) -> None:
+        """Drop the cached result, for example after the claim was created."""
+        self._children_by_job.pop((job.namespace, job.name), None)
 
-    def service_made(self, job: Job) -> None:
-        """Ours, just now: no need to look."""
+    def record_service_created(self, job: Job) -> None:
+        """Record that the operator has created the Service, which saves a lookup."""
         key = (job.namespace, job.name)
-        uid, known = self._found.get(key, ("", None))
-        if known is not None and uid == job.uid:
-            claim_settled = job.spec.claim is None or (known.claim is not None and known.claim.phase == "Bound")
-            until = known.until + SETTLED if claim_settled else known.until
-            self._found[key] = (uid, replace(known, service_exists=True, until=until))
+        uid, cached = self._children_by_job.get(key, ("", None))
+        if cached is not None and uid == job.uid:
+            is_claim_stable = job.spec.claim is None or (cached.claim is not None and cached.claim.phase == "Bound")
+            expires_at = cached.expires_at + STABLE_TTL if is_claim_stable else cached.expires_at
+            self._children_by_job[key] = (uid, replace(cached, service_exists=True, expires_at=expires_at))
 
-    def stranger(self, key: Key, pod: Pod, now: datetime) -> None:
-        """A pod of a worker's name that no watch shows, for it does not carry the job's label."""
-        self._strangers.setdefault(key, {})[pod.name] = (pod, now + STRANGER)
+    def add_unlabeled_pod(self, key: Key, pod: Pod, now: datetime) -> None:
+        """Remember a pod that has a worker's name but lacks the job label, so that the watch does not show it."""
+        self._unlabeled_pods.setdefault(key, {})[pod.name] = (pod, now + CONFLICT_TTL)
 
-    def strangers(self, key: Key, now: datetime) -> tuple[Pod, ...]:
-        """Those believed to be still there."""
-        still = {name: (pod, until) for name, (pod, until) in self._strangers.get(key, {}).items() if now < until}
-        if still:
-            self._strangers[key] = still
+    def list_unlabeled_pods(self, key: Key, now: datetime) -> tuple[Pod, ...]:
+        """Return the job's unlabeled pods whose entries have not expired."""
+        unexpired = {
+            name: (pod, expires_at)
+            for name, (pod, expires_at) in self._unlabeled_pods.get(key, {}).items()
+            if now < expires_at
+        }
+        if unexpired:
+            self._unlabeled_pods[key] = unexpired
         else:
-            self._strangers.pop(key, None)
-        return tuple(pod for pod, _ in still.values())
+            self._unlabeled_pods.pop(key, None)
+        return tuple(pod for pod, _ in unexpired.values())
 
-    def recheck(self, key: Key) -> datetime | None:
-        """When the first memory ends."""
-        ends = [until for _, until in self._strangers.get(key, {}).values()]
-        if key in self._found:
-            ends.append(self._found[key][1].until)
-        return min(ends, default=None)
+    def next_expiry(self, key: Key) -> datetime | None:
+        """Return when the job's first cache entry expires."""
+        expiries = [expires_at for _, expires_at in self._unlabeled_pods.get(key, {}).values()]
+        if key in self._children_by_job:
+            expiries.append(self._children_by_job[key][1].expires_at)
+        return min(expiries, default=None)
 
     def forget(self, key: Key) -> None:
-        """The job is gone or finished."""
-        self._found.pop(key, None)
-        self._strangers.pop(key, None)
+        """Drop all entries of a job that is deleted, finished or suspended."""
+        self._children_by_job.pop(key, None)
+        self._unlabeled_pods.pop(key, None)
 
     async def _get(self, kind: Kind, namespace: str, name: str) -> Raw | None:
         try:
@@ -105,24 +112,28 @@ async def _nothing() -> None:
     return None
 
 
-def _children(job: Job, service: Raw | None, claim: Raw | None, now: datetime) -> Children:
-    seen = observe.claim(claim) if claim is not None else None
-    wanted, notes = job.spec.claim, []
-    earlier = service is not None and controller_uid(service) != job.uid and observe.job_of(service) == job.name
-    if service is not None and controller_uid(service) != job.uid and not earlier:
-        notes.append(
-            f"Service {job.name} exists and is not this job's: the host names of the workers do not resolve; "
-            "rename the job or delete the Service"
-        )
-    if wanted is not None and wanted.size is not None and claim is not None and not _is_for(job, claim):
-        notes.append(f"PersistentVolumeClaim {wanted.name} was not made for this job and is used as it is")
-    waiting = (
-        service is None or earlier or (wanted is not None and (seen is None or seen.phase != "Bound" or seen.deleting))
+def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datetime) -> Children:
+    observed = observe.parse_claim(claim) if claim is not None else None
+    requested, warnings = job.spec.claim, []
+    is_from_earlier_job = (
+        service is not None and controller_uid(service) != job.uid and observe.get_job_label(service) == job.name
     )
-    until = now + (UNSETTLED if waiting else STRANGER if notes else SETTLED)
-    return Children(service_exists=service is not None, claim=seen, until=until, notes=tuple(notes))
+    if service is not None and controller_uid(service) != job.uid and not is_from_earlier_job:
+        warnings.append(
+            f"Service {job.name} exists but does not belong to this job, so the workers' host names do not resolve. "
+            "Rename the job or delete the Service"
+        )
+    if requested is not None and requested.size is not None and claim is not None and not _has_job_label(job, claim):
+        warnings.append(f"PersistentVolumeClaim {requested.name} was not created for this job and is used as it is")
+    waiting = (
+        service is None
+        or is_from_earlier_job
+        or (requested is not None and (observed is None or observed.phase != "Bound" or observed.deleting))
+    )
+    expires_at = now + (PENDING_TTL if waiting else CONFLICT_TTL if warnings else STABLE_TTL)
+    return Children(service_exists=service is not None, claim=observed, expires_at=expires_at, warnings=tuple(warnings))
 
 
-def _is_for(job: Job, claim: Raw) -> bool:
-    """By label: a claim outlives its job, so that the next job of that name finds it."""
+def _has_job_label(job: Job, claim: Raw) -> bool:
+    """Check the label. A claim has no owner reference, so that a later job of the same name can reuse it."""
     return raw.strings(raw.obj(claim, "metadata"), "labels").get(labels.JOB) == job.name

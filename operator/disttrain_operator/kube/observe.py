@@ -1,4 +1,8 @@
-"""Raw objects → what the planner sees. Total: whatever the API server sends becomes a value, never an exception."""
+"""Parses DistTrainJobs and claims from API objects into the planner's types.
+
+The cache calls it for each update of a job, and `disttrain explain` for a local file. It does not raise on malformed
+input: a spec that cannot be used is reported in `Job.invalid`.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,13 @@ from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DrillResult
 from disttrain_contract import labels, names
 from disttrain_contract.drill import Fault, parse_drill_marker
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import (
     Claim,
     ClaimSpec,
     CleanPodPolicy,
-    Drilled,
+    DrillRecord,
     Job,
     PlannedDrill,
     Rule,
@@ -34,140 +39,155 @@ from disttrain_operator.manifests.meta import parse_time
 
 Raw = Mapping[str, Any]
 
-LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
-DEFAULTS = Spec(workers=1)
-MOST_VALUES = 10_000
-MOST_SPEC = 256 * 1024
-"""Characters of a spec as JSON. Every operator has all jobs in memory, those too that wait: a few hundred of 1.4 MB would end it for everybody."""
-ANYWHERE = pod_manifest.AgentEndpoint(url="")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_DEFAULT_SPEC = Spec(workers=1)
+MAX_SPEC_VALUES = 10_000
+MAX_SPEC_SIZE = 256 * 1024
+"""The limit on a spec's JSON in characters.
+
+All jobs are cached, and a few hundred of 1.4 MB would exhaust the memory.
+"""
+_DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 
-def parse_job(found: Raw, known: Job | None = None) -> Job:
-    """A DistTrainJob. What cannot be understood is said in `invalid`; the rest of it is read as well as it can be.
-    `known`, an earlier sight, spares reading a spec again that is still the same (and keeping it twice)."""
-    meta, spec = raw.obj(found, "metadata"), raw.obj(found, "spec")
+def parse_job(obj: Raw, previous: Job | None = None) -> Job:
+    """Parse a DistTrainJob, as far as possible even if it is invalid.
+
+    Args:
+        obj: The object from the API server.
+        previous: The cached version of the job. If the spec is unchanged, its parsed form is reused.
+    """
+    meta, spec = raw.obj(obj, "metadata"), raw.obj(obj, "spec")
     name = raw.text(meta, "name") or ""
-    said = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
-    drill, drilled = parse_drill_marker(said), _drilled(said)
-    if known is not None and known.uid == meta.get("uid") and known.raw_spec == spec:
+    annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
+    marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
+    if previous is not None and previous.uid == meta.get("uid") and previous.raw_spec == spec:
         return replace(
-            known,
+            previous,
             generation=raw.integer(meta, "generation") or 0,
-            status=status.from_wire(found.get("status")),
+            status=status.from_wire(obj.get("status")),
             deleting="deletionTimestamp" in meta,
-            drill=drill,
-            drilled=drilled,
+            drill_marker=marker,
+            drill_result=result,
         )
-    too_long = _too_long(spec)
-    seen = Job(
+    size_error = _check_spec_size(spec)
+    job = Job(
         namespace=raw.text(meta, "namespace") or "",
         name=name,
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
-        created=parse_time(meta.get("creationTimestamp")) or LONG_AGO,
-        spec=_spec(spec, name),
-        status=status.from_wire(found.get("status")),
+        created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
+        spec=_parse_spec(spec, name),
+        status=status.from_wire(obj.get("status")),
         deleting="deletionTimestamp" in meta,
-        invalid=too_long or _problem(spec),
-        raw_spec=spec if too_long is None else {},
-        drill=drill,
-        drilled=drilled,
+        invalid=size_error or _validate_spec(spec),
+        raw_spec=spec if size_error is None else {},
+        drill_marker=marker,
+        drill_result=result,
     )
-    return seen if seen.invalid is not None else _rendered(seen)
+    return job if job.invalid is not None else _check_pod_manifest(job)
 
 
-def _too_long(spec: Raw) -> str | None:
-    size, most = len(json.dumps(spec)), MOST_SPEC // 1024
-    if size <= MOST_SPEC:
-        count = _values(spec)
-        return f"spec has {count} values, and {MOST_VALUES} are the most" if count > MOST_VALUES else None
-    return f"spec has {size // 1024} KiB as JSON, and {most} are the most: put long values into a ConfigMap (valueFrom in spec.env, spec.volumes)"
+def _check_spec_size(spec: Raw) -> str | None:
+    size = len(json.dumps(spec))
+    if size > MAX_SPEC_SIZE:
+        return (
+            f"spec is {size // 1024} KiB as JSON, but the limit is {MAX_SPEC_SIZE // 1024} KiB. Move long values into a "
+            "ConfigMap and refer to it with valueFrom in spec.env or in spec.volumes"
+        )
+    count = _count_values(spec)
+    return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None
 
 
-def _values(value: object) -> int:
-    """A short string weighs as much in memory as a long one."""
-    inside = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
-    return 1 + sum(map(_values, inside))
+def _count_values(value: object) -> int:
+    """Count the JSON values, because many short strings take far more memory than their length suggests."""
+    children = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
+    return 1 + sum(map(_count_values, children))
 
 
-def _drilled(said: str | None) -> Drilled | None:
-    """None for what is no result: anybody may write an annotation, and the API server takes no status that is not as it should be."""
+def _parse_drill_result(annotation: str | None) -> DrillRecord | None:
+    """Parse a drill result from the annotation. Anyone can write it, and an invalid one would fail the status write."""
     try:
-        result = DrillResult.model_validate_json(said or "")
+        result = DrillResult.model_validate_json(annotation or "")
     except ValidationError:
         return None
-    measured = result.model_copy(update={"incarnation": None, "pod": None, "rank": None})  # those are of planned ones
-    return drills.from_wire(measured.model_dump(mode="json", by_alias=True, exclude_none=True))
+    # These fields identify planned drills.
+    manual = result.model_copy(update={"incarnation": None, "pod": None, "rank": None})
+    return drills.from_wire(manual.model_dump(mode="json", by_alias=True, exclude_none=True))
 
 
-def _rendered(seen: Job) -> Job:
-    """A spec that cannot become a pod is found here, before anything is made."""
+def _check_pod_manifest(job: Job) -> Job:
+    """Build a pod once, so that a spec that cannot become one is rejected before anything is created."""
     try:
-        pod_manifest.build_pod(seen, 0, 1, ANYWHERE)
+        pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
-        return replace(seen, invalid=str(error))
-    return seen
+        return replace(job, invalid=str(error))
+    return job
 
 
-def _problem(spec: Raw) -> str | None:
-    """One sentence about the first thing in the spec that this operator does not understand."""
+def _validate_spec(spec: Raw) -> str | None:
+    """Return a message about the first field that fails validation, or None."""
     try:
         DistTrainJobSpec.model_validate(spec)
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False)[0]
-        where = ".".join(str(part) for part in ("spec", *first["loc"]))
+        path = ".".join(str(part) for part in ("spec", *first["loc"]))
         if first["type"] == "extra_forbidden":
-            return f"{where}: this operator does not know the field: upgrade the operator, or remove the field"
-        return f"{where}: {first['msg']}: the operator and the CustomResourceDefinition differ in version"
+            return f"{path}: this operator does not know the field. Remove it, or upgrade the operator"
+        return f"{path}: {first['msg']}: the operator and the CustomResourceDefinition differ in version"
     return None
 
 
-def _spec(spec: Raw, name: str) -> Spec:
+def _parse_spec(spec: Raw, name: str) -> Spec:
     recovery = raw.obj(spec, "recovery")
     budget = raw.obj(recovery, "budget")
     failures = raw.integer(budget, "failures")
     checkpoint = raw.obj(spec, "checkpoint")
     policy = spec.get("cleanPodPolicy")
-    cut = raw.obj(raw.obj(spec, "strategy"), "parallelism")
+    parallelism = raw.obj(raw.obj(spec, "strategy"), "parallelism")
     return Spec(
         workers=max(1, raw.integer(spec, "workers") or 1),
         min_workers=raw.integer(raw.obj(spec, "elastic"), "minWorkers"),
         standby=max(0, raw.integer(spec, "standby") or 0),
         processes=raw.integer(spec, "processesPerWorker"),
         suspend=spec.get("suspend") is True,
-        active_deadline=_seconds(spec, "activeDeadlineSeconds"),
-        startup_deadline=_seconds(spec, "startupDeadlineSeconds"),
-        ttl=_seconds(spec, "ttlSecondsAfterFinished"),
+        active_deadline=_parse_duration(spec, "activeDeadlineSeconds"),
+        startup_deadline=_parse_duration(spec, "startupDeadlineSeconds"),
+        ttl=_parse_duration(spec, "ttlSecondsAfterFinished"),
         clean_pod_policy=CleanPodPolicy(policy) if policy in set(CleanPodPolicy) else CleanPodPolicy.RUNNING,
-        rules=tuple(_rules(recovery)),
-        max_failures=failures if failures is not None else DEFAULTS.max_failures,
-        budget_window=_seconds(budget, "windowSeconds"),
+        rules=tuple(_parse_rules(recovery)),
+        max_failures=failures if failures is not None else _DEFAULT_SPEC.max_failures,
+        budget_window=_parse_duration(budget, "windowSeconds"),
         refill_on_progress=budget.get("refillOnProgress") is not False,
-        claim=_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
+        claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
         keep=raw.integer(checkpoint, "keep") or 3,
+        resumes_always=checkpoint.get("resume") == ResumePolicy.ALWAYS,
         managed_by=raw.text(spec, "managedBy"),
         avoid_unhealthy_nodes=recovery.get("avoidUnhealthyNodes") is not False,
         reports_steps=raw.text(spec, "entrypoint") is not None,
-        ranks_per_replica=(raw.integer(cut, "tensor") or 1) * (raw.integer(raw.obj(cut, "pipeline"), "stages") or 1),
-        workers_per_replica=raw.integer(raw.obj(cut, "pipeline"), "stages") if cut.get("shard") == "hybrid" else None,
-        meets_seldom=_method(spec) not in (None, "allReduce"),
-        resize_rewinds=cut.get("shard") == "full",
-        drills=tuple(_planned(spec)),
+        ranks_per_replica=(raw.integer(parallelism, "tensor") or 1)
+        * (raw.integer(raw.obj(parallelism, "pipeline"), "stages") or 1),
+        workers_per_replica=raw.integer(raw.obj(parallelism, "pipeline"), "stages")
+        if parallelism.get("shard") == "hybrid"
+        else None,
+        syncs_periodically=_get_sync_method(spec) not in (None, "allReduce"),
+        resize_needs_checkpoint=parallelism.get("shard") == "full",
+        drills=tuple(_parse_drills(spec)),
     )
 
 
-def _method(spec: Raw) -> str | None:
+def _get_sync_method(spec: Raw) -> str | None:
     return raw.text(raw.obj(raw.obj(spec, "strategy"), "synchronization"), "method")
 
 
-def _planned(spec: Raw) -> Iterator[PlannedDrill]:
-    for found in raw.objects(spec, "drill"):
-        if (fault := found.get("fault")) in set(Fault):
-            rank, step = raw.integer(found, "rank") or 0, raw.integer(found, "atStep") or 0
+def _parse_drills(spec: Raw) -> Iterator[PlannedDrill]:
+    for drill in raw.objects(spec, "drill"):
+        if (fault := drill.get("fault")) in set(Fault):
+            rank, step = raw.integer(drill, "rank") or 0, raw.integer(drill, "atStep") or 0
             yield PlannedDrill(fault=Fault(fault), rank=rank, at_step=step)
 
 
-def _rules(recovery: Raw) -> Iterator[Rule]:
+def _parse_rules(recovery: Raw) -> Iterator[Rule]:
     for rule in raw.objects(recovery, "rules"):
         action, reason = rule.get("action"), rule.get("onReason")
         if action in set(RuleAction):
@@ -178,12 +198,12 @@ def _rules(recovery: Raw) -> Iterator[Rule]:
             )
 
 
-def _seconds(spec: Raw, key: str) -> timedelta | None:
-    found = raw.integer(spec, key)
-    return timedelta(seconds=min(found, MAX_SECONDS)) if found is not None else None
+def _parse_duration(spec: Raw, key: str) -> timedelta | None:
+    seconds = raw.integer(spec, key)
+    return timedelta(seconds=min(seconds, MAX_SECONDS)) if seconds is not None else None
 
 
-def _claim_spec(volume: Raw, job_name: str) -> ClaimSpec | None:
+def _parse_claim_spec(volume: Raw, job_name: str) -> ClaimSpec | None:
     if existing := raw.text(volume, "claimName"):
         return ClaimSpec(name=existing)
     size = volume.get("size")
@@ -198,10 +218,10 @@ def _claim_spec(volume: Raw, job_name: str) -> ClaimSpec | None:
     )
 
 
-def claim(found: Raw) -> Claim:
-    """A PersistentVolumeClaim: what was granted, or before that what was asked for."""
-    meta, state = raw.obj(found, "metadata"), raw.obj(found, "status")
-    modes = raw.items(state, "accessModes") or raw.items(raw.obj(found, "spec"), "accessModes")
+def parse_claim(obj: Raw) -> Claim:
+    """Parse a PersistentVolumeClaim. Its access modes are the granted ones, or the requested ones until it is bound."""
+    meta, state = raw.obj(obj, "metadata"), raw.obj(obj, "status")
+    modes = raw.items(state, "accessModes") or raw.items(raw.obj(obj, "spec"), "accessModes")
     size = quantity.parse(raw.obj(state, "capacity").get("storage"))
     return Claim(
         name=raw.text(meta, "name") or "",
@@ -212,7 +232,7 @@ def claim(found: Raw) -> Claim:
     )
 
 
-def job_of(found: Raw) -> str | None:
-    """The job that a child says it belongs to. A label may be empty: it carries it all the same, and every listing shows it."""
-    name = raw.obj(raw.obj(found, "metadata"), "labels").get(labels.JOB)
+def get_job_label(obj: Raw) -> str | None:
+    """Return an object's job label, or None. An empty label is returned too, because the label selector matches it."""
+    name = raw.obj(raw.obj(obj, "metadata"), "labels").get(labels.JOB)
     return name if isinstance(name, str) else None

@@ -1,4 +1,8 @@
-"""The stream's knowledge of an agent → what the planner sees."""
+"""Converts the hub's status of an agent into the planner's `AgentView`.
+
+A new leader starts without any reports. The functions here let the reconciler distinguish an agent that has not
+reconnected yet from one that is gone.
+"""
 
 from __future__ import annotations
 
@@ -10,35 +14,39 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.model import AgentView, Job, Pod
 
-REDIAL_SECONDS = LEASE_SECONDS + 4.0
-"""How long agents get to dial a new leader before their silence means something."""
+RECONNECT_SECONDS = LEASE_SECONDS + 4.0
+"""How long agents have to connect to a new leader before they count as silent."""
 
 
-def build_agent_view(heard: AgentStatus) -> AgentView | None:
-    """None until its first report. Ages are brought up to now: clocks of two machines are never compared."""
-    report = heard.report
+def build_agent_view(agent: AgentStatus) -> AgentView | None:
+    """Return the planner's view of an agent, or None before its first report.
+
+    A failure's age is advanced by the age of the report, so that the clocks of two machines are never compared.
+    """
+    report = agent.report
     if report is None:
         return None
     if report.failure is not None:
-        age = report.failure.seconds_ago + (heard.report_age or 0.0)
+        age = report.failure.seconds_ago + (agent.report_age or 0.0)
         report = replace(report, failure=replace(report.failure, seconds_ago=age))
-    silent = 0.0 if heard.connected else heard.last_heard_age or 0.0
-    return AgentView(report=report, connected=heard.connected, silent_seconds=silent, known_seconds=heard.known_seconds)
+    silent = 0.0 if agent.connected else agent.last_seen_age or 0.0
+    return AgentView(report=report, connected=agent.connected, silent_seconds=silent, known_seconds=agent.known_seconds)
 
 
-def never_heard(job: Job, pod: Pod, open_seconds: float) -> AgentView | None:
-    """A pod that had an agent before this operator led, and whose agent has not dialled: it has been silent since. Without
-    this a node that dies together with the operator on it would be waited for for ever."""
-    quiet = open_seconds - REDIAL_SECONDS
+def build_missing_agent_view(job: Job, pod: Pod, accepting_seconds: float) -> AgentView | None:
+    """Return a silent view for a pod that had an agent under the previous leader and has not reconnected in time.
+
+    Without it, the operator would wait forever for a node that failed together with the previous leader.
+    """
+    silent = accepting_seconds - RECONNECT_SECONDS
     had_agent = is_true(job.status.conditions, ConditionType.RUNNING) or pod.uid in job.status.replacing
-    if quiet <= 0 or pod.exit is not None or pod.ip is None or not had_agent:
+    if silent <= 0 or pod.exit is not None or pod.ip is None or not had_agent:
         return None
-    return AgentView(report=Report(incarnation=0, state=AgentState.IDLE), connected=False, silent_seconds=quiet)
+    return AgentView(report=Report(incarnation=0, state=AgentState.IDLE), connected=False, silent_seconds=silent)
 
 
-def is_awaited(job: Job, pod: Pod) -> bool:
-    """Right after this operator began to lead: an agent that will dial in a moment. Until it has, counts would say that the
-    workers are away, and that would be written."""
-    up = pod.ip is not None and pod.exit is None and not pod.deleting and not pod.foreign
-    undisturbed = job.status.observed_generation == job.generation and not is_finished(job.status)
-    return up and undisturbed and job.status.incarnation > 0
+def is_reconnect_expected(job: Job, pod: Pod) -> bool:
+    """Return whether a new leader should wait for this pod's agent, rather than write that the worker is not ready."""
+    is_up = pod.ip is not None and pod.exit is None and not pod.deleting and not pod.foreign
+    is_unchanged = job.status.observed_generation == job.generation and not is_finished(job.status)
+    return is_up and is_unchanged and job.status.incarnation > 0

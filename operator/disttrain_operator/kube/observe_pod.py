@@ -1,4 +1,8 @@
-"""Raw worker pods → what the planner sees. Total, as `observe`."""
+"""Parses a worker pod from an API object into the planner's `Pod`.
+
+Most of this module interprets the ways in which the kubelet and the scheduler report that a pod has ended or cannot
+start. Like `observe`, it does not raise on malformed input.
+"""
 
 from __future__ import annotations
 
@@ -14,109 +18,125 @@ from disttrain_operator.manifests.meta import parse_time
 
 Raw = Mapping[str, Any]
 
-TAKES_ITS_COURSE = frozenset({"ContainerCreating", "PodInitializing"})
-"""Waiting reasons of every healthy start."""
+_NORMAL_WAITING_REASONS = frozenset({"ContainerCreating", "PodInitializing"})
+"""The waiting reasons of a normal start."""
 NO_INDEX = -1
 _DIGEST = re.compile(r"sha\d+:[0-9a-f]{32,128}$")
 MAX_MESSAGE = 1000
-UNREACHABLE = frozenset({"NodeLost"})
-DISRUPTIONS = frozenset({"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"})
-"""`status.reason` of a pod that the cluster took down, not its program."""
+_UNREACHABLE_REASONS = frozenset({"NodeLost"})
+_DISRUPTION_REASONS = frozenset(
+    {"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"}
+)
+"""The values of `status.reason` with which the cluster, rather than the program, ends a pod."""
 _AGENT_LINE = re.compile(r"^\[(?:agent|spare|rank \d+)\] .*", re.MULTILINE)
 
 
-def pod(found: Raw) -> Pod:
-    """A worker pod. Whether it is foreign also depends on the job: see `Cache`."""
-    meta, state = raw.obj(found, "metadata"), raw.obj(found, "status")
-    marks = raw.obj(meta, "labels")
-    index = _number(marks.get(labels.WORKER_INDEX))
+def parse_pod(obj: Raw) -> Pod:
+    """Parse a worker pod. `Cache.pods` also marks it as foreign if the job does not own it."""
+    meta, status = raw.obj(obj, "metadata"), raw.obj(obj, "status")
+    pod_labels = raw.obj(meta, "labels")
+    index = _parse_number(pod_labels.get(labels.WORKER_INDEX))
     name = raw.text(meta, "name") or ""
-    ended = _exit(state)
+    terminated = _parse_exit(status)
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
         index=index if index is not None else NO_INDEX,
-        incarnation=_number(marks.get(labels.INCARNATION)) or 0,
-        ip=raw.text(state, "podIP"),
-        node=raw.text(raw.obj(found, "spec"), "nodeName"),
+        incarnation=_parse_number(pod_labels.get(labels.INCARNATION)) or 0,
+        ip=raw.text(status, "podIP"),
+        node=raw.text(raw.obj(obj, "spec"), "nodeName"),
         deleting="deletionTimestamp" in meta,
-        finalized=bool(meta.get("finalizers")),
+        has_finalizers=bool(meta.get("finalizers")),
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,
-        exit=ended,
-        lingers=ended is not None and state.get("phase") == "Running",
-        lost=_lost(name, state),
-        disrupted=_disrupted(name, state),
-        node_at_fault="deletionTimestamp" not in meta and (_does_not_answer(state) or _was_refused(state)),
-        placed=parse_time(_condition(state, "PodScheduled").get("lastTransitionTime")),
-        waiting=_waiting(state) if ended is None else None,
-        running_seconds=0.0 if "running" in raw.obj(_container(state), "state") else None,
-        image_digest=_read_image_digest(_container(state)),
-        foreign=index is None or name != names.pod_name(raw.text(marks, labels.JOB) or "", index),
+        exit=terminated,
+        outlives_trainer=terminated is not None and status.get("phase") == "Running",
+        lost=_describe_loss(name, status),
+        disrupted=_describe_disruption(name, status),
+        node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
+        scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
+        waiting=_parse_waiting(status) if terminated is None else None,
+        running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
+        image_digest=_read_image_digest(_get_trainer_status(status)),
+        foreign=index is None or name != names.pod_name(raw.text(pod_labels, labels.JOB) or "", index),
     )
 
 
-def _number(value: object) -> int | None:
+def _parse_number(value: object) -> int | None:
     return int(value) if isinstance(value, str) and value.isascii() and value.isdecimal() and len(value) < 10 else None
 
 
-def _container(state: Raw) -> Raw:
-    return next((c for c in raw.objects(state, "containerStatuses") if c.get("name") == names.CONTAINER), {})
+def _get_trainer_status(status: Raw) -> Raw:
+    return next((c for c in raw.objects(status, "containerStatuses") if c.get("name") == names.CONTAINER), {})
 
 
 def _read_image_digest(container: Raw) -> str | None:
     """Container runtimes put a scheme or a repository before the digest in `imageID`."""
-    if found := _DIGEST.search(raw.text(container, "imageID") or ""):
-        return found[0]
+    if match := _DIGEST.search(raw.text(container, "imageID") or ""):
+        return match[0]
     return None if "waiting" in raw.obj(container, "state") else ""
 
 
-def _inits(state: Raw) -> Iterator[tuple[str, Raw]]:
-    """Name and state of each init container. A job asks for none; webhooks of a cluster put theirs in."""
-    for container in raw.objects(state, "initContainerStatuses"):
+def _list_init_containers(status: Raw) -> Iterator[tuple[str, Raw]]:
+    """Yield the name and state of each init container. Admission webhooks may have injected them."""
+    for container in raw.objects(status, "initContainerStatuses"):
         yield raw.text(container, "name") or "?", raw.obj(container, "state")
 
 
-def _exit(state: Raw) -> ContainerExit | None:
-    """From the container, which never restarts; else from the init container that kept it from starting; else from the phase."""
-    if _overran(state):
+def _parse_exit(status: Raw) -> ContainerExit | None:
+    """Return the exit of the trainer container, or else of a failed init container, or else one from the pod's phase."""
+    if _exceeded_disk_limit(status):
         return ContainerExit(
-            exit_code=1, reason="Evicted", message=(raw.text(state, "message") or "")[:MAX_MESSAGE], overran=True
+            exit_code=1,
+            reason="Evicted",
+            message=(raw.text(status, "message") or "")[:MAX_MESSAGE],
+            exceeded_disk_limit=True,
         )
-    ended = raw.obj(raw.obj(_container(state), "state"), "terminated")
-    if ended:
-        message = raw.text(ended, "message") or ""
-        report = _last_words(message)
-        code = raw.integer(ended, "exitCode")
+    terminated = raw.obj(raw.obj(_get_trainer_status(status), "state"), "terminated")
+    if terminated:
+        message = raw.text(terminated, "message") or ""
+        report = _parse_final_report(message)
+        code = raw.integer(terminated, "exitCode")
         return ContainerExit(
             exit_code=code if code is not None else 1,
-            reason=raw.text(ended, "reason") or "",
+            reason=raw.text(terminated, "reason") or "",
             message="" if report is not None else _drop_agent_output(message)[-MAX_MESSAGE:],
             report=report,
         )
-    if state.get("phase") == "Succeeded":
+    if status.get("phase") == "Succeeded":
         return ContainerExit(exit_code=0, reason="Completed")
-    if (failed := _failed_init(state)) is not None:
+    if (failed := _find_failed_init_container(status)) is not None:
         return failed
-    if state.get("phase") == "Failed":
+    if status.get("phase") == "Failed":
         return ContainerExit(
-            exit_code=1, reason=raw.text(state, "reason") or "", message=raw.text(state, "message") or ""
+            exit_code=1, reason=raw.text(status, "reason") or "", message=raw.text(status, "message") or ""
         )
     return None
 
 
-def _failed_init(state: Raw) -> ContainerExit | None:
-    """Only of a pod that has failed: one that runs beside the trainer (a sidecar) is started again by the kubelet. A pod with a
-    reason of its own was ended by that, and its init container with it."""
-    if state.get("phase") != "Failed" or raw.text(state, "reason") or "running" in raw.obj(_container(state), "state"):
+def _find_failed_init_container(status: Raw) -> ContainerExit | None:
+    """Return the exit of the init container that made the pod fail.
+
+    The kubelet restarts a sidecar without failing the pod. If the pod has a reason of its own, that ended the init
+    container too.
+    """
+    if (
+        status.get("phase") != "Failed"
+        or raw.text(status, "reason")
+        or "running" in raw.obj(_get_trainer_status(status), "state")
+    ):
         return None
-    ended = ((name, raw.obj(found, "terminated")) for name, found in _inits(state))
-    failed = [(name, how) for name, how in ended if raw.integer(how, "exitCode")]
+    terminated = ((name, raw.obj(container, "terminated")) for name, container in _list_init_containers(status))
+    failed = [(name, details) for name, details in terminated if raw.integer(details, "exitCode")]
     if not failed:
         return None
-    name, how = min(failed, key=lambda f: raw.text(f[1], "finishedAt") or "")  # it takes those that run beside it along
-    message = (raw.text(how, "message") or "")[-MAX_MESSAGE:]
+    # The first to exit, because its failure stops the sidecars.
+    name, details = min(failed, key=lambda f: raw.text(f[1], "finishedAt") or "")
+    message = (raw.text(details, "message") or "")[-MAX_MESSAGE:]
     return ContainerExit(
-        exit_code=raw.integer(how, "exitCode") or 1, reason=raw.text(how, "reason") or "", message=message, init=name
+        exit_code=raw.integer(details, "exitCode") or 1,
+        reason=raw.text(details, "reason") or "",
+        message=message,
+        init_container=name,
     )
 
 
@@ -129,71 +149,82 @@ def _drop_agent_output(message: str) -> str:
     return _AGENT_LINE.split(message)[-1].strip("\n")
 
 
-def _last_words(message: str) -> Report | None:
-    """The agent's termination message; a plain text is somebody else's."""
+def _parse_final_report(message: str) -> Report | None:
+    """Decode the agent's final report from a termination message. Return None for any other text."""
     try:
         return messages.decode_report(message) if message.startswith("{") else None
     except ValueError:
         return None
 
 
-def _lost(name: str, state: Raw) -> str | None:
-    """Ended by the cluster, or on a node that is gone. A pod that is still on its way out has time to save: not yet lost."""
-    reason, phase = raw.text(state, "reason") or "", state.get("phase")
-    if _does_not_answer(state):
-        return f"pod {name}: its node does not answer ({reason or 'Unknown'})"
-    if phase != "Failed" or _overran(state):
+def _describe_loss(name: str, status: Raw) -> str | None:
+    """Return a message if the cluster ended the pod or its node is gone. A terminating pod is not lost yet."""
+    reason, phase = raw.text(status, "reason") or "", status.get("phase")
+    if _is_node_unreachable(status):
+        return f"pod {name}: its node is unreachable ({reason or 'Unknown'})"
+    if phase != "Failed" or _exceeded_disk_limit(status):
         return None
-    disruption = _condition(state, "DisruptionTarget")
-    why = raw.text(disruption, "message") or raw.text(state, "message") or ""
-    if disruption or reason in DISRUPTIONS:
-        return _sentence(name, raw.text(disruption, "reason") or reason, why)
-    return _sentence(name, reason or "NodeRefused", why) if _was_refused(state) else None
+    disruption = _get_true_condition(status, "DisruptionTarget")
+    detail = raw.text(disruption, "message") or raw.text(status, "message") or ""
+    if disruption or reason in _DISRUPTION_REASONS:
+        return _format_termination(name, raw.text(disruption, "reason") or reason, detail)
+    return _format_termination(name, reason or "NodeRefused", detail) if _was_rejected(status) else None
 
 
-def _disrupted(name: str, state: Raw) -> str | None:
-    found = _condition(state, "DisruptionTarget")
-    return _sentence(name, raw.text(found, "reason") or "", raw.text(found, "message") or "") if found else None
-
-
-def _was_refused(state: Raw) -> bool:
-    """The kubelet turned it away before it ran: a device plugin is broken, or there is less room than the scheduler believes."""
-    taken_down = _condition(state, "DisruptionTarget") or raw.text(state, "reason") in DISRUPTIONS
-    ran = raw.obj(raw.obj(_container(state), "state"), "terminated") or _failed_init(state) is not None
-    return state.get("phase") == "Failed" and not taken_down and not ran
-
-
-def _overran(state: Raw) -> bool:
-    """Evicted because it used more disk than it may. When the node lacks room the kubelet calls it a disruption."""
-    evicted = raw.text(state, "reason") == "Evicted" and not _condition(state, "DisruptionTarget")
-    return evicted and "exceed" in (raw.text(state, "message") or "")
-
-
-def _does_not_answer(state: Raw) -> bool:
-    return state.get("phase") == "Unknown" or raw.text(state, "reason") in UNREACHABLE
-
-
-def _sentence(name: str, reason: str, why: str) -> str:
-    return f"pod {name} was taken down by the cluster: {reason}{': ' + why[:MAX_MESSAGE] if why else ''}"
-
-
-def _condition(state: Raw, kind: str) -> Raw:
-    """The condition of that type when it is True."""
-    return next(
-        (c for c in raw.objects(state, "conditions") if c.get("type") == kind and c.get("status") == "True"), {}
+def _describe_disruption(name: str, status: Raw) -> str | None:
+    target = _get_true_condition(status, "DisruptionTarget")
+    return (
+        _format_termination(name, raw.text(target, "reason") or "", raw.text(target, "message") or "")
+        if target
+        else None
     )
 
 
-def _waiting(state: Raw) -> tuple[str, str] | None:
-    """Why the container cannot start, or an init container before it, in the words of scheduler or kubelet."""
-    own = raw.obj(_container(state), "state")
-    before = [] if "running" in own else [(f"init container {name}: ", found) for name, found in _inits(state)]
-    for who, found in [("", own), *before]:
-        stuck = raw.obj(found, "waiting")
-        reason = raw.text(stuck, "reason")
-        if reason is not None and reason not in TAKES_ITS_COURSE:
-            return reason, (who + (raw.text(stuck, "message") or (reason if who else "")))[:MAX_MESSAGE]
-    for condition in raw.objects(state, "conditions"):
+def _was_rejected(status: Raw) -> bool:
+    """Return whether the kubelet rejected the pod, for example for a broken device plugin or a lack of resources."""
+    disrupted = _get_true_condition(status, "DisruptionTarget") or raw.text(status, "reason") in _DISRUPTION_REASONS
+    ran = (
+        raw.obj(raw.obj(_get_trainer_status(status), "state"), "terminated")
+        or _find_failed_init_container(status) is not None
+    )
+    return status.get("phase") == "Failed" and not disrupted and not ran
+
+
+def _exceeded_disk_limit(status: Raw) -> bool:
+    """Return whether the pod was evicted for its own disk usage. Node pressure sets DisruptionTarget instead."""
+    evicted = raw.text(status, "reason") == "Evicted" and not _get_true_condition(status, "DisruptionTarget")
+    return evicted and "exceed" in (raw.text(status, "message") or "")
+
+
+def _is_node_unreachable(status: Raw) -> bool:
+    return status.get("phase") == "Unknown" or raw.text(status, "reason") in _UNREACHABLE_REASONS
+
+
+def _format_termination(name: str, reason: str, detail: str) -> str:
+    return f"pod {name} was terminated by the cluster: {reason}{': ' + detail[:MAX_MESSAGE] if detail else ''}"
+
+
+def _get_true_condition(status: Raw, kind: str) -> Raw:
+    """Return the pod condition of this type if it is True, and otherwise an empty mapping."""
+    return next(
+        (c for c in raw.objects(status, "conditions") if c.get("type") == kind and c.get("status") == "True"), {}
+    )
+
+
+def _parse_waiting(status: Raw) -> tuple[str, str] | None:
+    """Return the kubelet's or the scheduler's reason and message if the trainer or an init container cannot start."""
+    trainer = raw.obj(_get_trainer_status(status), "state")
+    inits = (
+        []
+        if "running" in trainer
+        else [(f"init container {name}: ", init_container) for name, init_container in _list_init_containers(status)]
+    )
+    for prefix, container_state in [("", trainer), *inits]:
+        waiting = raw.obj(container_state, "waiting")
+        reason = raw.text(waiting, "reason")
+        if reason is not None and reason not in _NORMAL_WAITING_REASONS:
+            return reason, (prefix + (raw.text(waiting, "message") or (reason if prefix else "")))[:MAX_MESSAGE]
+    for condition in raw.objects(status, "conditions"):
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             message = raw.text(condition, "message") or ""
             return raw.text(condition, "reason") or "Unschedulable", message[:MAX_MESSAGE]

@@ -1,6 +1,6 @@
-"""What only time tells of a pod: for how long it runs, how long ago it ended, and that it should be gone by now.
+"""Adds durations to a job's pods: how long each has been running, has been exited, or has been terminating.
 
-By this process's own clock, from the moment in which it was seen: a node's clock may be another.
+The reconciler measures them on its own clock from the first observation, because a node's clock may differ.
 """
 
 from __future__ import annotations
@@ -12,42 +12,47 @@ from datetime import datetime, timedelta
 from disttrain_operator.core.model import Pod
 from disttrain_operator.core.timing import earliest
 
-OVERDUE = timedelta(seconds=30)
-"""A kubelet that lives removes a pod within seconds of its grace period. One that hangs in an unmount does not, though all containers have ended."""
-MOMENT = timedelta(milliseconds=1)
+DELETION_TIMEOUT = timedelta(seconds=30)
+"""How long after its grace period a terminating pod counts as lost.
+
+A healthy kubelet removes it within seconds. One that hangs in an unmount does not, even if all containers have exited.
+"""
+_EPSILON = timedelta(milliseconds=1)
 
 
 @dataclass(slots=True)
-class Sights:
-    """Of one job's pods. All of it may be lost: then it begins anew."""
+class PodTimers:
+    """When the state changes of one job's pods were first observed. The timers restart with the operator."""
 
-    _ended: dict[str, datetime] = field(default_factory=dict)
-    _going: dict[str, datetime] = field(default_factory=dict)
-    _running: dict[str, datetime] = field(default_factory=dict)
-    next: datetime | None = None
-    """When a pod will be overdue. No event will announce it."""
+    _exited_since: dict[str, datetime] = field(default_factory=dict)
+    _deleting_since: dict[str, datetime] = field(default_factory=dict)
+    _running_since: dict[str, datetime] = field(default_factory=dict)
+    next_deadline: datetime | None = None
+    """When the next terminating pod becomes overdue, for the requeue."""
 
-    def aged(self, pods: Sequence[Pod], now: datetime) -> tuple[Pod, ...]:
-        """The pods as they are now."""
-        self._ended = {p.uid: self._ended.get(p.uid, now) for p in pods if p.exit is not None}
-        self._running = {p.uid: self._running.get(p.uid, now) for p in pods if p.running_seconds is not None}
-        self._going = {p.uid: self._going.get(p.uid, now) for p in pods if p.deleting}
-        due = {
-            p.uid: self._going[p.uid] + timedelta(seconds=p.grace_seconds) + OVERDUE
-            for p in pods
-            if p.uid in self._going
+    def update(self, pods: Sequence[Pod], now: datetime) -> tuple[Pod, ...]:
+        """Advance the timers and return the pods with their durations set. An overdue pod is marked as lost."""
+        self._exited_since = {p.uid: self._exited_since.get(p.uid, now) for p in pods if p.exit is not None}
+        self._running_since = {
+            p.uid: self._running_since.get(p.uid, now) for p in pods if p.running_seconds is not None
         }
-        self.next = earliest(*(at + MOMENT for at in due.values() if at >= now))
-        aged = (self._aged(p, now) for p in pods)
-        return tuple(_overdue(p) if due.get(p.uid, now) < now else p for p in aged)
+        self._deleting_since = {p.uid: self._deleting_since.get(p.uid, now) for p in pods if p.deleting}
+        deadlines = {
+            p.uid: self._deleting_since[p.uid] + timedelta(seconds=p.grace_seconds) + DELETION_TIMEOUT
+            for p in pods
+            if p.uid in self._deleting_since
+        }
+        self.next_deadline = earliest(*(at + _EPSILON for at in deadlines.values() if at >= now))
+        timed = (self._set_durations(p, now) for p in pods)
+        return tuple(_mark_lost(p) if deadlines.get(p.uid, now) < now else p for p in timed)
 
-    def _aged(self, pod: Pod, now: datetime) -> Pod:
-        if (since := self._running.get(pod.uid)) is not None:
+    def _set_durations(self, pod: Pod, now: datetime) -> Pod:
+        if (since := self._running_since.get(pod.uid)) is not None:
             pod = replace(pod, running_seconds=(now - since).total_seconds())
-        ended = self._ended.get(pod.uid)
-        return replace(pod, ended_seconds=(now - ended).total_seconds()) if ended is not None else pod
+        exited = self._exited_since.get(pod.uid)
+        return replace(pod, exited_seconds=(now - exited).total_seconds()) if exited is not None else pod
 
 
-def _overdue(pod: Pod) -> Pod:
-    sentence = f"pod {pod.name} was deleted, and its node {pod.node or '?'} does not say that it is gone"
-    return replace(pod, lost=pod.lost or sentence, node_at_fault=True)
+def _mark_lost(pod: Pod) -> Pod:
+    message = f"pod {pod.name} was deleted, but node {pod.node or '?'} has not confirmed its termination"
+    return replace(pod, lost=pod.lost or message, node_at_fault=True)

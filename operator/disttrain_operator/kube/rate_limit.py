@@ -1,24 +1,27 @@
-"""So many at once, then one now and then: what a pod reports becomes writes, and a full etcd stops the cluster."""
+"""A token bucket that limits a job's status writes and events.
+
+Reports from pods cause writes, and a pod that flooded etcd with them could stop the whole cluster.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
 
-BURST, EVERY_SECONDS = 100, 2.0
+BURST, REFILL_SECONDS = 100, 2.0
 
 
 @dataclass(slots=True)
-class Allowance:
-    """Of one job."""
+class TokenBucket:
+    """Allows `BURST` operations at once, and then one every `REFILL_SECONDS`."""
 
     spent: float = 0.0
-    at: datetime | None = None
+    updated_at: datetime | None = None
 
-    def take(self, now: datetime) -> bool:
-        """Whether one more is allowed."""
-        passed = (now - self.at).total_seconds() if self.at is not None else 0.0
-        self.spent, self.at = max(0.0, self.spent - passed / EVERY_SECONDS), now
+    def try_acquire(self, now: datetime) -> bool:
+        """Take a token and return whether one was available."""
+        elapsed = (now - self.updated_at).total_seconds() if self.updated_at is not None else 0.0
+        self.spent, self.updated_at = max(0.0, self.spent - elapsed / REFILL_SECONDS), now
         allowed = self.spent < BURST
         self.spent += allowed
         return allowed

@@ -1,4 +1,7 @@
-"""Events for `kubectl describe`. Best effort: an event that cannot be written is logged; the conditions hold the truth."""
+"""Writes Kubernetes Events for `kubectl describe`, and logs them.
+
+Events are best effort. One that cannot be written is only logged, because the conditions contain the same information.
+"""
 
 from __future__ import annotations
 
@@ -11,65 +14,65 @@ from disttrain_operator.core.actions import Event
 from disttrain_operator.core.model import Job
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError
 from disttrain_operator.kube.kinds import EVENTS, Api
-from disttrain_operator.kube.rate_limit import BURST, Allowance
-from disttrain_operator.manifests import event
+from disttrain_operator.kube.rate_limit import BURST, TokenBucket
+from disttrain_operator.manifests.event import build_event
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-REMEMBERED = 4096
-"""Problems that have been said, over all jobs."""
+MAX_ENTRIES = 4096
+"""The limit on remembered warnings and on rate limiters, over all jobs."""
 
 
 class Recorder:
-    """Says each thing once."""
+    """Records each event once, with a rate limit per job. `reporter` is the name of the operator's pod."""
 
     def __init__(self, api: Api, reporter: str) -> None:
         self._api = api
         self._reporter = reporter
-        self._said: OrderedDict[tuple[str, Event], None] = OrderedDict()
-        self._allowances: OrderedDict[str, Allowance] = OrderedDict()
-        """By job."""
+        self._recorded: OrderedDict[tuple[str, Event], None] = OrderedDict()
+        self._limiters: OrderedDict[str, TokenBucket] = OrderedDict()
+        """The rate limiters by job UID, least recently used first."""
 
-    async def transition(self, job: Job, said: Iterable[Event], version: str, now: datetime) -> None:
-        """After a status write; `version` is what it made."""
-        for one in without_echoes(said):
-            log.log(logging.WARNING if one.warning else logging.INFO, "%s: %s", one.reason, one.message)
-            await self._post(job, one, version, now)
+    async def record_transition(self, job: Job, events: Iterable[Event], version: str, now: datetime) -> None:
+        """Record the events of the status write that produced resourceVersion `version`."""
+        for event in deduplicate(events):
+            logger.log(logging.WARNING if event.warning else logging.INFO, "%s: %s", event.reason, event.message)
+            await self._post(job, event, version, now)
 
-    async def problem(self, job: Job, reason: str, message: str, now: datetime) -> None:
-        """Something that no condition says. Repeated passes do not repeat it."""
-        one = Event(reason, message, warning=True)
-        if (job.uid, one) in self._said:
+    async def record_warning(self, job: Job, reason: str, message: str, now: datetime) -> None:
+        """Record a warning that has no condition, unless this process has already recorded it for the job."""
+        event = Event(reason, message, warning=True)
+        if (job.uid, event) in self._recorded:
             return
-        self._said[job.uid, one] = None
-        while len(self._said) > REMEMBERED:
-            self._said.popitem(last=False)
-        log.warning("%s: %s", reason, message)
-        await self._post(job, one, f"generation {job.generation}", now)
+        self._recorded[job.uid, event] = None
+        while len(self._recorded) > MAX_ENTRIES:
+            self._recorded.popitem(last=False)
+        logger.warning("%s: %s", reason, message)
+        await self._post(job, event, f"generation {job.generation}", now)
 
     def _may_post(self, uid: str, now: datetime) -> bool:
-        self._allowances[uid] = allowance = self._allowances.pop(uid, Allowance())
-        while len(self._allowances) > REMEMBERED:
-            self._allowances.popitem(last=False)
-        return allowance.take(now)
+        self._limiters[uid] = limiter = self._limiters.pop(uid, TokenBucket())
+        while len(self._limiters) > MAX_ENTRIES:
+            self._limiters.popitem(last=False)
+        return limiter.try_acquire(now)
 
-    async def _post(self, job: Job, one: Event, transition: str, now: datetime) -> None:
+    async def _post(self, job: Job, event: Event, transition: str, now: datetime) -> None:
         if not self._may_post(job.uid, now):
-            log.debug("event left out: job %s has had %d in a short time", job.name, BURST)
+            logger.debug("dropped an event because job %s has exceeded its burst of %d", job.name, BURST)
             return
         try:
-            body = event.event(job, one, transition=transition, reporter=self._reporter, now=now)
+            body = build_event(job, event, transition=transition, reporter=self._reporter, now=now)
             await self._api.create(EVENTS, body)
         except AlreadyExists:
-            pass  # said before a crash
+            pass  # It was recorded before a crash.
         except ClusterError as error:
-            log.warning("event not written: %s", error)
+            logger.warning("cannot write event: %s", error)
 
 
-def without_echoes(said: Iterable[Event]) -> list[Event]:
-    """Two conditions that turn for the same reason are one piece of news, a Warning if either is."""
-    found: dict[tuple[str, str], Event] = {}
-    for one in said:
-        known = found.get((one.reason, one.message))
-        found[one.reason, one.message] = one if known is None or one.warning else known
-    return list(found.values())
+def deduplicate(events: Iterable[Event]) -> list[Event]:
+    """Merge events with the same reason and message, as two conditions can produce. A Warning takes precedence."""
+    unique: dict[tuple[str, str], Event] = {}
+    for event in events:
+        known = unique.get((event.reason, event.message))
+        unique[event.reason, event.message] = event if known is None or event.warning else known
+    return list(unique.values())

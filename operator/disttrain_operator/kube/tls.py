@@ -1,4 +1,4 @@
-"""The stream's certificate, read again when it was renewed on disk (cert-manager, a changed Secret)."""
+"""Loads the agent server's TLS certificate, and reloads it when cert-manager or a changed Secret renews the files."""
 
 from __future__ import annotations
 
@@ -7,42 +7,48 @@ import logging
 import ssl
 from pathlib import Path
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-EVERY_SECONDS = 60.0
-"""The kubelet itself takes about a minute to bring a changed Secret into a pod."""
+REFRESH_SECONDS = 60.0
+"""The kubelet itself needs about a minute to update a mounted Secret."""
 
 
 class Certificates:
-    """tls.crt, tls.key, ca.crt of a directory. A missing or unusable file at the start raises OSError (ssl.SSLError is one)."""
+    """The TLS context and CA from tls.crt, tls.key and ca.crt in a directory.
+
+    The constructor raises OSError, which includes ssl.SSLError, if a file is missing or invalid.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_2
         self.ca = ""
-        """PEM; given to the agents of new pods."""
-        self._loaded = self._stamp()
+        """The CA certificate in PEM format, which is passed to new worker pods."""
+        self._loaded_mtimes = self._read_mtimes()
         self._load()
 
     def refresh(self) -> bool:
-        """Load what has changed; connections that are open stay. False: nothing new, or it cannot be used (yet)."""
+        """Reload the files if they have changed and are valid, and return whether that happened.
+
+        Open connections stay.
+        """
         try:
-            stamp = self._stamp()
-            if stamp == self._loaded:
+            mtimes = self._read_mtimes()
+            if mtimes == self._loaded_mtimes:
                 return False
             self._load()
-        except OSError as error:  # half of a rotation: the next look sees the other half
-            log.warning("new certificate in %s not used: %s", self._directory, error)
+        except OSError as error:  # The rotation may be incomplete. The next refresh tries again.
+            logger.warning("cannot load the new certificate in %s: %s", self._directory, error)
             return False
-        self._loaded = stamp
-        log.info("new certificate loaded from %s", self._directory)
+        self._loaded_mtimes = mtimes
+        logger.info("new certificate loaded from %s", self._directory)
         return True
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Call `refresh` periodically until cancelled."""
         while True:
-            await asyncio.sleep(EVERY_SECONDS)
+            await asyncio.sleep(REFRESH_SECONDS)
             self.refresh()
 
     def _load(self) -> None:
@@ -50,5 +56,5 @@ class Certificates:
         self.context.load_cert_chain(self._directory / "tls.crt", self._directory / "tls.key")
         self.ca = ca
 
-    def _stamp(self) -> tuple[int, ...]:
+    def _read_mtimes(self) -> tuple[int, ...]:
         return tuple((self._directory / name).stat().st_mtime_ns for name in ("tls.crt", "tls.key", "ca.crt"))

@@ -1,4 +1,7 @@
-"""Who is speaking on a stream? The API server says, from the token: the message itself is never asked."""
+"""Authenticates an agent's projected service account token with a TokenReview.
+
+The kubelet binds the token to one pod, so the review's result identifies that pod. `agent_server` uses this function.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,20 @@ from disttrain_operator.manifests import raw
 
 POD_NAME = "authentication.kubernetes.io/pod-name"
 POD_UID = "authentication.kubernetes.io/pod-uid"
-ACCOUNT = "system:serviceaccount:"
+SERVICE_ACCOUNT_PREFIX = "system:serviceaccount:"
 
 
-def authenticator(api: Api) -> Authenticate:
-    """Asks by a TokenReview; raises ClusterError when nobody answers."""
+def build_authenticator(api: Api) -> Authenticate:
+    """Return a function that reviews a token. It raises `ClusterError` if the review fails."""
 
     async def authenticate(token: str) -> PodIdentity | None:
-        return identity(await api.create(TOKEN_REVIEWS, review(token))) if token else None
+        return parse_identity(await api.create(TOKEN_REVIEWS, build_review(token))) if token else None
 
     return authenticate
 
 
-def review(token: str) -> Raw:
-    """The question: only a token for our audience counts, or a pod's ordinary token could be replayed here."""
+def build_review(token: str) -> Raw:
+    """Return a TokenReview for the operator's audience, so that a pod's ordinary API token is not accepted."""
     return {
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenReview",
@@ -31,18 +34,18 @@ def review(token: str) -> Raw:
     }
 
 
-def identity(answer: Raw) -> PodIdentity | None:
-    """The pod that the token is bound to; None unless the API server vouches for all of it."""
-    status = raw.obj(answer, "status")
+def parse_identity(response: Raw) -> PodIdentity | None:
+    """Return the pod from a completed review, or None unless it shows a valid pod-bound token for our audience."""
+    status = raw.obj(response, "status")
     user = raw.obj(status, "user")
     account, extra = raw.text(user, "username") or "", raw.obj(user, "extra")
-    name, uid = _only(raw.items(extra, POD_NAME)), _only(raw.items(extra, POD_UID))
+    name, uid = _get_single_value(raw.items(extra, POD_NAME)), _get_single_value(raw.items(extra, POD_UID))
     if status.get("authenticated") is not True or names.TOKEN_AUDIENCE not in raw.items(status, "audiences"):
         return None
-    if not account.startswith(ACCOUNT) or name is None or uid is None:
+    if not account.startswith(SERVICE_ACCOUNT_PREFIX) or name is None or uid is None:
         return None
-    return PodIdentity(namespace=account.removeprefix(ACCOUNT).partition(":")[0], name=name, uid=uid)
+    return PodIdentity(namespace=account.removeprefix(SERVICE_ACCOUNT_PREFIX).partition(":")[0], name=name, uid=uid)
 
 
-def _only(values: list[object]) -> str | None:
+def _get_single_value(values: list[object]) -> str | None:
     return values[0] if len(values) == 1 and isinstance(values[0], str) else None

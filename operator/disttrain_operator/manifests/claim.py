@@ -1,4 +1,4 @@
-"""The checkpoint claim of a job that asks for a size."""
+"""Builds the checkpoint PersistentVolumeClaim for a job that sets `spec.checkpoint.volume.size`."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from disttrain_operator.core.model import ClaimSpec, Job
 from disttrain_operator.manifests.meta import Manifest, child_labels
 
 
-def claim(job: Job, wanted: ClaimSpec) -> Manifest:
-    """Without an owner: deleting a job never deletes its checkpoints."""
+def build_claim(job: Job, requested: ClaimSpec) -> Manifest:
+    """Return the claim. It has no owner reference, so deleting the job does not delete its checkpoints."""
     spec: Manifest = {
-        "accessModes": list(wanted.access_modes),
-        "resources": {"requests": {"storage": wanted.size}},
+        "accessModes": list(requested.access_modes),
+        "resources": {"requests": {"storage": requested.size}},
     }
-    if wanted.storage_class is not None:
-        spec["storageClassName"] = wanted.storage_class
+    if requested.storage_class is not None:
+        spec["storageClassName"] = requested.storage_class
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {
-            "name": wanted.name,
+            "name": requested.name,
             "namespace": job.namespace,
             "labels": child_labels(job) | {labels.COMPONENT: "checkpoints"},
         },

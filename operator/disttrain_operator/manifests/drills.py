@@ -1,4 +1,4 @@
-"""Fire drills ↔ their JSON in the status."""
+"""Converts the entries of `status.drills` to and from JSON, for `status` and for the drill annotation."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from disttrain_contract.drill import Fault
-from disttrain_operator.core.model import Drilled
+from disttrain_operator.core.model import DrillRecord
 from disttrain_operator.manifests import raw
 
 MAX_TEXT = 1000
-"""Cut when it is read: what is written comes back the same, and is not taken for another drill."""
+"""Text is truncated when it is read, so that a record stays equal after a write and is not taken for a new one."""
 
 
-def to_wire(drill: Drilled) -> dict[str, Any]:
-    """Nothing that is None."""
+def to_wire(drill: DrillRecord) -> dict[str, Any]:
+    """Return the JSON of a record, without fields that are None."""
     fields = {
         "fault": str(drill.fault),
         "where": drill.where,
@@ -34,11 +34,11 @@ def to_wire(drill: Drilled) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def from_wire(wire: Mapping[str, Any]) -> Drilled | None:
-    """None for a fault that this operator does not know."""
+def from_wire(wire: Mapping[str, Any]) -> DrillRecord | None:
+    """Parse a record. Return None if its fault is unknown to this operator."""
     if wire.get("fault") not in set(Fault):
         return None
-    return Drilled(
+    return DrillRecord(
         fault=Fault(wire["fault"]),
         where=(raw.text(wire, "where") or "")[:MAX_TEXT],
         step=raw.integer(wire, "step") or 0,
@@ -56,8 +56,8 @@ def from_wire(wire: Mapping[str, Any]) -> Drilled | None:
     )
 
 
-def all_of(status: Mapping[str, Any]) -> Iterator[Drilled]:
-    """Those that a status holds."""
+def parse_records(status: Mapping[str, Any]) -> Iterator[DrillRecord]:
+    """Yield the records of a status in JSON form that can be parsed."""
     for wire in raw.objects(status, "drills"):
         if (drill := from_wire(wire)) is not None:
             yield drill

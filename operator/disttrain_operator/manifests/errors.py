@@ -1,10 +1,10 @@
-"""The job cannot become a manifest."""
+"""The error for a spec from which no valid manifest can be built."""
 
 from __future__ import annotations
 
 
 class SpecError(Exception):
-    """The user must edit the job. Never retried: it is shown in the job's conditions."""
+    """A spec field is invalid. The error is shown in the job's conditions and is never retried."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")

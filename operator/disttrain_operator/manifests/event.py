@@ -1,4 +1,4 @@
-"""What `kubectl describe` shows below a job."""
+"""Builds the events.k8s.io/v1 Events that `kubectl describe` shows for a job."""
 
 from __future__ import annotations
 
@@ -11,13 +11,20 @@ from disttrain_operator.core.model import Job
 from disttrain_operator.manifests.meta import Manifest
 
 MAX_NOTE = 1024
-"""The API server refuses a longer note."""
+"""The API server's limit on a note, in bytes."""
 
 
-def event(job: Job, said: Event, *, transition: str, reporter: str, now: datetime) -> Manifest:
-    """One event of one transition. The name is a function of what is said and of the status write it belongs to
-    (`transition`: its resourceVersion), so that saying it twice is an AlreadyExists."""
-    key = "\0".join((job.uid, transition, said.reason, said.message))
+def build_event(job: Job, event: Event, *, transition: str, reporter: str, now: datetime) -> Manifest:
+    """Return an Event with a deterministic name, so that recording it twice fails with AlreadyExists.
+
+    Args:
+        job: The job that the event is about.
+        event: The reason, message and type.
+        transition: Identifies the occurrence, usually by the resourceVersion of the status write.
+        reporter: The name of the operator's pod.
+        now: The time of the event.
+    """
+    key = "\0".join((job.uid, transition, event.reason, event.message))
     digest = hashlib.sha256(key.encode()).hexdigest()[:16]
     return {
         "apiVersion": "events.k8s.io/v1",
@@ -26,10 +33,10 @@ def event(job: Job, said: Event, *, transition: str, reporter: str, now: datetim
         "eventTime": now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "reportingController": f"{labels.GROUP}/operator",
         "reportingInstance": reporter[:128] or "operator",
-        "action": said.reason,
-        "reason": said.reason,
-        "type": "Warning" if said.warning else "Normal",
-        "note": clip(said.message),
+        "action": event.reason,
+        "reason": event.reason,
+        "type": "Warning" if event.warning else "Normal",
+        "note": _truncate(event.message),
         "regarding": {
             "apiVersion": labels.API_VERSION,
             "kind": labels.KIND,
@@ -40,7 +47,7 @@ def event(job: Job, said: Event, *, transition: str, reporter: str, now: datetim
     }
 
 
-def clip(text: str, limit: int = MAX_NOTE) -> str:
-    """By UTF-8 bytes, which is what the API server counts."""
-    raw = text.encode()
-    return text if len(raw) <= limit else raw[: limit - 3].decode(errors="ignore") + "…"
+def _truncate(text: str, limit: int = MAX_NOTE) -> str:
+    """Truncate text to `limit` bytes of UTF-8, which is what the API server counts."""
+    encoded = text.encode()
+    return text if len(encoded) <= limit else encoded[: limit - 3].decode(errors="ignore") + "…"

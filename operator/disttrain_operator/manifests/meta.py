@@ -1,4 +1,4 @@
-"""Metadata that all children share, and how times are spelled."""
+"""The labels and owner references of a job's child objects, and the API's timestamp format."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from disttrain_operator.core.model import Job
 Manifest = dict[str, Any]
 
 
-def owner(job: Job) -> Manifest:
-    """The job owns the child: deleting the job deletes it, and nobody else may adopt it."""
+def build_owner_reference(job: Job) -> Manifest:
+    """Return the controller reference that makes the garbage collector delete a child with its job."""
     return {
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
@@ -25,12 +25,12 @@ def owner(job: Job) -> Manifest:
 
 
 def child_labels(job: Job) -> dict[str, str]:
-    """On everything that belongs to a job."""
+    """Return the labels that every object of a job carries."""
     return {labels.JOB: job.name, labels.MANAGED_BY: labels.MANAGER}
 
 
 def controller_uid(raw: Mapping[str, Any]) -> str | None:
-    """Who owns an object; None: nobody."""
+    """Return the UID of an object's controller, or None if it has none."""
     references = raw.get("metadata", {}).get("ownerReferences")
     if not isinstance(references, list):
         return None
@@ -38,7 +38,7 @@ def controller_uid(raw: Mapping[str, Any]) -> str | None:
 
 
 def rfc3339(moment: datetime, *, fraction: bool = False) -> str:
-    """UTC. metav1.Time has whole seconds; `fraction` is for fields of ours that durations are computed from."""
+    """Format a time in UTC. metav1.Time has whole seconds; `fraction` adds milliseconds for our own fields."""
     moment = moment.astimezone(UTC)
     if fraction:
         return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -46,11 +46,11 @@ def rfc3339(moment: datetime, *, fraction: bool = False) -> str:
 
 
 def parse_time(value: object) -> datetime | None:
-    """None when it is not a time."""
+    """Parse an RFC 3339 timestamp. Return None for any other value."""
     if not isinstance(value, str):
         return None
     try:
-        found = datetime.fromisoformat(value)
+        parsed = datetime.fromisoformat(value)
     except ValueError:
         return None
-    return found if found.tzinfo is not None else found.replace(tzinfo=UTC)
+    return parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)

@@ -1,4 +1,7 @@
-"""When a changed status is worth a write, and how long training will still take. Pure."""
+"""Decides when a changed status is written, and estimates the training speed and the remaining time.
+
+The reconciler writes decisions immediately, but limits the rate of writes that only update observations.
+"""
 
 from __future__ import annotations
 
@@ -8,55 +11,62 @@ from datetime import datetime, timedelta
 from disttrain_operator.core.model import Status
 from disttrain_operator.manifests.status import to_wire
 
-PROGRESS_EVERY = timedelta(seconds=5)
-"""Progress of a job is written at most this often: a step can take milliseconds, a write costs an fsync of etcd, and a
-person who watches reads no faster."""
-RECOVERING_EVERY = timedelta(seconds=1)
-"""While a group comes together again, with its incarnation written down, what is seen of that is written at most this often:
-each write takes the processor and the disk from what everybody waits for, and its end is written at once."""
+PROGRESS_INTERVAL = timedelta(seconds=5)
+"""The minimum interval between writes of progress. A step can take milliseconds, and each write costs an etcd fsync."""
+RECOVERY_INTERVAL = timedelta(seconds=1)
+"""The minimum interval between writes during a recovery, with which they compete for CPU and disk.
+
+The start and the end of the recovery are written immediately.
+"""
 SPEED_WINDOW = timedelta(seconds=60)
-"""Speed is measured from a point at least this old when there is one: shorter windows jump with every checkpoint."""
+"""The minimum time over which the speed is measured, once available. Checkpoints would distort a shorter one."""
 
 
-def write_due(old: Status, new: Status, last_write: datetime | None, now: datetime) -> datetime | None:
-    """When to write: None means never (nothing changed), a time in the future that what has changed may wait."""
+def next_write_time(old: Status, new: Status, last_write: datetime | None, now: datetime) -> datetime | None:
+    """Return when `new` should be written, which may be `now`, or None if it does not differ from `old` in JSON."""
     if to_wire(old) == to_wire(new):
         return None
     if last_write is None:
         return now
-    if to_wire(_durable(old)) == to_wire(_durable(new)):
-        return max(now, last_write + PROGRESS_EVERY)
-    return (
-        max(now, last_write + RECOVERING_EVERY) if _recovers(old) and _recovers(new) and same_intent(old, new) else now
-    )
+    if to_wire(_strip_volatile_fields(old)) == to_wire(_strip_volatile_fields(new)):
+        return max(now, last_write + PROGRESS_INTERVAL)
+    if _is_recovering(old) and _is_recovering(new) and has_same_intent(old, new):
+        return max(now, last_write + RECOVERY_INTERVAL)
+    return now
 
 
-def same_intent(old: Status, new: Status) -> bool:
-    """Nothing differs that must be written down before anybody acts on it."""
-    return _intent(old) == _intent(new)
+def has_same_intent(old: Status, new: Status) -> bool:
+    """Return whether two statuses agree in the fields that must be stored before they are acted on."""
+    return _get_intent(old) == _get_intent(new)
 
 
-def _intent(status: Status) -> tuple[object, ...]:
-    return status.incarnation, status.attempts, status.seats, status.replacing, status.completion_time
+def _get_intent(status: Status) -> tuple[object, ...]:
+    return status.incarnation, status.attempts, status.members, status.replacing, status.completion_time
 
 
-def _recovers(status: Status) -> bool:
-    """A failure was written down, and no new step since."""
+def _is_recovering(status: Status) -> bool:
+    """Return whether a failure is recorded and no new step has finished since."""
     return status.last_recovery is not None and status.last_recovery.recover_seconds is None
 
 
-def _durable(status: Status) -> Status:
-    """Without what changes from step to step: numbers, and the wording of conditions that did not change otherwise. Without what an older
-    CRD drops, too, or each pass would write it again at once."""
-    wordless = tuple(replace(c, message="") for c in status.conditions)
+def _strip_volatile_fields(status: Status) -> Status:
+    """Clear the fields that change with every step, and the condition messages.
+
+    Fields that an older CRD prunes are cleared too. Otherwise every reconcile would immediately write them again.
+    """
+    without_messages = tuple(replace(c, message="") for c in status.conditions)
     planned = tuple(replace(d, injected=None) for d in status.drills if d.incarnation is not None)
-    steps = replace(status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None)
-    return replace(steps, inherited_path=None, first_run=None, finished=(), drills=planned, conditions=wordless)
+    stripped = replace(
+        status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None
+    )
+    return replace(
+        stripped, inherited_path=None, first_run=None, finished=(), drills=planned, conditions=without_messages
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class NodeScore:
-    """A step that was seen, and when."""
+class StepSample:
+    """A step and the time at which it was observed."""
 
     incarnation: int
     step: int
@@ -64,39 +74,39 @@ class NodeScore:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
-    """Two marks to measure speed from: `base` is old enough, `next_base` takes its place once it is."""
+class SpeedWindow:
+    """The start of the speed measurement. `next_base` replaces `base` once it is `SPEED_WINDOW` old."""
 
-    base: NodeScore
-    next_base: NodeScore
+    base: StepSample
+    next_base: StepSample
 
 
-def follow(pace: Pace | None, status: Status, now: datetime) -> Pace | None:
-    """Take the present step into account. A new incarnation, or a step back, starts afresh."""
+def update_speed_window(window: SpeedWindow | None, status: Status, now: datetime) -> SpeedWindow | None:
+    """Add the current step to the window. A new incarnation or an earlier step restarts the measurement."""
     if status.progress is None:
         return None
-    mark = NodeScore(status.incarnation, status.progress.step, now)
-    if pace is None or pace.base.incarnation != mark.incarnation or mark.step < pace.next_base.step:
-        return Pace(mark, mark)
-    if now - pace.next_base.at >= SPEED_WINDOW:
-        return Pace(pace.next_base, mark)
-    return pace
+    sample = StepSample(status.incarnation, status.progress.step, now)
+    if window is None or window.base.incarnation != sample.incarnation or sample.step < window.next_base.step:
+        return SpeedWindow(sample, sample)
+    if now - window.next_base.at >= SPEED_WINDOW:
+        return SpeedWindow(window.next_base, sample)
+    return window
 
 
-def eta_seconds(pace: Pace | None, status: Status, now: datetime) -> int | None:
-    """Time to the last step at the present speed; None when nobody knows."""
+def eta_seconds(window: SpeedWindow | None, status: Status, now: datetime) -> int | None:
+    """Return the estimated seconds until the last step, or None if the speed or the total is unknown."""
     progress = status.progress
-    if pace is None or progress is None or progress.total_steps is None:
+    if window is None or progress is None or progress.total_steps is None:
         return None
-    left, speed = progress.total_steps - progress.step, steps_per_second(pace, status, now)
-    if left <= 0:
+    remaining, speed = progress.total_steps - progress.step, steps_per_second(window, status, now)
+    if remaining <= 0:
         return 0
-    return round(left / speed) if speed else None
+    return round(remaining / speed) if speed else None
 
 
-def steps_per_second(pace: Pace | None, status: Status, now: datetime) -> float:
-    """Of late; 0 when nobody knows."""
-    if pace is None or status.progress is None:
+def steps_per_second(window: SpeedWindow | None, status: Status, now: datetime) -> float:
+    """Return the recent training speed, or 0 if it is unknown."""
+    if window is None or status.progress is None:
         return 0.0
-    steps, elapsed = status.progress.step - pace.base.step, (now - pace.base.at).total_seconds()
-    return steps / elapsed if steps > 0 and elapsed > 0 else 0.0
+    stripped, elapsed = status.progress.step - window.base.step, (now - window.base.at).total_seconds()
+    return stripped / elapsed if stripped > 0 and elapsed > 0 else 0.0

@@ -1,4 +1,8 @@
-"""A worker pod, under the `restricted` Pod Security Standard whatever the job asks for."""
+"""Builds the manifest of a worker pod.
+
+The pod runs the agent in a single container, which is never restarted. It meets the `restricted` Pod Security Standard
+regardless of the job's spec. `run` builds the container's environment.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +15,52 @@ from disttrain_contract import labels, names, paths
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.meta import Manifest, child_labels, owner
+from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
 from disttrain_operator.manifests.run import container_env, grace_seconds
 
 AGENT = ["python", "-m", "disttrain_runtime.agent"]
-"""Over the image's own entry point. `python` by PATH: the image says which one has torch."""
+"""The container's command. `python` is looked up in PATH, so that the image selects the interpreter that has torch."""
 DEFAULT_USER = 1000
-"""The trainer image's user."""
+"""The UID of the user in the trainer image."""
 DEFAULT_SHARED_MEMORY = "1Gi"
 TOKEN_SECONDS = 3600
-"""The kubelet renews it at 80 % of this."""
+"""The lifetime of the projected token. The kubelet renews it after 80 % of that."""
 TMP = "/tmp"
 DEAD_NODE_SECONDS = 300
-"""Kubernetes' own default."""
+"""The Kubernetes default for tolerating a not-ready or unreachable node."""
 MAX_WEIGHT = 100
-"""Of a scheduling preference."""
-OWN_VOLUMES = frozenset({"checkpoints", "scratch", "shared-memory", "token"})
+"""The highest weight of a scheduling preference."""
+RESERVED_VOLUMES = frozenset({"checkpoints", "scratch", "shared-memory", "token"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentEndpoint:
-    """Where agents find the operator."""
+    """The URL and CA with which agents connect to the operator."""
 
     url: str
     ca: str = ""
-    """PEM; empty for ws://."""
+    """In PEM format, or empty for ws://."""
 
 
-APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
-"""Kubernetes up to 1.30 obeys such annotations: a pod would be less than restricted."""
+_APPARMOR_PREFIX = "container.apparmor.security.beta.kubernetes.io/"
+"""Kubernetes up to 1.30 honors these annotations, which could weaken the pod's security profile."""
 
 
-def build_pod(job: Job, index: int, incarnation: int, stream: AgentEndpoint, avoid: Sequence[str] = ()) -> Manifest:
-    """Worker `index`, made for `incarnation`, away from nodes that fail jobs. Raises SpecError."""
+def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, avoid: Sequence[str] = ()) -> Manifest:
+    """Return the manifest of one worker pod.
+
+    Args:
+        job: The job that owns the pod.
+        index: The worker index, which determines the pod's name.
+        incarnation: The current incarnation, for the pod's label.
+        endpoint: Where the agent connects.
+        avoid: The names of nodes that the scheduler should avoid if it can.
+
+    Raises:
+        SpecError: The spec cannot be turned into a valid pod.
+    """
     template = raw.obj(job.raw_spec, "podTemplate")
-    if any(name.startswith(APPARMOR) for name in raw.strings(template, "annotations")):
+    if any(name.startswith(_APPARMOR_PREFIX) for name in raw.strings(template, "annotations")):
         raise SpecError(
             "spec.podTemplate.annotations", "an AppArmor profile cannot be chosen here: remove the annotation"
         )
@@ -64,13 +79,15 @@ def build_pod(job: Job, index: int, incarnation: int, stream: AgentEndpoint, avo
             },
             "annotations": raw.strings(template, "annotations")
             | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation)},
-            "ownerReferences": [owner(job)],
+            "ownerReferences": [build_owner_reference(job)],
         },
-        "spec": _spec(job, index, stream, template, avoid),
+        "spec": _build_pod_spec(job, index, endpoint, template, avoid),
     }
 
 
-def _spec(job: Job, index: int, stream: AgentEndpoint, template: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
+def _build_pod_spec(
+    job: Job, index: int, endpoint: AgentEndpoint, template: Mapping[str, Any], avoid: Sequence[str]
+) -> Manifest:
     name = names.pod_name(job.name, index)
     spec: Manifest = {
         "restartPolicy": "Never",
@@ -79,22 +96,22 @@ def _spec(job: Job, index: int, stream: AgentEndpoint, template: Mapping[str, An
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "terminationGracePeriodSeconds": grace_seconds(job),
-        "securityContext": _security(raw.obj(template, "securityContext")),
-        "containers": [_container(job, name, index, stream, template)],
-        "volumes": [*_own_volumes(job), *(_volume(v, i) for i, v in _users_volumes(job))],
+        "securityContext": _build_security_context(raw.obj(template, "securityContext")),
+        "containers": [_build_container(job, name, index, endpoint, template)],
+        "volumes": [*_list_runtime_volumes(job), *(_build_user_volume(v, i) for i, v in _list_user_volumes(job))],
     }
-    return spec | dict(_scheduling(job, template, avoid))
+    return spec | dict(_list_scheduling_fields(job, template, avoid))
 
 
-def _scheduling(job: Job, template: Mapping[str, Any], avoid: Sequence[str]) -> Iterator[tuple[str, Any]]:
-    """What is passed on as it is, when it is there."""
+def _list_scheduling_fields(job: Job, template: Mapping[str, Any], avoid: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the scheduling and image pull fields of the pod spec that have a value."""
     if selector := raw.strings(job.raw_spec, "nodeSelector"):
         yield "nodeSelector", selector
-    if tolerations := _tolerations([dict(t) for t in raw.objects(job.raw_spec, "tolerations")]):
+    if tolerations := _build_tolerations([dict(t) for t in raw.objects(job.raw_spec, "tolerations")]):
         yield "tolerations", tolerations
     if priority := raw.text(job.raw_spec, "priorityClassName"):
         yield "priorityClassName", priority
-    if affinity := _affinity(_together(job, raw.obj(template, "affinity")), avoid):
+    if affinity := _add_node_avoidance(_add_volume_affinity(job, raw.obj(template, "affinity")), avoid):
         yield "affinity", affinity
     for key in ("schedulerName", "runtimeClassName", "serviceAccountName"):
         if value := raw.text(template, key):
@@ -103,47 +120,55 @@ def _scheduling(job: Job, template: Mapping[str, Any], avoid: Sequence[str]) -> 
         yield "imagePullSecrets", [{"name": str(s)} for s in secrets]
 
 
-def _together(job: Job, chosen: Mapping[str, Any]) -> Mapping[str, Any]:
-    """All pods on one node, where the job's volume can be on one only: on another the kubelet waits for it without a word. The first pod may
-    go anywhere, as the term is true of itself. Required terms of the job's own are left alone: Kubernetes looks for one pod that meets all."""
-    claim, pods = job.spec.claim, raw.obj(chosen, "podAffinity")
+def _add_volume_affinity(job: Job, requested: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Add an affinity that puts all of the job's pods on one node if the volume can attach to only one.
+
+    On another node the kubelet would wait for the volume without reporting why. The first pod matches its own term, so
+    it can go anywhere. If the job has required terms, nothing is added, because one pod would have to match all terms.
+    """
+    claim, pods = job.spec.claim, raw.obj(requested, "podAffinity")
     required = "requiredDuringSchedulingIgnoredDuringExecution"
     if claim is None or claim.size is None or "ReadWriteMany" in claim.access_modes or raw.items(pods, required):
-        return chosen
+        return requested
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {labels.JOB: job.name}}}
-    return {**chosen, "podAffinity": {**pods, required: [term]}}
+    return {**requested, "podAffinity": {**pods, required: [term]}}
 
 
-def _tolerations(chosen: list[Manifest]) -> list[Manifest]:
-    """The job's own. One that holds for every taint and for ever would keep its pods on a dead node, so before it stand those that
-    Kubernetes gives to pods that name none: of those that match the first counts."""
-    endless = (i for i, t in enumerate(chosen) if not t.get("key") and t.get("effect") in (None, "", "NoExecute"))
-    at = next((i for i in endless if chosen[i].get("tolerationSeconds") is None), None)
-    if at is None:
-        return chosen
+def _build_tolerations(requested: list[Manifest]) -> list[Manifest]:
+    """Return the job's tolerations, amended so that a pod that tolerates everything still leaves a dead node.
+
+    The first matching toleration applies, so the Kubernetes defaults are inserted before an unlimited wildcard.
+    """
+    wildcards = (i for i, t in enumerate(requested) if not t.get("key") and t.get("effect") in (None, "", "NoExecute"))
+    position = next((i for i in wildcards if requested[i].get("tolerationSeconds") is None), None)
+    if position is None:
+        return requested
     limited = [
         {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": DEAD_NODE_SECONDS}
         for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     ]
-    return [*chosen[:at], *limited, *chosen[at:]]
+    return [*requested[:position], *limited, *requested[position:]]
 
 
-def _affinity(chosen: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
-    """The job's own, and a preference of the highest weight against nodes that fail jobs. Never a requirement: a job on one
-    node must still train, and autoscalers make no node for a pod that is bound to names."""
+def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
+    """Add a preference of the highest weight against the nodes in `avoid`.
+
+    It is never a requirement. A job must still run on a single node, and autoscalers add no node for a pod that is
+    constrained by node names.
+    """
     if not avoid:
-        return dict(chosen)
-    nodes = raw.obj(chosen, "nodeAffinity")
+        return dict(requested)
+    nodes = raw.obj(requested, "nodeAffinity")
     preferred = "preferredDuringSchedulingIgnoredDuringExecution"
-    # By name, not by the hostname label, which may differ; the API server takes one name an entry, and all entries must hold.
-    away = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in avoid]
-    term = {"weight": MAX_WEIGHT, "preference": {"matchFields": away}}
-    return {**chosen, "nodeAffinity": {**nodes, preferred: [*raw.items(nodes, preferred), term]}}
+    # The hostname label may differ from the node's name. The API server allows one name per entry and ANDs them.
+    exclusions = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in avoid]
+    term = {"weight": MAX_WEIGHT, "preference": {"matchFields": exclusions}}
+    return {**requested, "nodeAffinity": {**nodes, preferred: [*raw.items(nodes, preferred), term]}}
 
 
-def _security(chosen: Mapping[str, Any]) -> Manifest:
-    user = raw.integer(chosen, "runAsUser") or DEFAULT_USER
-    group, volumes = raw.integer(chosen, "runAsGroup"), raw.integer(chosen, "fsGroup")
+def _build_security_context(requested: Mapping[str, Any]) -> Manifest:
+    user = raw.integer(requested, "runAsUser") or DEFAULT_USER
+    group, volumes = raw.integer(requested, "runAsGroup"), raw.integer(requested, "fsGroup")
     context: Manifest = {
         "runAsNonRoot": True,
         "runAsUser": user,
@@ -153,20 +178,22 @@ def _security(chosen: Mapping[str, Any]) -> Manifest:
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": {"type": "RuntimeDefault"},
     }
-    if more := raw.items(chosen, "supplementalGroups"):
-        context["supplementalGroups"] = list(more)
+    if groups := raw.items(requested, "supplementalGroups"):
+        context["supplementalGroups"] = list(groups)
     return context
 
 
-def _container(job: Job, pod_name: str, index: int, stream: AgentEndpoint, template: Mapping[str, Any]) -> Manifest:
+def _build_container(
+    job: Job, pod_name: str, index: int, endpoint: AgentEndpoint, template: Mapping[str, Any]
+) -> Manifest:
     container: Manifest = {
         "name": names.CONTAINER,
         "image": raw.required(job.raw_spec, "image", "spec"),
         "command": list(AGENT),
-        "env": container_env(job, pod_name, index, operator_url=stream.url, operator_ca=stream.ca),
-        "volumeMounts": [*_own_mounts(job), *(_mount(v, i) for i, v in _users_volumes(job))],
+        "env": container_env(job, pod_name, index, operator_url=endpoint.url, operator_ca=endpoint.ca),
+        "volumeMounts": [*_list_runtime_mounts(job), *(_build_user_mount(v, i) for i, v in _list_user_volumes(job))],
         "terminationMessagePath": str(paths.TERMINATION_LOG),
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # an agent that cannot start writes no message
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # An agent that cannot start writes no message.
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
@@ -176,30 +203,33 @@ def _container(job: Job, pod_name: str, index: int, stream: AgentEndpoint, templ
     }
     if policy := raw.text(template, "imagePullPolicy"):
         container["imagePullPolicy"] = policy
-    if resources := _resources(job):
+    if resources := _build_resources(job):
         container["resources"] = resources
     return container
 
 
-def _resources(job: Job) -> Manifest:
-    wanted = raw.obj(job.raw_spec, "resources")
+def _build_resources(job: Job) -> Manifest:
+    resources = raw.obj(job.raw_spec, "resources")
     return {
-        kind: {str(k): str(v) for k, v in raw.obj(wanted, kind).items()}
+        kind: {str(k): str(v) for k, v in raw.obj(resources, kind).items()}
         for kind in ("requests", "limits")
-        if raw.obj(wanted, kind)
+        if raw.obj(resources, kind)
     }
 
 
 def shared_memory_size(job: Job) -> str:
-    """As asked for; else half the memory limit, for it counts against that limit; else 1Gi (the runtime's own is 64 MiB)."""
-    asked = job.raw_spec.get("sharedMemory")
-    if isinstance(asked, str | int):
-        return str(asked)
+    """Return the size of /dev/shm: `spec.sharedMemory`, or else half of the memory limit, or else 1Gi.
+
+    Shared memory counts against the memory limit. The container runtime's default would be 64 MiB.
+    """
+    size = job.raw_spec.get("sharedMemory")
+    if isinstance(size, str | int):
+        return str(size)
     limit = quantity.parse(raw.obj(raw.obj(job.raw_spec, "resources"), "limits").get("memory"))
-    return quantity.mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
+    return quantity.format_mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
 
 
-def _own_volumes(job: Job) -> Iterator[Manifest]:
+def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
     if job.spec.claim is not None:
         yield {"name": "checkpoints", "persistentVolumeClaim": {"claimName": job.spec.claim.name}}
     yield {"name": "scratch", "emptyDir": {}}
@@ -208,42 +238,43 @@ def _own_volumes(job: Job) -> Iterator[Manifest]:
     yield {"name": "token", "projected": {"sources": [{"serviceAccountToken": token}]}}
 
 
-def _own_mounts(job: Job) -> Iterator[Manifest]:
+def _list_runtime_mounts(job: Job) -> Iterator[Manifest]:
     if job.spec.claim is not None:
         yield {"name": "checkpoints", "mountPath": str(paths.CHECKPOINT_MOUNT)}
     yield {"name": "scratch", "mountPath": str(paths.SCRATCH)}
     yield {"name": "scratch", "mountPath": TMP, "subPath": "tmp"}
-    theirs = {PurePosixPath(str(volume.get("mountPath", ""))) for _, volume in _users_volumes(job)}
-    between = {folder for mount in theirs for folder in mount.parents if paths.SCRATCH in folder.parents}
-    for folder in sorted(between):  # else root would make them, for the mount inside, and nobody else could write there
-        if theirs.isdisjoint((folder, *folder.parents)):
+    user_paths = {PurePosixPath(str(volume.get("mountPath", ""))) for _, volume in _list_user_volumes(job)}
+    parents_in_scratch = {folder for mount in user_paths for folder in mount.parents if paths.SCRATCH in folder.parents}
+    # The container runtime would create these parents of a user's mount as root, making them unwritable.
+    for folder in sorted(parents_in_scratch):
+        if user_paths.isdisjoint((folder, *folder.parents)):
             yield {"name": "scratch", "mountPath": str(folder), "subPath": str(folder.relative_to(paths.SCRATCH))}
     yield {"name": "shared-memory", "mountPath": str(paths.SHARED_MEMORY)}
     yield {"name": "token", "mountPath": str(paths.TOKEN_DIR), "readOnly": True}
 
 
-def _users_volumes(job: Job) -> Iterator[tuple[int, Mapping[str, Any]]]:
+def _list_user_volumes(job: Job) -> Iterator[tuple[int, Mapping[str, Any]]]:
     return enumerate(raw.objects(job.raw_spec, "volumes"))
 
 
-def _volume(spec: Mapping[str, Any], i: int) -> Manifest:
+def _build_user_volume(spec: Mapping[str, Any], i: int) -> Manifest:
     path = f"spec.volumes[{i}]"
     name = raw.required(spec, "name", path)
-    if name in OWN_VOLUMES:
-        raise SpecError(path, f"{name} is the name of a volume of the runtime: choose another")
+    if name in RESERVED_VOLUMES:
+        raise SpecError(path, f"the volume name {name} is reserved by the runtime. Choose another")
     for source in ("persistentVolumeClaim", "configMap", "secret", "emptyDir"):
         if isinstance(spec.get(source), Mapping):
             return {"name": name, source: dict(spec[source])}
     raise SpecError(path, "needs one of persistentVolumeClaim, configMap, secret, emptyDir")
 
 
-def _mount(spec: Mapping[str, Any], i: int) -> Manifest:
+def _build_user_mount(spec: Mapping[str, Any], i: int) -> Manifest:
     path = f"spec.volumes[{i}]"
     mount: Manifest = {
         "name": raw.required(spec, "name", path),
         "mountPath": raw.required(spec, "mountPath", path),
         "readOnly": spec.get("readOnly") is True,
     }
-    if inside := raw.text(spec, "subPath"):
-        mount["subPath"] = inside
+    if sub_path := raw.text(spec, "subPath"):
+        mount["subPath"] = sub_path
     return mount

@@ -1,4 +1,7 @@
-"""spec → what the agents run, and the environment they start in."""
+"""Translates a job's spec into the `RunConfig` and the environment variables of the trainer container.
+
+`pod` calls it. The agent parses the same variables with `disttrain_contract.env.WorkerEnv`.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,16 @@ from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.strategy import strategy_config
 
 DEFAULT_EVERY_SECONDS = 60.0
-"""When a job names no cadence: a minute is the most that a failure costs."""
+"""The checkpoint interval of a job that sets none, so that a failure costs at most a minute."""
 DEFAULT_GRACE_SECONDS = 30
-"""Kubernetes' own."""
+"""The Kubernetes default."""
 
-FROM_THE_POD = {
+_DOWNWARD_API_ENV = {
     env.PREFIX + "POD_UID": "metadata.uid",
     env.PREFIX + "POD_IP": "status.podIP",
     env.PREFIX + "NODE_NAME": "spec.nodeName",
 }
-"""Known only when the pod is there: the kubelet fills them in."""
+"""Variables that the kubelet fills in through the downward API."""
 
 HOME_ENV = {
     "HOME": str(paths.SCRATCH),
@@ -36,11 +39,14 @@ HOME_ENV = {
     "USER": "trainer",
     "LOGNAME": "trainer",
 }
-"""The root file system is read-only and the user id has no entry in /etc/passwd: what libraries ask for is said here."""
+"""Writable directories and a user name for libraries.
+
+The root file system is read-only, and the UID has no passwd entry.
+"""
 
 
 def build_run_config(job: Job) -> RunConfig:
-    """The spec in the runtime's words."""
+    """Return the part of the spec that the agent and the ranks need. Raises `SpecError` if it is invalid."""
     spec = job.raw_spec
     return RunConfig(
         entrypoint=raw.text(spec, "entrypoint"),
@@ -49,8 +55,8 @@ def build_run_config(job: Job) -> RunConfig:
         processes_per_worker=job.spec.processes,
         seed=raw.integer(spec, "seed") or 0,
         strategy=strategy_config(raw.obj(spec, "strategy")),
-        checkpoint=_checkpoint(job, raw.obj(spec, "checkpoint")),
-        evaluation=_evaluation(raw.obj(spec, "evaluation")),
+        checkpoint=_build_checkpoint_config(job, raw.obj(spec, "checkpoint")),
+        evaluation=_build_evaluation_config(raw.obj(spec, "evaluation")),
         buddy_every_steps=raw.integer(raw.obj(spec, "recovery"), "buddyEverySteps"),
         hang_timeout_seconds=raw.number(raw.obj(spec, "recovery"), "hangTimeoutSeconds"),
         elastic=job.spec.min_workers is not None,
@@ -58,26 +64,26 @@ def build_run_config(job: Job) -> RunConfig:
     )
 
 
-def _checkpoint(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
+def _build_checkpoint_config(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
     steps, seconds = raw.integer(spec, "everySteps"), raw.number(spec, "everySeconds")
-    if spec and steps is None and seconds is None:  # a job without spec.checkpoint saves nothing
+    if spec and steps is None and seconds is None:  # A job without spec.checkpoint saves nothing.
         seconds = DEFAULT_EVERY_SECONDS
     return CheckpointConfig(
         every_steps=steps,
         every_seconds=float(seconds) if seconds is not None else None,
         keep=raw.integer(spec, "keep") or 3,
         asynchronous=spec.get("async") is not False,
-        remote=_remote(job, raw.text(spec, "remote")),
+        remote=_build_remote_url(job, raw.text(spec, "remote")),
         resume=raw.text(spec, "resume") or ResumePolicy.IF_UNCHANGED,
     )
 
 
-def _remote(job: Job, prefix: str | None) -> str | None:
-    """A place of the job's own: two namespaces may share a bucket, and a name is unique within a namespace only."""
+def _build_remote_url(job: Job, prefix: str | None) -> str | None:
+    """Return the job's remote location. It includes the namespace, because namespaces may share a bucket."""
     return f"{prefix.rstrip('/')}/{job.namespace}/{job.name}" if prefix else None
 
 
-def _evaluation(spec: Mapping[str, Any]) -> EvaluationConfig:
+def _build_evaluation_config(spec: Mapping[str, Any]) -> EvaluationConfig:
     early = raw.obj(spec, "earlyStop")
     return EvaluationConfig(
         every_steps=raw.integer(spec, "everySteps"),
@@ -89,13 +95,13 @@ def _evaluation(spec: Mapping[str, Any]) -> EvaluationConfig:
 
 
 def grace_seconds(job: Job) -> int:
-    """Between SIGTERM and SIGKILL."""
-    found = raw.integer(raw.obj(job.raw_spec, "podTemplate"), "terminationGracePeriodSeconds")
-    return found if found is not None else DEFAULT_GRACE_SECONDS
+    """Return the time between SIGTERM and SIGKILL."""
+    result = raw.integer(raw.obj(job.raw_spec, "podTemplate"), "terminationGracePeriodSeconds")
+    return result if result is not None else DEFAULT_GRACE_SECONDS
 
 
 def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, operator_ca: str) -> list[dict[str, Any]]:
-    """The user's variables over ours where they may be, ours over the user's where they must be."""
+    """Return the container's `env`. `spec.env` can override defaults such as HOME, but not the runtime's variables."""
     contract = WorkerEnv(
         job=job.name,
         job_uid=job.uid,
@@ -112,48 +118,50 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         run=build_run_config(job),
     ).to_env()
     fixed = {name: _literal(name, value) for name, value in contract.items()}
-    fixed |= {name: _from_field(name, path) for name, path in FROM_THE_POD.items()}
-    if job.spec.claim is not None:  # for `$(DISTTRAIN_JOB_DIR)` in spec.env: the kubelet knows what stands before it
+    fixed |= {name: _from_field(name, path) for name, path in _DOWNWARD_API_ENV.items()}
+    if job.spec.claim is not None:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
         if job.spec.reports_steps:
             fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
-    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(threads(job)), "PYTHONUNBUFFERED": "1"}
-    chosen = {name: _literal(name, value) for name, value in defaults.items()} | _users(job)
-    return [*fixed.values(), *chosen.values()]
+    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job)), "PYTHONUNBUFFERED": "1"}
+    overridable = {name: _literal(name, value) for name, value in defaults.items()} | _parse_user_env(job)
+    return [*fixed.values(), *overridable.values()]
 
 
 def _build_record_env(job: Job) -> dict[str, str]:
     """Return the image and the hashes of the literal `spec.env` values, for the run record."""
     hashes = {
         name: hashlib.sha256(json.dumps([job.name, name, variable.get("value") or ""]).encode()).hexdigest()
-        for name, variable in _users(job).items()
+        for name, variable in _parse_user_env(job).items()
         if not variable.get("valueFrom")
     }
     return {env.IMAGE: raw.text(job.raw_spec, "image") or "", env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
 
 
-def _users(job: Job) -> dict[str, dict[str, Any]]:
-    found = {}
+def _parse_user_env(job: Job) -> dict[str, dict[str, Any]]:
+    result = {}
     for i, variable in enumerate(raw.objects(job.raw_spec, "env")):
         name = raw.required(variable, "name", f"spec.env[{i}]")
         if name in env.RESERVED or name.startswith(env.PREFIX):
             raise SpecError(f"spec.env[{i}]", f"{name} is set by the runtime: remove it")
-        found[name] = dict(variable)
-    return found
+        result[name] = dict(variable)
+    return result
 
 
-def threads(job: Job) -> int:
-    """CPU threads of one rank: its share of the CPU limit, else of the request, whole and at least one. With neither it is one: a pod that has no
-    core for certain shares them with others, and as many threads as the node has cores would wait for each other."""
+def _count_threads(job: Job) -> int:
+    """Return the CPU threads per rank: its share of the CPU limit or else the request, rounded down, and at least 1.
+
+    Without either it is 1. The pod then shares its cores, and one thread per core of the node would only contend.
+    """
     resources = raw.obj(job.raw_spec, "resources")
     limits, requests = raw.obj(resources, "limits"), raw.obj(resources, "requests")
-    gpus = quantity.parse(limits.get("nvidia.com/gpu"))  # auto: a rank for each
+    gpus = quantity.parse(limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
     cpus = quantity.parse(limits.get("cpu")) or quantity.parse(requests.get("cpu")) or 1
     return max(1, int(cpus) // (job.spec.processes or int(gpus or 1) or 1))
 
 
 def _literal(name: str, value: str) -> dict[str, Any]:
-    # The kubelet expands `$(X)` in a value and turns `$$` into `$`; doubled, everything stays as it was written.
+    # The kubelet expands `$(X)` and turns `$$` into `$`, so doubling each `$` preserves the value.
     return {"name": name, "value": value.replace("$", "$$")}
 
 

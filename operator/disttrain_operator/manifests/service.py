@@ -1,14 +1,17 @@
-"""The headless Service: DNS names for the workers."""
+"""Builds a job's headless Service, which gives each worker a DNS name."""
 
 from __future__ import annotations
 
 from disttrain_contract import labels, names
 from disttrain_operator.core.model import Job
-from disttrain_operator.manifests.meta import Manifest, child_labels, owner
+from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
 
 
-def service(job: Job) -> Manifest:
-    """No cluster address, no ports; names resolve before the pods are ready, since they must find each other to become so."""
+def build_service(job: Job) -> Manifest:
+    """Return the Service.
+
+    It publishes pods that are not ready, because workers must find each other to become ready.
+    """
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -16,7 +19,7 @@ def service(job: Job) -> Manifest:
             "name": names.service_name(job.name),
             "namespace": job.namespace,
             "labels": child_labels(job),
-            "ownerReferences": [owner(job)],
+            "ownerReferences": [build_owner_reference(job)],
         },
         "spec": {
             "clusterIP": "None",

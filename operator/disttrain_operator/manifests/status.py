@@ -1,4 +1,9 @@
-"""Status ↔ its JSON. `from_wire(to_wire(s))` writes the same JSON again; what cannot be read is left out, never an error."""
+"""Converts the planner's `Status` to and from the JSON of a DistTrainJob's status.
+
+A status that is read back serializes to the same JSON, which is why an idle job causes no writes. Values that cannot be
+parsed or represented are omitted and never raise, because they may come from another operator version or a faulty
+agent.
+"""
 
 from __future__ import annotations
 
@@ -10,29 +15,36 @@ from typing import Any
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_METRICS, BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType
-from disttrain_operator.core.goodput import Bucket, GoodputLedger
-from disttrain_operator.core.model import NodeFailure, Recovery, StandbyTrouble, Status, WorkerCounts
+from disttrain_operator.core.model import (
+    GoodputLedger,
+    NodeFailure,
+    Recovery,
+    StandbyFailures,
+    Status,
+    TimeBucket,
+    WorkerCounts,
+)
 from disttrain_operator.manifests import drills, raw
 from disttrain_operator.manifests.meta import parse_time, rfc3339
 
 Wire = dict[str, Any]
 
 MAX_TEXT = 32768
-"""As in the CRD."""
-MAX_WHOLE = 2**53
-"""Beyond this JSON readers disagree about integers; an agent that reports more is mistaken."""
-_ORDER = {kind: place for place, kind in enumerate(ConditionType)}
+"""The CRD's limit on strings."""
+MAX_SAFE_INTEGER = 2**53
+"""JSON parsers disagree about integers from this value on, so they are omitted."""
+_ORDER = {kind: position for position, kind in enumerate(ConditionType)}
 _TYPES = {str(kind): kind for kind in ConditionType}
 DIGITS = 6
-"""Significant digits of measured numbers: `kubectl get` prints what is stored."""
+"""The significant digits of measurements. `kubectl get` prints them as stored."""
 
 
 def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
-    """Nothing that is None, no number that JSON cannot say."""
-    return _present(
+    """Return the JSON of a status, without fields that are None or not finite."""
+    return _omit_none(
         observedGeneration=status.observed_generation,
         state=status.state,
-        conditions=[_condition(c) for c in status.conditions],
+        conditions=[_write_condition(c) for c in status.conditions],
         incarnation=status.incarnation,
         attempts=status.attempts,
         startTime=rfc3339(status.start_time, fraction=True) if status.start_time else None,
@@ -40,86 +52,86 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         completionTime=rfc3339(status.completion_time, fraction=True) if status.completion_time else None,
         restartAfter=rfc3339(status.restart_after, fraction=True) if status.restart_after else None,
         replacing=list(status.replacing) or None,
-        members=list(status.seats) or None,
+        members=list(status.members) or None,
         finished=list(status.finished) or None,
-        standby=_standby(status.standby_trouble),
-        workers=_workers(status.workers),
-        progress=_progress(status.progress, eta_seconds) if status.progress else None,
-        checkpoint=_present(
-            lastCommitted=_checkpoint(status.checkpoint) if status.checkpoint else None,
-            inheritedStep=_whole(status.inherited_step),
+        standby=_write_standby(status.standby_failures),
+        workers=_write_workers(status.workers),
+        progress=_write_progress(status.progress, eta_seconds) if status.progress else None,
+        checkpoint=_omit_none(
+            lastCommitted=_write_checkpoint(status.checkpoint) if status.checkpoint else None,
+            inheritedStep=_safe_integer(status.inherited_step),
             inheritedPath=status.inherited_path,
-            lostSteps=_whole(status.lost_steps),
-            resizedAtStep=_whole(status.resized_at_step),
+            lostSteps=_safe_integer(status.lost_steps),
+            resizedAtStep=_safe_integer(status.resized_at_step),
         )
         or None,
-        recovery=_present(
+        recovery=_omit_none(
             count=status.recoveries,
-            last=_recovery(status.last_recovery),
+            last=_write_recovery(status.last_recovery),
             charged=[rfc3339(at, fraction=True) for at in status.charges] or None,
             chargedStep=status.charged_step or None,
             withoutProgress=status.without_progress or None,
-            nodeFailures=[_node_failure(f) for f in status.node_failures] or None,
+            nodeFailures=[_write_node_failure(f) for f in status.node_failures] or None,
         ),
-        goodput=_goodput(status.goodput),
+        goodput=_write_goodput(status.goodput),
         drills=[drills.to_wire(d) for d in status.drills] or None,
     )
 
 
 def from_wire(wire: object) -> Status:
-    """Fields of a newer or older operator are passed over."""
-    found = wire if isinstance(wire, Mapping) else {}
-    recovery = raw.obj(found, "recovery")
+    """Parse the JSON of a status, ignoring unknown and malformed fields."""
+    data = wire if isinstance(wire, Mapping) else {}
+    recovery = raw.obj(data, "recovery")
     return Status(
-        conditions=tuple(sorted(_conditions(found), key=lambda c: _ORDER[c.type])),
-        state=raw.text(found, "state"),
-        observed_generation=raw.integer(found, "observedGeneration"),
-        incarnation=raw.integer(found, "incarnation") or 0,
-        attempts=raw.integer(found, "attempts") or 0,
+        conditions=tuple(sorted(_read_conditions(data), key=lambda c: _ORDER[c.type])),
+        state=raw.text(data, "state"),
+        observed_generation=raw.integer(data, "observedGeneration"),
+        incarnation=raw.integer(data, "incarnation") or 0,
+        attempts=raw.integer(data, "attempts") or 0,
         charges=tuple(at for text in raw.items(recovery, "charged") if (at := parse_time(text)) is not None),
         charged_step=raw.integer(recovery, "chargedStep") or 0,
         without_progress=raw.integer(recovery, "withoutProgress") or 0,
-        goodput=_read_goodput(raw.obj(found, "goodput")),
-        start_time=parse_time(found.get("startTime")),
-        first_run=parse_time(found.get("firstRunTime")),
-        completion_time=parse_time(found.get("completionTime")),
-        restart_after=parse_time(found.get("restartAfter")),
-        replacing=tuple(u for u in raw.items(found, "replacing") if isinstance(u, str)),
-        seats=_read_seats(raw.items(found, "members")),
-        finished=_read_seats(raw.items(found, "finished")),
-        standby_trouble=_read_standby(raw.obj(found, "standby")),
-        workers=_read_workers(raw.obj(found, "workers")),
-        progress=_read_progress(raw.obj(found, "progress")),
-        checkpoint=_read_checkpoint(raw.obj(raw.obj(found, "checkpoint"), "lastCommitted")),
-        inherited_step=raw.integer(raw.obj(found, "checkpoint"), "inheritedStep"),
-        inherited_path=raw.text(raw.obj(found, "checkpoint"), "inheritedPath"),
-        lost_steps=raw.integer(raw.obj(found, "checkpoint"), "lostSteps"),
-        resized_at_step=raw.integer(raw.obj(found, "checkpoint"), "resizedAtStep"),
+        goodput=_read_goodput(raw.obj(data, "goodput")),
+        start_time=parse_time(data.get("startTime")),
+        first_run=parse_time(data.get("firstRunTime")),
+        completion_time=parse_time(data.get("completionTime")),
+        restart_after=parse_time(data.get("restartAfter")),
+        replacing=tuple(u for u in raw.items(data, "replacing") if isinstance(u, str)),
+        members=_read_indices(raw.items(data, "members")),
+        finished=_read_indices(raw.items(data, "finished")),
+        standby_failures=_read_standby(raw.obj(data, "standby")),
+        workers=_read_workers(raw.obj(data, "workers")),
+        progress=_read_progress(raw.obj(data, "progress")),
+        checkpoint=_read_checkpoint(raw.obj(raw.obj(data, "checkpoint"), "lastCommitted")),
+        inherited_step=raw.integer(raw.obj(data, "checkpoint"), "inheritedStep"),
+        inherited_path=raw.text(raw.obj(data, "checkpoint"), "inheritedPath"),
+        lost_steps=raw.integer(raw.obj(data, "checkpoint"), "lostSteps"),
+        resized_at_step=raw.integer(raw.obj(data, "checkpoint"), "resizedAtStep"),
         recoveries=raw.integer(recovery, "count") or 0,
         last_recovery=_read_recovery(raw.obj(recovery, "last")),
         node_failures=tuple(_read_node_failures(recovery)),
-        drills=tuple(drills.all_of(found)),
+        drills=tuple(drills.parse_records(data)),
     )
 
 
-def _present(**fields: Any) -> Wire:
+def _omit_none(**fields: Any) -> Wire:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def measured(value: object) -> float | None:
-    """A finite number, rounded; None for what JSON or people cannot read (a loss of NaN is not a loss)."""
+def round_measurement(value: object) -> float | None:
+    """Round a number to `DIGITS` significant digits. Return None for NaN, infinity and other types."""
     if not isinstance(value, int | float) or isinstance(value, bool) or not math.isfinite(value):
         return None
     return float(f"{value:.{DIGITS}g}")
 
 
-def _whole(value: object) -> int | None:
-    whole = isinstance(value, int) and not isinstance(value, bool) and abs(value) < MAX_WHOLE
-    return value if whole else None  # type: ignore[return-value]
+def _safe_integer(value: object) -> int | None:
+    is_safe = isinstance(value, int) and not isinstance(value, bool) and abs(value) < MAX_SAFE_INTEGER
+    return value if is_safe else None  # type: ignore[return-value]
 
 
-def _condition(condition: Condition) -> Wire:
-    return _present(
+def _write_condition(condition: Condition) -> Wire:
+    return _omit_none(
         type=str(condition.type),
         status=condition.status,
         observedGeneration=condition.observed_generation,
@@ -129,46 +141,46 @@ def _condition(condition: Condition) -> Wire:
     )
 
 
-def _conditions(wire: Mapping[str, Any]) -> Iterator[Condition]:
+def _read_conditions(wire: Mapping[str, Any]) -> Iterator[Condition]:
     seen: set[ConditionType] = set()
-    for found in raw.objects(wire, "conditions"):
-        since, kind = parse_time(found.get("lastTransitionTime")), _TYPES.get(str(found.get("type")))
-        if kind is None or found.get("status") not in ("True", "False", "Unknown") or since is None:
+    for data in raw.objects(wire, "conditions"):
+        since, kind = parse_time(data.get("lastTransitionTime")), _TYPES.get(str(data.get("type")))
+        if kind is None or data.get("status") not in ("True", "False", "Unknown") or since is None:
             continue
         if kind not in seen:
             seen.add(kind)
             yield Condition(
                 type=kind,
-                status=found["status"],
-                reason=raw.text(found, "reason") or "Unknown",
-                message=raw.text(found, "message") or "",
+                status=data["status"],
+                reason=raw.text(data, "reason") or "Unknown",
+                message=raw.text(data, "message") or "",
                 since=since,
-                observed_generation=raw.integer(found, "observedGeneration") or 0,
+                observed_generation=raw.integer(data, "observedGeneration") or 0,
             )
 
 
-def _read_seats(wire: list[Any]) -> tuple[int, ...]:
-    """All or nothing: with one place misread every rank would be another's."""
-    seats = tuple(i for i in wire if isinstance(i, int) and not isinstance(i, bool) and i >= 0)
-    return seats if len(seats) == len(wire) == len(set(seats)) else ()
+def _read_indices(wire: list[Any]) -> tuple[int, ...]:
+    """Parse distinct worker indices. One bad entry discards the list, since skipping it would shift the group ranks."""
+    indices = tuple(i for i in wire if isinstance(i, int) and not isinstance(i, bool) and i >= 0)
+    return indices if len(indices) == len(wire) == len(set(indices)) else ()
 
 
-def _standby(trouble: StandbyTrouble | None) -> Wire | None:
-    if trouble is None:
+def _write_standby(recent: StandbyFailures | None) -> Wire | None:
+    if recent is None:
         return None
-    lost_at = rfc3339(trouble.failed_at, fraction=True)
-    return {"failures": trouble.failures, "failedAt": lost_at, "cause": trouble.cause[:MAX_TEXT]}
+    failed_at = rfc3339(recent.failed_at, fraction=True)
+    return {"failures": recent.failures, "failedAt": failed_at, "cause": recent.cause[:MAX_TEXT]}
 
 
-def _read_standby(wire: Mapping[str, Any]) -> StandbyTrouble | None:
+def _read_standby(wire: Mapping[str, Any]) -> StandbyFailures | None:
     failures, failed_at = raw.integer(wire, "failures"), parse_time(wire.get("failedAt"))
     if failures is None or failed_at is None:
         return None
-    return StandbyTrouble(failures=failures, failed_at=failed_at, cause=raw.text(wire, "cause") or "")
+    return StandbyFailures(failures=failures, failed_at=failed_at, cause=raw.text(wire, "cause") or "")
 
 
-def _workers(counts: WorkerCounts) -> Wire:
-    return _present(
+def _write_workers(counts: WorkerCounts) -> Wire:
+    return _omit_none(
         desired=counts.desired,
         ready=counts.ready,
         active=counts.active,
@@ -184,25 +196,25 @@ def _read_workers(wire: Mapping[str, Any]) -> WorkerCounts:
     return WorkerCounts(**{n: raw.integer(wire, n) or 0 for n in names}, standby=raw.integer(wire, "standby"))
 
 
-def _progress(progress: Progress, eta_seconds: int | None) -> Wire:
-    metrics = {str(k): m for k, v in progress.metrics.items() if (m := measured(v)) is not None}
-    return _present(
-        step=_whole(progress.step) or 0,
-        totalSteps=_whole(progress.total_steps),
-        epoch=_whole(progress.epoch),
-        loss=measured(progress.loss),
-        samplesPerSecond=measured(progress.samples_per_second),
+def _write_progress(progress: Progress, eta_seconds: int | None) -> Wire:
+    metrics = {str(k): m for k, v in progress.metrics.items() if (m := round_measurement(v)) is not None}
+    return _omit_none(
+        step=_safe_integer(progress.step) or 0,
+        totalSteps=_safe_integer(progress.total_steps),
+        epoch=_safe_integer(progress.epoch),
+        loss=round_measurement(progress.loss),
+        samplesPerSecond=round_measurement(progress.samples_per_second),
         etaSeconds=eta_seconds,
         metrics=dict(sorted(metrics.items())[:MAX_METRICS]) or None,
-        best=_best(progress.best),
-        ended=_ended(progress.ended),
+        best=_write_best(progress.best),
+        ended=_write_ended(progress.ended),
     )
 
 
-def _best(best: BestMetric | None) -> Wire | None:
-    if best is None or measured(best.value) is None:
+def _write_best(best: BestMetric | None) -> Wire | None:
+    if best is None or round_measurement(best.value) is None:
         return None
-    return {"metric": best.metric, "value": measured(best.value), "step": _whole(best.step) or 0}
+    return {"metric": best.metric, "value": round_measurement(best.value), "step": _safe_integer(best.step) or 0}
 
 
 def _read_best(wire: Mapping[str, Any]) -> BestMetric | None:
@@ -212,7 +224,7 @@ def _read_best(wire: Mapping[str, Any]) -> BestMetric | None:
     )
 
 
-def _ended(ending: EarlyTermination | None) -> Wire | None:
+def _write_ended(ending: EarlyTermination | None) -> Wire | None:
     return {"reason": ending.reason, "message": ending.message[:MAX_TEXT]} if ending is not None else None
 
 
@@ -238,16 +250,16 @@ def _read_progress(wire: Mapping[str, Any]) -> Progress | None:
     )
 
 
-def _checkpoint(checkpoint: Checkpoint) -> Wire:
-    return _present(
-        step=_whole(checkpoint.step) or 0,
+def _write_checkpoint(checkpoint: Checkpoint) -> Wire:
+    return _omit_none(
+        step=_safe_integer(checkpoint.step) or 0,
         digest=str(checkpoint.digest)[:MAX_TEXT],
         time=str(checkpoint.time)[:64],
         path=str(checkpoint.path)[:MAX_TEXT],
-        incarnation=_whole(checkpoint.incarnation) or 0,
-        bytes=_whole(checkpoint.bytes) or 0,
-        seconds=measured(checkpoint.seconds) or 0.0,
-        stalledSeconds=measured(checkpoint.stalled_seconds) or 0.0,
+        incarnation=_safe_integer(checkpoint.incarnation) or 0,
+        bytes=_safe_integer(checkpoint.bytes) or 0,
+        seconds=round_measurement(checkpoint.seconds) or 0.0,
+        stalledSeconds=round_measurement(checkpoint.stalled_seconds) or 0.0,
     )
 
 
@@ -267,49 +279,49 @@ def _read_checkpoint(wire: Mapping[str, Any]) -> Checkpoint | None:
     )
 
 
-def _goodput(ledger: GoodputLedger) -> Wire | None:
-    seconds = {f"{bucket}Seconds": ledger.seconds[bucket] for bucket in Bucket if bucket in ledger.seconds}
-    found = _present(
+def _write_goodput(ledger: GoodputLedger) -> Wire | None:
+    seconds = {f"{bucket}Seconds": ledger.seconds[bucket] for bucket in TimeBucket if bucket in ledger.seconds}
+    data = _omit_none(
         current=str(ledger.current) if ledger.current is not None else None,
         since=rfc3339(ledger.since, fraction=True) if ledger.since is not None else None,
-        ratio=ledger.ratio if ledger.current is None else None,  # what runs is not in the sums yet
+        ratio=ledger.ratio if ledger.current is None else None,  # The open bucket is not in the sums yet.
         **seconds,
     )
-    return found or None
+    return data or None
 
 
 def _read_goodput(wire: Mapping[str, Any]) -> GoodputLedger:
-    seconds = {b: s for b in Bucket if (s := raw.number(wire, f"{b}Seconds")) is not None}
+    seconds = {b: s for b in TimeBucket if (s := raw.number(wire, f"{b}Seconds")) is not None}
     current, since = wire.get("current"), parse_time(wire.get("since"))
-    running = Bucket(current) if current in set(Bucket) and since is not None else None
+    running = TimeBucket(current) if current in set(TimeBucket) and since is not None else None
     return GoodputLedger(running, since if running is not None else None, MappingProxyType(seconds))
 
 
-def _recovery(recovery: Recovery | None) -> Wire | None:
+def _write_recovery(recovery: Recovery | None) -> Wire | None:
     if recovery is None:
         return None
-    fields = _present(
+    fields = _omit_none(
         incarnation=recovery.incarnation,
         cause=recovery.cause[:MAX_TEXT],
-        rank=_whole(recovery.rank),
+        rank=_safe_integer(recovery.rank),
         pod=recovery.pod,
         node=recovery.node,
-        exitCode=_whole(recovery.exit_code),
+        exitCode=_safe_integer(recovery.exit_code),
         traceback=recovery.traceback[-MAX_TEXT:] if recovery.traceback else None,
         failedAt=rfc3339(recovery.failed_at, fraction=True),
-        step=_whole(recovery.step),
-        restoredStep=_whole(recovery.restored_step),
+        step=_safe_integer(recovery.step),
+        restoredStep=_safe_integer(recovery.restored_step),
         source=recovery.source,
-        detectSeconds=measured(recovery.detect_seconds),
-        recoverSeconds=measured(recovery.recover_seconds),
-        lostSteps=_whole(recovery.lost_steps),
+        detectSeconds=round_measurement(recovery.detect_seconds),
+        recoverSeconds=round_measurement(recovery.recover_seconds),
+        lostSteps=_safe_integer(recovery.lost_steps),
         drill=recovery.drill,
     )
     return fields | {"class": str(recovery.failure_class)}
 
 
 def _read_recovery(wire: Mapping[str, Any]) -> Recovery | None:
-    """None when it cannot be understood: nothing is decided by it, and a guessed cause would be a lie."""
+    """Parse the last recovery. Return None instead of guessing if a required field is missing or unknown."""
     incarnation, failed_at = raw.integer(wire, "incarnation"), parse_time(wire.get("failedAt"))
     if incarnation is None or failed_at is None or wire.get("class") not in set(FailureClass):
         return None
@@ -333,13 +345,13 @@ def _read_recovery(wire: Mapping[str, Any]) -> Recovery | None:
     )
 
 
-def _node_failure(failure: NodeFailure) -> Wire:
+def _write_node_failure(failure: NodeFailure) -> Wire:
     at = rfc3339(failure.at, fraction=True)
     return {"node": failure.node, "class": str(failure.failure_class), "at": at}
 
 
 def _read_node_failures(recovery: Mapping[str, Any]) -> Iterator[NodeFailure]:
-    for found in raw.objects(recovery, "nodeFailures"):
-        node, at = raw.text(found, "node"), parse_time(found.get("at"))
-        if node is not None and at is not None and found.get("class") in set(FailureClass):
-            yield NodeFailure(node, FailureClass(found["class"]), at)
+    for data in raw.objects(recovery, "nodeFailures"):
+        node, at = raw.text(data, "node"), parse_time(data.get("at"))
+        if node is not None and at is not None and data.get("class") in set(FailureClass):
+            yield NodeFailure(node, FailureClass(data["class"]), at)

@@ -31,15 +31,22 @@ class NameServer:
         self.query_count = 0
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((ADDRESS, 53))
-        threading.Thread(target=self._serve, daemon=True).start()
+        self._thread = threading.Thread(target=self._serve, daemon=True)
+        self._thread.start()
 
     def close(self) -> None:
+        # The port stays bound while the thread is blocked in recvfrom. shutdown wakes it, although it raises ENOTCONN.
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
         self._socket.close()
 
     def _serve(self) -> None:
         with suppress(OSError):
             while True:
                 query, client = self._socket.recvfrom(512)
+                if not query:
+                    return
                 self.query_count += 1
                 if self.response is not None:
                     self._socket.sendto(_answer(query, self.response), client)

@@ -20,7 +20,7 @@ from support.harness.relay import Relay
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(500)]
 
-LATE_SECONDS = 1.5
+INITIAL_SYNC_TIMEOUT_SECONDS = 1.5
 JOB = "/apis/disttrain.dev/v1alpha1/namespaces/team/disttrainjobs?resourceVersion=0"
 """From the server's own memory, as a watch begins."""
 
@@ -60,7 +60,7 @@ def server(pair: Pair) -> ApiServer:
 
 @pytest.fixture
 def late(pair: Pair) -> Iterator[None]:
-    pair.etcd.late = LATE_SECONDS
+    pair.etcd.late = INITIAL_SYNC_TIMEOUT_SECONDS
     yield
     pair.etcd.late = 0.0
 

@@ -22,7 +22,7 @@ from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.kube import kinds, resync
 from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.clock import SteadyClock
-from disttrain_operator.kube.cluster import Cluster
+from disttrain_operator.kube.cluster import KubeClient
 from disttrain_operator.kube.kinds import PODS
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.resync import Resync
@@ -37,7 +37,7 @@ KEY = ("team", "mnist")
 class Rig:
     """The operator's watching half."""
 
-    def __init__(self, server: kmock.RawHandler, cluster: Cluster) -> None:
+    def __init__(self, server: kmock.RawHandler, cluster: KubeClient) -> None:
         self.server, self.cluster, self.cache = server, cluster, Cache()
         self.woken: list[Key] = []
         self.gone: list[str] = []
@@ -84,7 +84,7 @@ async def rig(kmock: Any) -> AsyncIterator[Rig]:
         "namespaced": True, "kind": labels.KIND, "singular": labels.SINGULAR,
         "verbs": ["list", "watch", "get", "delete", "patch", "update"], "subresources": ["status"],
     }  # fmt: skip
-    async with Cluster(Configuration(host=str(kmock.url).rstrip("/"))) as cluster:
+    async with KubeClient(Configuration(host=str(kmock.url).rstrip("/"))) as cluster:
         yield Rig(kmock, cluster)
 
 
@@ -145,7 +145,7 @@ async def test_only_the_given_namespaces_are_watched(rig: Rig) -> None:
 async def test_synced_when_the_watches_have_caught_up_with_a_listing(rig: Rig) -> None:
     put(rig, a_raw_job(), JOBS)
     put(rig, a_raw_pod(0), "v1/pods")
-    catching_up = asyncio.create_task(rig.resync.catch_up())
+    catching_up = asyncio.create_task(rig.resync.wait_for_initial_sync())
     await asyncio.sleep(0.5)
     assert not rig.resync.synced.is_set()
     async with rig.watching():
@@ -250,7 +250,7 @@ async def test_a_namespace_that_was_deleted_ends_recovery_in_no_other(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The whole operator. With the namespace went the Role that lets it list there; when it may again, it ends well, to start anew."""
-    monkeypatch.setattr(resync, "REOPENED_SECONDS", 0.1)
+    monkeypatch.setattr(resync, "ACCESS_CHECK_SECONDS", 0.1)
     put(rig, a_raw_job(), JOBS)
     rig.server[kmock.namespace("gone")][:60] << 403
     settings = Settings(

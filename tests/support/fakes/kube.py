@@ -12,8 +12,8 @@ from typing import Any
 
 from disttrain_contract import labels
 from disttrain_operator.kube.cache import Cache, Key
-from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, Unanswered
-from disttrain_operator.kube.kinds import CLAIMS, EVENTS, JOBS, PODS, Kind, Listed, Raw
+from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, NoResponse
+from disttrain_operator.kube.kinds import CLAIMS, EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
 
 Place = tuple[str, str, str]
 CREATED = "2030-01-01T00:00:00Z"
@@ -51,7 +51,7 @@ def crash_after(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw 
 
 def reply_lost(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
     do()
-    raise Unanswered(f"{write}: no reply")
+    raise NoResponse(f"{write}: no reply")
 
 
 def done_but_failed(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
@@ -61,7 +61,7 @@ def done_but_failed(number: int, write: Write, do: Callable[[], Raw | None]) -> 
 
 
 def not_arrived(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
-    raise Unanswered(f"{write}: no connection")
+    raise NoResponse(f"{write}: no connection")
 
 
 @dataclass
@@ -88,11 +88,11 @@ class FakeKube:
     async def delete(self, kind: Kind, namespace: str, name: str, uid: str, grace: int | None = None) -> Raw | None:
         return self._write("delete", kind, name, lambda: self._delete(kind, namespace, name, uid, grace))
 
-    async def listing(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[Listed]:
+    async def list_metadata(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[ObjectVersion]:
         for (plural, where, name), found in list(self.objects.items()):
             marks = found["metadata"].get("labels", {})
             if plural == kind.plural and namespace in (None, where) and (not selector or selector in marks):
-                yield Listed(where, name, found["metadata"]["uid"], found["metadata"]["resourceVersion"])
+                yield ObjectVersion(where, name, found["metadata"]["uid"], found["metadata"]["resourceVersion"])
 
     # -- for stories ---------------------------------------------------------------------------------------------
     def put(self, kind: Kind, body: Raw) -> Raw:
@@ -212,11 +212,11 @@ def tell(cache: Cache, kind: str, found: Raw) -> set[Key]:
     if found["kind"] == labels.KIND:
         key = (meta["namespace"], meta["name"])
         if kind == "DELETED":
-            cache.job_gone(meta["uid"])
+            cache.delete_job(meta["uid"])
         else:
-            cache.job_seen(copied(found))
+            cache.update_job(copied(found))
         return {key}
     if found["kind"] != "Pod":
         return set()
-    owner = cache.pod_gone(meta["uid"]) if kind == "DELETED" else cache.pod_seen(copied(found))
+    owner = cache.delete_pod(meta["uid"]) if kind == "DELETED" else cache.update_pod(copied(found))
     return {owner} if owner is not None else set()

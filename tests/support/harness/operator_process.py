@@ -19,7 +19,7 @@ from kubernetes.aio.client.configuration import Configuration
 
 from disttrain_contract import names
 from disttrain_contract.messages import AgentState, Assignment, Report, decode_assignment, encode
-from disttrain_operator.kube.cluster import Cluster
+from disttrain_operator.kube.cluster import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
 from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer, free_ports
@@ -83,7 +83,7 @@ class Player:
         configuration = Configuration(host=user["clusters"][0]["cluster"]["server"])
         configuration.verify_ssl = False
         configuration.api_key["BearerToken"] = "Bearer admin-token"
-        self.api = Cluster(configuration)
+        self.api = KubeClient(configuration)
 
     async def until(self, what: Callable[[], Any], seconds: float = 120) -> Any:
         """The first true answer; `what` may be a coroutine function."""
@@ -100,7 +100,7 @@ class Player:
         return await self.api.get(JOBS, "team", name)
 
     async def pods(self, job: str) -> list[Raw]:
-        listed = [i async for i in self.api.listing(PODS, "team", f"disttrain.dev/job={job}")]
+        listed = [i async for i in self.api.list_metadata(PODS, "team", f"disttrain.dev/job={job}")]
         return [await self.api.get(PODS, "team", i.name) for i in listed]
 
     async def annotate(self, job: str, **annotations: str) -> None:
@@ -115,7 +115,7 @@ class Player:
         await self.until(lambda: self.api.get(PODS, "team", name))
         if bind:
             binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": "node-1"}}
-            await self.api._ask("create", PODS, PODS.path("team", name, "binding"), binding)
+            await self.api._request("create", PODS, PODS.path("team", name, "binding"), binding)
         pod = await self.api.get(PODS, "team", name)
         index = int(name.rsplit("-", 1)[1])
         ready = {
@@ -142,7 +142,7 @@ class Player:
         bound = {"kind": "Pod", "apiVersion": "v1", "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}
         asked = {"spec": {"audiences": [names.TOKEN_AUDIENCE], "expirationSeconds": 3600, "boundObjectRef": bound}}
         path = SERVICE_ACCOUNTS.path("team", account, "token")
-        reply = await self.api._ask("create", SERVICE_ACCOUNTS, path, asked)
+        reply = await self.api._request("create", SERVICE_ACCOUNTS, path, asked)
         return str(reply["status"]["token"])
 
 

@@ -29,7 +29,7 @@ from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import status
 from disttrain_operator.manifests.pod import AgentEndpoint
-from disttrain_operator.reconciler import NotLeading, Reconciler
+from disttrain_operator.reconciler import NotLeader, Reconciler
 from support.fakes.kube import Crash, FakeKube, tell
 from support.raw_objects import NOW, a_raw_job
 
@@ -103,7 +103,7 @@ class JobSnapshot:
             api=self.kube, cache=self.cache, lookups=lookups, recorder=Recorder(self.kube, "operator-0"), metrics=self.metrics,
             applier=Applier(self.kube, self.cache, lookups, self.assign, lambda: AgentEndpoint(url="ws://operator:1")),
             heard=self.heard, leading_seconds=lambda: (self.now - self.led_at).total_seconds(),
-            open_seconds=lambda: (self.now - self.led_at).total_seconds(),
+            accepting_seconds=lambda: (self.now - self.led_at).total_seconds(),
             is_leader=lambda: self.leading, now=lambda: self.now,
         )  # fmt: skip
 
@@ -112,7 +112,7 @@ class JobSnapshot:
         if agent is None or not agent.dialled:
             return AgentStatus()
         return AgentStatus(
-            report=self.report(agent), report_age=0.0, connected=True, last_heard_age=0.0, known_seconds=60.0
+            report=self.report(agent), report_age=0.0, connected=True, last_seen_age=0.0, known_seconds=60.0
         )
 
     def assign(self, uid: str, assignment: Assignment) -> bool:
@@ -132,7 +132,7 @@ class JobSnapshot:
             for _ in range(6):
                 if await self.reconciler.reconcile(KEY) != 0.0:
                     break
-        except (ClusterError, NotLeading):
+        except (ClusterError, NotLeader):
             pass  # the queue would back off
         except Crash:
             self.crashes += 1

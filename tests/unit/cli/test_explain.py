@@ -229,7 +229,7 @@ def test_failure_budget(explained: Callable[..., str], failures: int, last: int)
     if failures == 0:
         assert "the program fails: the job fails immediately" in output
     else:
-        assert f"failure {last} fails the job (spec.recovery.budget.failures: {failures})" in output
+        assert f"the job fails at failure {last} (spec.recovery.budget.failures: {failures})" in output
     assert "a pod or its node is lost: all ranks restart" in output
     assert "does not count against the budget" in output
 

@@ -187,7 +187,7 @@ def describe_recovery(job: Job, processes: int) -> Iterator[str]:
         yield _describe_shrinking(job, -(-job.spec.min_workers // size) * size)
     end = preview.count_failures_until_failed(job)
     code = preview.after_failure(job, FailureClass.CODE)
-    budget = f"; failure {end} fails the job (spec.recovery.budget.failures: {job.spec.max_failures})"
+    budget = f"; the job fails at failure {end} (spec.recovery.budget.failures: {job.spec.max_failures})"
     yield (
         "the program fails: "
         f"{_describe_outcome(job, code, survivors=ranks - 1)}{budget if end and not code.ends else ''}"

@@ -68,7 +68,7 @@ async def test_a_storm_becomes_a_queue() -> None:
 
 
 async def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(a, "REVIEW_SECONDS", 0.01)
+    monkeypatch.setattr(a, "REVIEW_TIMEOUT_SECONDS", 0.01)
     reviewer = Reviewer()
     reviewer.go.clear()
     with pytest.raises(TimeoutError):

@@ -249,7 +249,7 @@ async def test_a_silent_peer_loses_its_lease_and_the_planner_hears_of_it(rig: Ri
         await rig.until(lambda: rig.view("a").report)
         proxy.freeze()
         await rig.until(lambda: not rig.view("a").connected)
-        assert (age := rig.view("a").last_heard_age) is not None and age > LEASE_SECONDS
+        assert (age := rig.view("a").last_seen_age) is not None and age > LEASE_SECONDS
         await rig.until(lambda: rig.view("a").lost and rig.hub.connected == 0)
         await proxy.stop()
 
@@ -328,12 +328,12 @@ async def test_how_long_it_leads_tells_whether_silence_means_anything(rig: Rig) 
 
 async def test_while_tokens_cannot_be_reviewed_silence_means_nothing(rig: Rig) -> None:
     """Thousands dial a new leader: a node is not dead because its agent still waits at the door."""
-    await rig.until(lambda: rig.hub.open_seconds > 0.3)
+    await rig.until(lambda: rig.hub.accepting_seconds > 0.3)
     rig.broken = True
     with pytest.raises(InvalidStatus):
         async with agent(rig):
             pass
-    assert rig.hub.open_seconds < 0.3 < (rig.hub.leading_seconds or 0.0)
+    assert rig.hub.accepting_seconds < 0.3 < (rig.hub.leading_seconds or 0.0)
 
 
 async def test_after_a_restart_on_the_same_port_everybody_is_heard_again(rig: Rig) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Job, Pod
-from disttrain_operator.manifests.pacing import write_due
+from disttrain_operator.manifests.pacing import next_write_time
 from support.snapshots import NOW, a_report, condition, done, later, make_job, make_pod, run_plan, running
 
 ERROR = "the fork server was not ready within 60 s"
@@ -39,7 +39,7 @@ def test_condition_names_pod_and_cause() -> None:
 def test_unchanged_error_causes_no_write() -> None:
     job = build_degraded_job()
     decided = run_plan(job, *build_pods(1), now=later(600))
-    assert write_due(job.status, decided.status, NOW, later(600)) is None and decided.events == ()
+    assert next_write_time(job.status, decided.status, NOW, later(600)) is None and decided.events == ()
 
 
 def test_condition_clears() -> None:

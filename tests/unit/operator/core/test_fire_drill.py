@@ -12,7 +12,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Progress, Restore
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import Drilled, Job, PlannedDrill, Pod
+from disttrain_operator.core.model import DrillRecord, Job, PlannedDrill, Pod
 from support.snapshots import (
     a_report,
     at_work,
@@ -59,7 +59,7 @@ def test_it_is_written_down_first_and_then_made() -> None:
     first = run_plan(job, *trains(10))
     (drill,) = first.status.drills
     assert (drill.where, drill.step, drill.incarnation, drill.recovered) == ("rank 1 in mnist-1", 10, 1, False)
-    assert first.actions == () and first.wake_at is not None, "an operator that dies here has broken nothing"
+    assert first.actions == () and first.requeue_at is not None, "an operator that dies here has broken nothing"
     second = run_plan(after(job, first), *trains(11))
     assert {pod: a.drill for pod, a in told(second).items()} == {"uid-1": DrillRequest(Fault.KILL_RANK, 1, 10)}
     assert second.status.drills == first.status.drills, "and no second one is planned meanwhile"
@@ -133,8 +133,8 @@ def test_a_cluster_that_does_not_allow_it_refuses_the_job_before_it_starts() -> 
     assert run_plan(make_job(), may_drill=False).status.incarnation == 1
 
 
-def by_hand(step: int) -> Drilled:
-    return Drilled(fault=Fault.FILL_DISK, where="/checkpoints/mnist", step=step, recovered=True)
+def by_hand(step: int) -> DrillRecord:
+    return DrillRecord(fault=Fault.FILL_DISK, where="/checkpoints/mnist", step=step, recovered=True)
 
 
 def test_of_the_drills_by_hand_the_last_are_kept_and_of_the_planned_ones_all() -> None:

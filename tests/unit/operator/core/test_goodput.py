@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import AgentState, Checkpoint, Restore
-from disttrain_operator.core.goodput import Bucket, GoodputLedger, stalled, switch_bucket
+from disttrain_operator.core.goodput import TimeBucket, GoodputLedger, stalled, switch_bucket
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
     NOW,
@@ -26,7 +26,7 @@ from support.snapshots import (
 )  # fmt: skip
 
 
-def life() -> dict[Bucket, float]:
+def life() -> dict[TimeBucket, float]:
     """Two workers: start at 0, first step at 5, failure at 20 heard at 21, restored at 24, new step at 30, suspended at 40."""
     job = make_job(workers=2)
     both = {
@@ -45,7 +45,7 @@ def life() -> dict[Bucket, float]:
 def test_every_second_is_somewhere() -> None:
     assert life() == pytest.approx(
         {
-            Bucket.STARTING: 5, Bucket.PRODUCTIVE: 15 + 10, Bucket.DETECTING: 1, Bucket.RECOVERING: 3, Bucket.RECOMPUTING: 6,
+            TimeBucket.STARTING: 5, TimeBucket.PRODUCTIVE: 15 + 10, TimeBucket.DETECTING: 1, TimeBucket.RECOVERING: 3, TimeBucket.RECOMPUTING: 6,
         }
     )  # fmt: skip
 
@@ -60,7 +60,7 @@ def test_a_worker_that_finds_no_room_is_queued_at_the_start_and_after_a_failure(
     }.items():  # fmt: skip
         job = replace(job, status=run_plan(job, *found, now=later(second)).status)
     assert dict(job.status.goodput.seconds) == pytest.approx(
-        {Bucket.STARTING: 5.1, Bucket.QUEUED: 59.9 + 99.9, Bucket.PRODUCTIVE: 10 + 10, Bucket.RECOVERING: 5.1}
+        {TimeBucket.STARTING: 5.1, TimeBucket.QUEUED: 59.9 + 99.9, TimeBucket.PRODUCTIVE: 10 + 10, TimeBucket.RECOVERING: 5.1}
     )
 
 
@@ -76,14 +76,14 @@ def test_the_ratio_leaves_out_what_the_user_asked_for() -> None:
     job = make_job(workers=1, suspend=True)
     job = replace(job, status=run_plan(job).status)
     answer = run_plan(replace(job, spec=replace(job.spec, suspend=False)), now=later(100))
-    assert answer.status.goodput.seconds[Bucket.SUSPENDED] == 100 and answer.status.goodput.ratio is None
+    assert answer.status.goodput.seconds[TimeBucket.SUSPENDED] == 100 and answer.status.goodput.ratio is None
 
 
 def test_steps_that_a_resized_group_runs_again_are_not_productive() -> None:
     """Two of three train; the third is back and grows the group at 20, behind the commit of step 12. All run again at 25, are at step 13 then,
     and pass the 14 steps that were told at 31."""
     back = Restore(step=12, source="volume")
-    job = make_job(status=running(seats=(0, 2)), workers=3, min_workers=2, resize_rewinds=True)
+    job = make_job(status=running(members=(0, 2)), workers=3, min_workers=2, resize_needs_checkpoint=True)
     for second, pods in {
         0: [at_work(0, step=1), idle(1, 1), at_work(2)],
         20: [make_pod(0, a_report(step=14, checkpoint=a_checkpoint(12))), idle(1, 1), at_work(2)],
@@ -94,7 +94,7 @@ def test_steps_that_a_resized_group_runs_again_are_not_productive() -> None:
     }.items():
         job = replace(job, status=run_plan(job, *pods, now=later(second)).status)
     assert {bucket: seconds for bucket, seconds in job.status.goodput.seconds.items() if seconds} == pytest.approx(
-        {Bucket.PRODUCTIVE: 20 + 10, Bucket.STARTING: 5, Bucket.RECOMPUTING: 6}
+        {TimeBucket.PRODUCTIVE: 20 + 10, TimeBucket.STARTING: 5, TimeBucket.RECOMPUTING: 6}
     )
 
 
@@ -110,16 +110,16 @@ def test_the_wait_for_checkpoints_is_taken_out_of_productive_time() -> None:
         job = replace(job, status=run_plan(job, pod, now=later(second)).status)
     over = run_plan(job, make_pod(0, a_report(state=AgentState.FINISHED, checkpoint=saved(20, 1.0))), now=later(20))
     seconds = over.status.goodput.seconds
-    assert seconds[Bucket.CHECKPOINT_STALL] == pytest.approx(1.0)
+    assert seconds[TimeBucket.CHECKPOINT_STALL] == pytest.approx(1.0)
     assert sum(seconds.values()) == pytest.approx(20)
 
 
 def test_the_total_begins_anew_with_each_incarnation() -> None:
-    ledger = GoodputLedger(Bucket.PRODUCTIVE, NOW)
+    ledger = GoodputLedger(TimeBucket.PRODUCTIVE, NOW)
     ledger = stalled(ledger, None, saved(1, 2.0), later(100))
     ledger = stalled(ledger, saved(1, 2.0), saved(2, 3.0), later(100))
     ledger = stalled(ledger, saved(2, 3.0), saved(3, 0.5, incarnation=2), later(100))
-    assert ledger.seconds[Bucket.CHECKPOINT_STALL] == 3.5
+    assert ledger.seconds[TimeBucket.CHECKPOINT_STALL] == 3.5
     assert ledger.since == later(3.5)
 
 
@@ -132,11 +132,11 @@ def test_what_a_status_rounds_is_no_news(state: AgentState) -> None:
 
 
 def test_a_rank_cannot_report_more_waiting_than_there_was_time() -> None:
-    assert stalled(GoodputLedger(Bucket.PRODUCTIVE, NOW), None, saved(1, 1e9), later(10)).seconds == {
-        Bucket.CHECKPOINT_STALL: 10
+    assert stalled(GoodputLedger(TimeBucket.PRODUCTIVE, NOW), None, saved(1, 1e9), later(10)).seconds == {
+        TimeBucket.CHECKPOINT_STALL: 10
     }
-    assert not stalled(GoodputLedger(Bucket.STARTING, NOW), None, saved(1, 5.0), later(10)).seconds.get(
-        Bucket.CHECKPOINT_STALL
+    assert not stalled(GoodputLedger(TimeBucket.STARTING, NOW), None, saved(1, 5.0), later(10)).seconds.get(
+        TimeBucket.CHECKPOINT_STALL
     )
 
 
@@ -148,10 +148,10 @@ def test_a_command_is_productive_while_it_runs_and_has_recovered_when_it_runs_ag
     }  # fmt: skip
     for second, found in pods.items():
         job = replace(job, status=run_plan(job, *found, now=later(second)).status)
-    assert job.status.goodput.seconds == {Bucket.STARTING: 5, Bucket.PRODUCTIVE: 15 + 76, Bucket.RECOVERING: 4}
+    assert job.status.goodput.seconds == {TimeBucket.STARTING: 5, TimeBucket.PRODUCTIVE: 15 + 76, TimeBucket.RECOVERING: 4}
     assert job.status.last_recovery is not None and job.status.last_recovery.recover_seconds == 4
 
 
 def test_the_last_save_of_who_was_told_to_end_was_never_productive() -> None:
-    ledger = switch_bucket(switch_bucket(GoodputLedger(), Bucket.PRODUCTIVE, NOW), Bucket.SUSPENDED, later(100))
-    assert stalled(ledger, None, saved(1, 10.0), later(110)).seconds == {Bucket.PRODUCTIVE: 100.0}
+    ledger = switch_bucket(switch_bucket(GoodputLedger(), TimeBucket.PRODUCTIVE, NOW), TimeBucket.SUSPENDED, later(100))
+    assert stalled(ledger, None, saved(1, 10.0), later(110)).seconds == {TimeBucket.PRODUCTIVE: 100.0}

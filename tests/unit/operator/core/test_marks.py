@@ -192,7 +192,7 @@ def test_marks_cost_a_job_at_rest_nothing() -> None:
     job = make_job(status=running(node_failures=(LOST,)))
     first = run_plan(job, *(at_work(n, node="bad") for n in range(3)), others=((LOST, LOST),))
     again = run_plan(replace(job, status=first.status), *(at_work(n, node="bad") for n in range(3)), now=later(7200))
-    assert (again.actions, again.wake_at) == ((), None) and again.status == first.status
+    assert (again.actions, again.requeue_at) == ((), None) and again.status == first.status
 
 
 # -- fire drills ---------------------------------------------------------------------------------------------------

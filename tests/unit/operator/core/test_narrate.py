@@ -63,7 +63,7 @@ def test_an_agent_that_never_calls_is_named_after_a_while() -> None:
     job = make_job(workers=1, status=starting())
     young, old = (make_pod(0, running_seconds=seconds) for seconds in (5.0, 60.0))
     first = run_plan(job, young)
-    assert condition(first, ConditionType.WORKERS_READY).reason == "WaitingForWorkers" and first.wake_at == later(25)
+    assert condition(first, ConditionType.WORKERS_READY).reason == "WaitingForWorkers" and first.requeue_at == later(25)
     answer = run_plan(job, old)
     assert answer.status.state == "AgentUnheard" and "AgentUnheard" in [e.reason for e in answer.events]
 
@@ -77,7 +77,7 @@ def test_a_condition_that_still_holds_holds_for_the_edited_spec() -> None:
 
 def test_a_pod_that_has_a_node_and_never_starts_is_named_after_minutes() -> None:
     """A Secret that is not there: the kubelet says ContainerCreating, and why only to the pod's events."""
-    job, pod = make_job(workers=1, status=starting()), make_pod(0, placed=later(500))  # it has waited for room before
+    job, pod = make_job(workers=1, status=starting()), make_pod(0, scheduled_at=later(500))  # it has waited for room before
     assert condition(run_plan(job, pod, now=later(600)), ConditionType.WORKERS_READY).reason == "WaitingForWorkers"
     answer = run_plan(job, pod, now=later(900))
     assert answer.status.state == "PodNotStarted" and "PodNotStarted" in [e.reason for e in answer.events]

@@ -21,7 +21,7 @@ from disttrain_contract.messages import (
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.goodput import Bucket, GoodputLedger
+from disttrain_operator.core.goodput import TimeBucket, GoodputLedger
 from disttrain_operator.core.model import (
     AgentView,
     Claim,
@@ -59,7 +59,7 @@ def kinds(answer):
 
 def test_a_new_job_first_writes_down_its_incarnation_and_makes_nothing():
     answer = run_plan(make_job())
-    assert (answer.status.incarnation, answer.actions, answer.wake_at) == (1, (), NOW)
+    assert (answer.status.incarnation, answer.actions, answer.requeue_at) == (1, (), NOW)
     assert condition(answer, ConditionType.ADMITTED).reason == "Accepted"
 
 
@@ -151,7 +151,7 @@ def test_a_pod_that_shuts_down_may_finish_its_checkpoint_first():
 def test_the_victims_of_a_shutdown_do_not_count_while_the_pod_is_still_ending():
     victim = crashed(0, failure=failed("exit 143", FailureClass.SIGNAL, code=143))
     answer = run_plan(make_job(status=running()), victim, at_work(1, deleting=True), at_work(2))
-    assert answer.status.incarnation == 1 and answer.wake_at is not None
+    assert answer.status.incarnation == 1 and answer.requeue_at is not None
 
 
 @pytest.mark.parametrize("end", [{"deleting": True}, {"lost": "pod mnist-1 was evicted"}])
@@ -170,7 +170,7 @@ def test_why_a_pod_was_told_to_end_is_waited_for_before_anybody_is_charged(ended
     """The kubelet evicts it: first the container has ended, and a second later the pod says by whom."""
     victim = failed("rank 1 was told to stop", FailureClass.NETWORK, code=143, ago=0.3)
     answer = run_plan(make_job(status=running()), crashed(0, failure=victim), ended, at_work(2))
-    assert (answer.status.incarnation, answer.status.attempts) == (1, 0) and answer.wake_at == later(1)
+    assert (answer.status.incarnation, answer.status.attempts) == (1, 0) and answer.requeue_at == later(1)
     late = replace(victim, seconds_ago=6.0)
     answer = run_plan(make_job(status=running()), crashed(0, failure=late), dead(1, code=143), at_work(2))
     assert answer.status.attempts == 1, "nobody says it: somebody in the pod did it"
@@ -182,12 +182,12 @@ def test_a_pod_that_was_killed_as_a_whole_is_charged_when_the_kubelet_names_nobo
         make_job(status=running()),
         crashed(0, failure=failed("rank 1 is gone", FailureClass.NETWORK, ago=0.3)),
     )
-    killed = dead(1, lingers=True)
+    killed = dead(1, outlives_trainer=True)
     waits = run_plan(job, victim, killed, at_work(2))
-    assert (waits.status.incarnation, waits.actions, waits.wake_at) == (1, (), later(1))
-    evicted = run_plan(job, victim, replace(killed, lingers=False, lost="pod mnist-1 was evicted"), at_work(2))
+    assert (waits.status.incarnation, waits.actions, waits.requeue_at) == (1, (), later(1))
+    evicted = run_plan(job, victim, replace(killed, outlives_trainer=False, lost="pod mnist-1 was evicted"), at_work(2))
     assert (evicted.status.incarnation, evicted.status.attempts) == (2, 0)
-    for nobody in (replace(killed, lingers=False), replace(killed, ended_seconds=5.0)):
+    for nobody in (replace(killed, outlives_trainer=False), replace(killed, exited_seconds=5.0)):
         assert run_plan(job, victim, nobody, at_work(2)).status.attempts == 1
 
 
@@ -195,10 +195,10 @@ def test_a_pod_that_was_killed_as_a_whole_is_charged_when_the_kubelet_names_nobo
     "known",
     [
         crashed(1, failure=failed("rank 1 was killed", FailureClass.SIGNAL, code=137)),
-        dead(1, lingers=True, report=a_report(1, AgentState.FAILED, failure=failed(code=137))),
-        dead(1, reason="OOMKilled", lingers=True),
-        dead(1, code=139, lingers=True),
-        dead(1, lingers=True, deleting=True),
+        dead(1, outlives_trainer=True, report=a_report(1, AgentState.FAILED, failure=failed(code=137))),
+        dead(1, reason="OOMKilled", outlives_trainer=True),
+        dead(1, code=139, outlives_trainer=True),
+        dead(1, outlives_trainer=True, deleting=True),
     ],
     ids=["a rank", "last words", "memory", "another signal", "deleted"],
 )
@@ -222,7 +222,7 @@ def test_with_victims_only_the_planner_waits_for_news_of_the_silent_pod():
     silent = at_work(1, connected=False, silent=2.0)
     answer = run_plan(make_job(status=running()), crashed(0, failure=peer), silent, at_work(2))
     assert (
-        answer.status.incarnation == 1 and answer.wake_at == later(1) and "waiting for news of mnist-1" in answer.reason
+        answer.status.incarnation == 1 and answer.requeue_at == later(1) and "waiting for news of mnist-1" in answer.reason
     )
 
 
@@ -245,7 +245,7 @@ def test_a_lost_stream_alone_is_no_failure():
 def test_a_silent_member_is_lost_when_all_others_wait_for_it() -> None:
     job, silent = make_job(status=running()), at_work(1, connected=False, silent=5.0)
     first = run_plan(job, at_work(0, waiting=True), silent, at_work(2, waiting=True))
-    assert first.status.incarnation == 1 and first.wake_at == later(2)
+    assert first.status.incarnation == 1 and first.requeue_at == later(2)
     silent = at_work(1, connected=False, silent=7.0)
     then = run_plan(job, at_work(0, waiting=True), silent, at_work(2, waiting=True))
     assert (then.status.incarnation, then.status.attempts, then.status.replacing) == (2, 0, ("uid-1",))
@@ -285,7 +285,7 @@ def test_who_has_not_begun_in_this_incarnation_or_has_ended_does_not_say_that_an
 def test_a_member_that_falls_silent_while_the_group_forms_is_lost_too() -> None:
     job = make_job(status=starting(2))
     first = run_plan(job, idle(0, 2), idle(1, 2, connected=False, silent=4.0), idle(2, 2))
-    assert first.status.incarnation == 2 and first.wake_at == later(3)
+    assert first.status.incarnation == 2 and first.requeue_at == later(3)
     silent = idle(1, 2, connected=False, silent=7.0)
     then = run_plan(replace(job, status=first.status), idle(0, 2), silent, idle(2, 2), now=later(3))
     assert (then.status.incarnation, then.status.attempts, then.status.replacing) == (3, 0, ("uid-1",))
@@ -340,7 +340,7 @@ def test_rules_decide(rule, state, attempts):
 def test_back_off_holds_the_group_and_new_pods():
     status = starting(3, attempts=3, charges=(NOW,) * 3, restart_after=later(4))
     answer = run_plan(make_job(status=status), idle(0, 2), idle(1, 2))
-    assert CreatePod(2, 3) not in answer.actions and answer.wake_at == later(4)
+    assert CreatePod(2, 3) not in answer.actions and answer.requeue_at == later(4)
     assert CreatePod(2, 3) in run_plan(make_job(status=status), idle(0, 2), idle(1, 2), now=later(4)).actions
     held = run_plan(make_job(status=status), idle(0, 2), idle(1, 2), idle(2))
     assert all(a.assignment.membership is None for a in held.actions)
@@ -399,7 +399,7 @@ def test_pods_of_a_finished_job_go_by_policy(policy, deleted):
 def test_time_to_live():
     over = run_plan(make_job(status=running()), done(0), done(1), done(2)).status
     job = make_job(status=over, ttl=timedelta(seconds=100))
-    assert run_plan(job, done(0), now=later(50)).wake_at == later(100)
+    assert run_plan(job, done(0), now=later(50)).requeue_at == later(100)
     assert run_plan(job, done(0), now=later(100)).actions == (DeleteJob(),)
 
 
@@ -447,7 +447,7 @@ def test_a_job_that_is_born_suspended_makes_nothing_until_it_is_resumed():
 
 def test_active_deadline_fails_the_job_and_names_the_field():
     job = make_job(status=running(), active_deadline=timedelta(seconds=10))
-    assert run_plan(job, at_work(0), at_work(1), at_work(2)).wake_at == later(10)
+    assert run_plan(job, at_work(0), at_work(1), at_work(2)).requeue_at == later(10)
     over = condition(run_plan(job, at_work(0), at_work(1), at_work(2), now=later(10)), ConditionType.FAILED)
     assert over.reason == "DeadlineExceeded" and "spec.activeDeadlineSeconds" in over.message
 
@@ -486,7 +486,7 @@ CLAIMS = {
 def test_a_claim_that_cannot_be_used_is_said_before_a_pod_is_made(reason, claim):
     answer = run_plan(make_job(claim=ClaimSpec(name="data")), claim=claim)
     assert condition(answer, ConditionType.ADMITTED).reason == reason and answer.status.state == reason
-    assert answer.actions == () and answer.status.incarnation == 0 and answer.wake_at == later(10)
+    assert answer.actions == () and answer.status.incarnation == 0 and answer.requeue_at == later(10)
 
 
 def test_the_job_starts_by_itself_when_the_claim_appears():
@@ -739,10 +739,10 @@ def test_a_victim_that_is_heard_first_does_not_take_the_blame() -> None:
     job = make_job(workers=2, status=running())
     first = run_plan(job, crashed(0, failure=peer), at_work(1))
     assert first.status == replace(job.status, state="Running"), "nothing is written for a moment"
-    assert first.wake_at == later(0.09)
+    assert first.requeue_at == later(0.09)
     assert "waiting for news of mnist-1" in first.reason
     second = run_plan(job, crashed(0, failure=replace(peer, seconds_ago=0.1)), at_work(1))
-    assert second.status.incarnation == 1 and second.wake_at == later(1) and "news of mnist-1" in second.reason
+    assert second.status.incarnation == 1 and second.requeue_at == later(1) and "news of mnist-1" in second.reason
     killed = failed("killed by SIGKILL", FailureClass.SIGNAL, code=137, rank=1)
     then = run_plan(
         replace(job, status=first.status),
@@ -772,8 +772,8 @@ def test_the_pod_of_a_worker_that_has_finished_may_go_while_others_still_work() 
 
 def test_a_sidecar_that_runs_on_does_not_hold_the_resources_of_a_finished_job() -> None:
     job = make_job(status=run_plan(make_job(status=running()), done(0), done(1), done(2)).status)
-    lingering = replace(done(0), lingers=True)
-    assert run_plan(job, lingering, done(1)).wake_at == later(15)
+    lingering = replace(done(0), outlives_trainer=True)
+    assert run_plan(job, lingering, done(1)).requeue_at == later(15)
     assert run_plan(job, lingering, done(1), now=later(60)).actions == (DeletePod("mnist-0", "uid-0"),)
 
 
@@ -787,7 +787,7 @@ def test_pods_that_are_kept_train_no_more_and_those_that_never_began_go() -> Non
 
 
 def test_a_command_that_has_run_for_hours_cannot_miss_its_startup_deadline_when_it_is_resumed() -> None:
-    worked = starting(2, goodput=GoodputLedger().add(Bucket.PRODUCTIVE, 36000.0))
+    worked = starting(2, goodput=GoodputLedger().add(TimeBucket.PRODUCTIVE, 36000.0))
     job = make_job(status=worked, startup_deadline=timedelta(seconds=600), reports_steps=False)
     assert run_plan(job, now=later(700)).status.completion_time is None
     assert run_plan(replace(job, status=starting(2)), now=later(700)).status.completion_time is not None
@@ -818,7 +818,7 @@ def test_a_metric_that_has_no_number_any_more_does_not_keep_its_old_one() -> Non
 
 
 def test_what_lasted_long_before_it_was_told_is_counted_from_its_beginning() -> None:
-    job = make_job(status=running(goodput=GoodputLedger(Bucket.PRODUCTIVE, NOW)))
+    job = make_job(status=running(goodput=GoodputLedger(TimeBucket.PRODUCTIVE, NOW)))
     hung = replace(
         failed("hangs", FailureClass.HANG),
         stall=Stall(seconds=1800.0, rank=1, step=3, phase=Phase.FORWARD),

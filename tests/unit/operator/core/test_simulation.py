@@ -272,10 +272,10 @@ def test_once_the_faults_are_over_everybody_is_back_and_nothing_is_done_any_more
         job = switch_bucket(sim, job, lag)
         sim.now += timedelta(seconds=5)  # back-off and settling are soon over
     counts = job.status.workers
-    assert len(job.status.seats) == counts.active == 3
+    assert len(job.status.members) == counts.active == 3
     assert counts.standby == (job.spec.standby or None) and len(sim.pods) == 3 + job.spec.standby
     answer = plan(observe(sim, job, lag), sim.now)
-    assert (answer.actions, answer.wake_at) == ((), None)
+    assert (answer.actions, answer.requeue_at) == ((), None)
     assert replace(answer.status, progress=job.status.progress, checkpoint=job.status.checkpoint) == job.status
 
 
@@ -291,7 +291,7 @@ def test_marks_change_where_new_pods_go_and_nothing_else(seed: int) -> None:
         assert all("bad" in a.avoid for a in made)
         unsteered = [replace(a, avoid=()) if isinstance(a, CreatePod) else a for a in marked.actions]
         assert unsteered == [replace(a, avoid=()) if isinstance(a, CreatePod) else a for a in plain.actions]
-        assert (marked.status, marked.wake_at) == (plain.status, plain.wake_at)
+        assert (marked.status, marked.requeue_at) == (plain.status, plain.requeue_at)
         job = switch_bucket(sim, job, lag)
     assert steered >= 4
 
@@ -310,9 +310,9 @@ def check(world: JobSnapshot, answer: Plan) -> None:
     if new.incarnation != old.incarnation:
         assert answer.actions == (), "intent first: the numbers or the pods, never both"
     else:
-        assert new.seats == old.seats, "seats change with the incarnation only"
+        assert new.members == old.members, "seats change with the incarnation only"
     if new.attempts != old.attempts:
-        assert new.recoveries > old.recoveries and new.last_recovery.pod in {f"mnist-{i}" for i in old.seats}
+        assert new.recoveries > old.recoveries and new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
     if new.recoveries == old.recoveries:
         assert (new.last_recovery is None) == (old.last_recovery is None) and len(new.charges) <= len(old.charges)
     check_seats(world, new)
@@ -321,16 +321,16 @@ def check(world: JobSnapshot, answer: Plan) -> None:
             assert action.incarnation == new.incarnation
         if isinstance(action, Assign) and (group := action.assignment.membership) is not None:
             place = action.assignment.group_rank
-            assert group.workers == len(new.seats) and action.pod_uid == pod_at(world, new.seats[place]).uid
+            assert group.workers == len(new.members) and action.pod_uid == pod_at(world, new.members[place]).uid
 
 
 def check_seats(world: JobSnapshot, new: Status) -> None:
     """Whoever takes a seat is alive and connected at that moment."""
     old, spec = world.job.status, world.job.spec
-    assert len(set(new.seats)) == len(new.seats)
+    assert len(set(new.members)) == len(new.members)
     if new.incarnation != old.incarnation:
-        assert (spec.min_workers or spec.workers) <= len(new.seats) <= spec.workers
-    for index in set(new.seats) - set(old.seats) if old.seats else ():
+        assert (spec.min_workers or spec.workers) <= len(new.members) <= spec.workers
+    for index in set(new.members) - set(old.members) if old.members else ():
         pod = pod_at(world, index)
         assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
 

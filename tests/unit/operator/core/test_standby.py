@@ -46,7 +46,7 @@ def the_pod(pod: Pod, uid: str) -> Pod:
 
 def test_the_first_incarnation_says_who_sits_where_and_makes_the_standbys_too() -> None:
     first = run_plan(a_guarded_job())
-    assert first.status.seats == (0, 1, 2)
+    assert first.status.members == (0, 1, 2)
     assert made(run_plan(a_guarded_job(first.status))) == [0, 1, 2, 3]
 
 
@@ -78,7 +78,7 @@ def test_the_write_that_starts_the_next_incarnation_gives_the_dead_pods_seat_to_
     job = a_guarded_job(running(), standby=2)
     pods = (at_work(0), dead(1), at_work(2), idle(3, 1), idle(4, 1))
     first = run_plan(job, *pods)
-    assert (first.status.incarnation, first.status.seats, first.actions) == (2, (0, 3, 2), ())
+    assert (first.status.incarnation, first.status.members, first.actions) == (2, (0, 3, 2), ())
     assert "standby mnist-3 takes the place of mnist-1" in first.reason
     second = run_plan(replace(job, status=first.status), *pods)
     assert {uid: (a.group_rank, a.membership and a.membership.workers) for uid, a in told(second).items()} == {
@@ -94,11 +94,11 @@ def test_a_pod_whose_ranks_fail_again_without_progress_gives_its_seat_to_the_sta
     """A GPU that has dropped off the bus: a new rank in that pod fails in the same words."""
     job, lost = a_guarded_job(running()), failed("RuntimeError: CUDA error: device unavailable", rank=1)
     first = run_plan(job, at_work(0), crashed(1, 1, lost), at_work(2), idle(3, 1))
-    assert (first.status.seats, first.status.replacing) == ((0, 1, 2), ())
+    assert (first.status.members, first.status.replacing) == ((0, 1, 2), ())
     begun = run_plan(replace(job, status=first.status), at_work(0, 2), at_work(1, 2), at_work(2, 2), idle(3, 2))
     again = at_work(0, 2), crashed(1, 2, lost), at_work(2, 2), idle(3, 2)
     second = run_plan(replace(job, status=begun.status), *again, now=later(30))
-    assert (second.status.seats, second.status.replacing) == ((0, 3, 2), ("uid-1",))
+    assert (second.status.members, second.status.replacing) == ((0, 3, 2), ("uid-1",))
     assert (
         "again without progress, so pod mnist-1 is replaced; standby mnist-3 takes the place of mnist-1"
         in second.reason
@@ -115,7 +115,7 @@ def test_a_second_fire_drill_replaces_no_pod() -> None:
     answer = run_plan(
         a_guarded_job(running(2, last_recovery=before)), at_work(0, 2), crashed(1, 2), at_work(2, 2), idle(3, 2)
     )
-    assert (answer.status.seats, answer.status.node_failures) == ((0, 1, 2), ())
+    assert (answer.status.members, answer.status.node_failures) == ((0, 1, 2), ())
 
 
 def test_a_pod_whose_ranks_fail_again_behind_new_steps_keeps_its_seat() -> None:
@@ -123,11 +123,11 @@ def test_a_pod_whose_ranks_fail_again_behind_new_steps_keeps_its_seat() -> None:
         incarnation=1, cause="bad", failure_class=FailureClass.CODE, failed_at=NOW, pod="mnist-1", recover_seconds=1.0
     )
     job = a_guarded_job(running(2, last_recovery=before))
-    assert run_plan(job, at_work(0, 2), crashed(1, 2), at_work(2, 2), idle(3, 2)).status.seats == (0, 1, 2)
+    assert run_plan(job, at_work(0, 2), crashed(1, 2), at_work(2, 2), idle(3, 2)).status.members == (0, 1, 2)
 
 
 def test_a_new_standby_is_made_behind_it_under_the_lost_pods_name() -> None:
-    job = a_guarded_job(running(2, seats=(0, 3, 2)))
+    job = a_guarded_job(running(2, members=(0, 3, 2)))
     answer = run_plan(job, at_work(0, 2), at_work(2, 2), at_work(3, 2))
     assert made(answer) == [1] and answer.status.incarnation == 2
     with_it = run_plan(job, at_work(0, 2), at_work(2, 2), at_work(3, 2), idle(1))
@@ -135,24 +135,24 @@ def test_a_new_standby_is_made_behind_it_under_the_lost_pods_name() -> None:
 
 
 def test_the_master_is_the_pod_in_the_first_place() -> None:
-    answer = run_plan(a_guarded_job(starting(2, seats=(3, 1, 2))), idle(0), idle(1, 1), idle(2, 1), idle(3, 1))
+    answer = run_plan(a_guarded_job(starting(2, members=(3, 1, 2))), idle(0), idle(1, 1), idle(2, 1), idle(3, 1))
     assert told(answer)["uid-3"].membership.master_addr == "198.18.0.4"
     assert told(answer)["uid-3"].group_rank == 0 and told(answer)["uid-0"].membership is None
 
 
 def test_progress_is_the_word_of_the_pod_in_the_first_place() -> None:
     pods = at_work(0, 2, step=99), at_work(1, 2, step=6), at_work(2, 2), at_work(3, 2, step=7)
-    assert run_plan(a_guarded_job(running(2, seats=(3, 1, 2))), *pods).status.progress.step == 7
+    assert run_plan(a_guarded_job(running(2, members=(3, 1, 2))), *pods).status.progress.step == 7
 
 
 def test_a_vanished_pod_loses_its_seat_too() -> None:
     answer = run_plan(a_guarded_job(running()), at_work(0), at_work(2), idle(3, 1))
-    assert answer.status.seats == (0, 3, 2) and answer.status.attempts == 0
+    assert answer.status.members == (0, 3, 2) and answer.status.attempts == 0
 
 
 def test_a_failed_process_keeps_its_pod_its_seat_and_the_standby_waiting() -> None:
     answer = run_plan(a_guarded_job(running()), at_work(0), crashed(1), at_work(2), idle(3, 1))
-    assert (answer.status.incarnation, answer.status.seats) == (2, (0, 1, 2))
+    assert (answer.status.incarnation, answer.status.members) == (2, (0, 1, 2))
 
 
 NOT_READY = {
@@ -168,25 +168,25 @@ NOT_READY = {
 def test_without_a_ready_standby_the_seat_waits_for_its_pod_to_be_made_again(standby: Pod) -> None:
     job = a_guarded_job(running())
     first = run_plan(job, at_work(0), dead(1), at_work(2), standby)
-    assert (first.status.incarnation, first.status.seats) == (2, (0, 1, 2))
+    assert (first.status.incarnation, first.status.members) == (2, (0, 1, 2))
     assert 1 in made(run_plan(replace(job, status=first.status), at_work(0), at_work(2), standby))
 
 
 def test_two_lost_pods_and_one_standby() -> None:
     answer = run_plan(a_guarded_job(running()), dead(0), dead(1), at_work(2), idle(3, 1))
-    assert answer.status.seats == (3, 1, 2) and set(answer.status.replacing) == {"uid-0", "uid-1"}
+    assert answer.status.members == (3, 1, 2) and set(answer.status.replacing) == {"uid-0", "uid-1"}
 
 
 def test_a_pod_lost_with_its_node_gives_its_seat_away_though_it_may_still_run() -> None:
     peer = crashed(0, failure=replace(crashed(0).report.failure, failure_class=FailureClass.NETWORK))
     silent = at_work(1, connected=False, silent=11.0)
     answer = run_plan(a_guarded_job(running()), peer, silent, at_work(2), idle(3, 1))
-    assert answer.status.seats == (0, 3, 2) and answer.status.replacing == ("uid-1",)
+    assert answer.status.members == (0, 3, 2) and answer.status.replacing == ("uid-1",)
 
 
 def test_a_pod_that_is_being_replaced_is_not_forgotten_over_the_next_failure() -> None:
     cut_off = at_work(1, connected=False, silent=60.0)
-    job = a_guarded_job(running(2, seats=(0, 3, 2), replacing=("uid-1",)))
+    job = a_guarded_job(running(2, members=(0, 3, 2), replacing=("uid-1",)))
     answer = run_plan(job, at_work(0, 2), cut_off, dead(2), at_work(3, 2))
     assert answer.status.replacing == ("uid-1", "uid-2")
 
@@ -194,18 +194,18 @@ def test_a_pod_that_is_being_replaced_is_not_forgotten_over_the_next_failure() -
 def test_a_finished_worker_of_a_group_that_starts_again_gives_its_seat_away() -> None:
     job = a_guarded_job(running())
     first = run_plan(job, done(0), crashed(1), at_work(2), idle(3, 1))
-    assert first.status.seats == (3, 1, 2) and first.status.replacing == ("uid-0",)
+    assert first.status.members == (3, 1, 2) and first.status.replacing == ("uid-0",)
     second = run_plan(replace(job, status=first.status), done(0), crashed(1), at_work(2), idle(3, 1))
-    assert second.status.standby_trouble is None and deleted(second) == ["mnist-0"]
+    assert second.status.standby_failures is None and deleted(second) == ["mnist-0"]
 
 
 def test_a_standby_that_dies_is_made_again_and_neither_group_nor_budget_hear_of_it() -> None:
     job, group = a_guarded_job(running()), (at_work(0), at_work(1), at_work(2))
     first = run_plan(job, *group, dead(3, 137, "OOMKilled"))
     assert (first.status.incarnation, first.status.attempts, first.status.recoveries) == (1, 0, 0)
-    assert first.status.replacing == ("uid-3",) and first.wake_at == NOW
+    assert first.status.replacing == ("uid-3",) and first.requeue_at == NOW
     second = run_plan(replace(job, status=first.status), *group, dead(3, 137, "OOMKilled"))
-    assert deleted(second) == ["mnist-3"] and second.status.standby_trouble.failures == 1
+    assert deleted(second) == ["mnist-3"] and second.status.standby_failures.failures == 1
     third = run_plan(replace(job, status=second.status), *group)
     assert made(third) == [3], "the first time at once"
     failing = condition(third, ConditionType.STANDBY_READY)
@@ -219,19 +219,19 @@ def test_a_standby_that_keeps_dying_is_made_again_more_and_more_slowly() -> None
     for n in range(8):
         status = run_plan(replace(job, status=status), *group, the_pod(dead(3), f"u{n}"), now=now).status
         held = run_plan(replace(job, status=status), *group, now=now)
-        waits.append(0 if made(held) else (held.wake_at - now).total_seconds())
-        now = held.wake_at or now
+        waits.append(0 if made(held) else (held.requeue_at - now).total_seconds())
+        now = held.requeue_at or now
         assert made(run_plan(replace(job, status=held.status), *group, now=now)) == [3]
         status = held.status
     assert waits == [0, 10, 20, 40, 80, 160, 300, 300]
     after_quiet = run_plan(replace(job, status=status), *group, the_pod(dead(3), "last"), now=now + (now - NOW))
-    assert after_quiet.status.standby_trouble.failures == 1
+    assert after_quiet.status.standby_failures.failures == 1
 
 
 def test_a_lost_worker_is_made_again_at_once_though_standbys_are_held_back() -> None:
-    trouble = run_plan(a_guarded_job(running()), at_work(0), at_work(1), at_work(2), dead(3)).status.standby_trouble
+    trouble = run_plan(a_guarded_job(running()), at_work(0), at_work(1), at_work(2), dead(3)).status.standby_failures
     held = replace(trouble, failures=5)
-    answer = run_plan(a_guarded_job(starting(2, standby_trouble=held)), idle(0, 1), idle(2, 1), now=later(1))
+    answer = run_plan(a_guarded_job(starting(2, standby_failures=held)), idle(0, 1), idle(2, 1), now=later(1))
     assert made(answer) == [1]
 
 
@@ -251,7 +251,7 @@ def test_a_silent_standby_is_nobody_to_wait_for_when_only_victims_have_spoken() 
 
 
 def test_success_needs_the_seated_only_and_the_standbys_go_at_once() -> None:
-    job = a_guarded_job(running(2, seats=(0, 3, 2)))
+    job = a_guarded_job(running(2, members=(0, 3, 2)))
     pods = done(0, 2), idle(1, 2), done(2, 2), done(3, 2)
     over = run_plan(job, *pods)
     assert over.status.state == "Succeeded"
@@ -276,9 +276,9 @@ def test_a_failed_job_keeps_the_pod_that_failed_and_no_standby() -> None:
 
 
 def test_a_standby_that_was_promoted_on_a_node_that_is_gone_gives_its_seat_on() -> None:
-    job = a_guarded_job(starting(2, seats=(0, 3, 2)), standby=2)
+    job = a_guarded_job(starting(2, members=(0, 3, 2)), standby=2)
     answer = run_plan(job, idle(0, 2), idle(2, 2), idle(3, 1, connected=False, silent=10.0), idle(4, 2))
-    assert (answer.status.seats, answer.status.replacing) == ((0, 4, 2), ("uid-3",))
+    assert (answer.status.members, answer.status.replacing) == ((0, 4, 2), ("uid-3",))
 
 
 def test_when_the_job_ends_or_rests_nobody_claims_that_standbys_are_ready() -> None:
@@ -292,11 +292,11 @@ def test_when_the_job_ends_or_rests_nobody_claims_that_standbys_are_ready() -> N
 
 
 def test_a_suspended_job_has_no_standbys_and_a_resumed_one_sits_in_order_again() -> None:
-    job = a_guarded_job(running(2, seats=(0, 3, 2)), suspend=True)
+    job = a_guarded_job(running(2, members=(0, 3, 2)), suspend=True)
     first = run_plan(job, at_work(0, 2), idle(1, 2), at_work(2, 2), at_work(3, 2))
     assert len(deleted(first)) == 4
     resumed = run_plan(a_guarded_job(run_plan(replace(job, status=first.status)).status))
-    assert (resumed.status.incarnation, resumed.status.seats) == (3, (0, 1, 2))
+    assert (resumed.status.incarnation, resumed.status.members) == (3, (0, 1, 2))
 
 
 def test_standbys_may_be_asked_for_and_sent_away_while_the_job_runs() -> None:
@@ -304,10 +304,10 @@ def test_standbys_may_be_asked_for_and_sent_away_while_the_job_runs() -> None:
     assert made(run_plan(a_guarded_job(running(), standby=2), *group, idle(3, 1))) == [4]
     fewer = run_plan(a_guarded_job(running(), standby=0), *group, idle(3, 1))
     assert deleted(fewer) == ["mnist-3"] and fewer.status.incarnation == 1
-    promoted = run_plan(a_guarded_job(running(2, seats=(0, 3, 2)), standby=0), at_work(0, 2), idle(1, 2), at_work(2, 2), at_work(3, 2))  # fmt: skip
+    promoted = run_plan(a_guarded_job(running(2, members=(0, 3, 2)), standby=0), at_work(0, 2), idle(1, 2), at_work(2, 2), at_work(3, 2))  # fmt: skip
     assert deleted(promoted) == ["mnist-1"], "who holds a seat stays, whatever its number"
 
 
 def test_a_status_of_an_older_operator_sits_in_order() -> None:
     answer = run_plan(a_guarded_job(running()), at_work(0), at_work(1), at_work(2), idle(3, 1))
-    assert answer.status.seats == () and answer.status.workers.ready == 3
+    assert answer.status.members == () and answer.status.workers.ready == 3

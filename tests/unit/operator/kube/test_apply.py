@@ -5,9 +5,9 @@ from typing import Any
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod
 from disttrain_operator.core.model import Job, Pod
-from disttrain_operator.kube.apply import Applier, Postponed, Problem
+from disttrain_operator.kube.apply import Applier, Postponed, FailedAction
 from disttrain_operator.kube.cache import Cache
-from disttrain_operator.kube.errors import Refused
+from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.manifests.pod import AgentEndpoint
@@ -35,7 +35,7 @@ class Rig:
     def assign(self, uid: str, assignment: Assignment) -> None:
         self.told.append((uid, assignment))
 
-    async def apply(self, *actions: Action) -> tuple[Problem, ...]:
+    async def apply(self, *actions: Action) -> tuple[FailedAction, ...]:
         return await self.applier.apply(self.job, actions, NOW)
 
     def pods(self) -> tuple[Pod, ...]:
@@ -71,28 +71,28 @@ async def test_a_pod_without_our_label_is_remembered_though_no_watch_shows_it() 
 
 async def test_a_deleted_pod_is_known_to_be_on_its_way_out() -> None:
     rig = Rig()
-    rig.cache.pod_seen(rig.kube.put(PODS, a_raw_pod(1)))
+    rig.cache.update_pod(rig.kube.put(PODS, a_raw_pod(1)))
     assert await rig.apply(DeletePod("mnist-1", "uid-1")) == ()
     assert [p.deleting for p in rig.pods()] == [True]
 
 
 async def test_a_force_deleted_pod_is_gone_at_once() -> None:
     rig = Rig()
-    rig.cache.pod_seen(rig.kube.put(PODS, a_raw_pod(1)))
+    rig.cache.update_pod(rig.kube.put(PODS, a_raw_pod(1)))
     assert await rig.apply(DeletePod("mnist-1", "uid-1", force=True)) == ()
     assert rig.pods() == () and not rig.kube.named(PODS)
 
 
 async def test_a_pod_that_is_gone_already_is_success() -> None:
     rig = Rig()
-    rig.cache.pod_seen(a_raw_pod(1))
+    rig.cache.update_pod(a_raw_pod(1))
     assert await rig.apply(DeletePod("mnist-1", "uid-1")) == ()
     assert rig.pods() == ()
 
 
 async def test_a_delete_never_hits_the_successor() -> None:
     rig = Rig()
-    rig.cache.pod_seen(a_raw_pod(1, uid="old"))
+    rig.cache.update_pod(a_raw_pod(1, uid="old"))
     rig.kube.put(PODS, a_raw_pod(1, uid="new"))
     assert await rig.apply(DeletePod("mnist-1", "old")) == ()
     assert rig.pods() == () and "deletionTimestamp" not in rig.kube.named(PODS)["mnist-1"]["metadata"]
@@ -123,7 +123,7 @@ async def test_one_failure_does_not_stop_the_rest_and_says_what_was_not_done() -
 
     def fault(number: int, write: Write, do: Any) -> Any:
         if write.name == "mnist-0":
-            raise Refused("exceeded quota", code=403)
+            raise Rejected("exceeded quota", code=403)
         return do()
 
     rig.kube.fault = fault
@@ -134,7 +134,7 @@ async def test_one_failure_does_not_stop_the_rest_and_says_what_was_not_done() -
 
 async def test_a_pass_whose_creates_take_long_begins_no_more_of_them_and_does_all_else() -> None:
     rig = Rig()
-    rig.cache.pod_seen(rig.kube.put(PODS, a_raw_pod(99)))
+    rig.cache.update_pod(rig.kube.put(PODS, a_raw_pod(99)))
 
     def fault(number: int, write: Write, do: Any) -> Any:
         rig.seconds += 10.0  # an admission webhook
@@ -168,6 +168,6 @@ async def test_deleting_a_job_spares_its_successor_of_the_same_name() -> None:
 
 async def test_deleting_a_job_that_is_gone_is_success() -> None:
     rig = Rig()
-    rig.cache.job_seen(a_raw_job())
+    rig.cache.update_job(a_raw_job())
     assert await rig.apply(DeleteJob()) == ()
     assert rig.cache.job(KEY) is None

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_operator.kube.clock import RATE, SteadyClock
+from disttrain_operator.kube.clock import SLEW_RATE, SteadyClock
 from support.snapshots import NOW, ask, at_work, make_job, running
 
 
@@ -67,7 +67,7 @@ def test_it_never_goes_back_and_never_runs_away(story: list[tuple[float, float]]
     for passed, machine.set_by in story:
         now = machine.after(passed)
         slack = 1e-5  # a datetime has microseconds
-        assert passed * (1 - RATE) - slack <= now - before <= passed * (1 + RATE) + slack
+        assert passed * (1 - SLEW_RATE) - slack <= now - before <= passed * (1 + SLEW_RATE) + slack
         before = now
 
 

@@ -20,7 +20,7 @@ from kubernetes.aio.client.configuration import Configuration
 
 from disttrain_operator.kube import cluster as module
 from disttrain_operator.kube import errors
-from disttrain_operator.kube.cluster import Cluster, load
+from disttrain_operator.kube.cluster import KubeClient, load
 from disttrain_operator.kube.kinds import CLAIMS, EVENTS, JOBS, PODS, Kind
 
 Answer = tuple[int, Any]
@@ -53,7 +53,7 @@ async def server() -> AsyncIterator[Server]:
 
 
 @pytest.fixture
-async def cluster(server: Server) -> AsyncIterator[Cluster]:
+async def cluster(server: Server) -> AsyncIterator[KubeClient]:
     application = web.Application()
     application.router.add_route("*", "/{path:.*}", server.handle)
     runner = web.AppRunner(application)
@@ -62,7 +62,7 @@ async def cluster(server: Server) -> AsyncIterator[Cluster]:
     await site.start()
     configuration = Configuration(host=f"http://127.0.0.1:{runner.addresses[0][1]}")
     configuration.api_key["BearerToken"] = "Bearer secret"
-    async with Cluster(configuration, lambda *found: server.counted.append(found)) as made:
+    async with KubeClient(configuration, lambda *found: server.counted.append(found)) as made:
         yield made
     await runner.cleanup()
 
@@ -71,7 +71,7 @@ def a_status(reason: str, message: str = "because") -> dict[str, Any]:
     return {"kind": "Status", "status": "Failure", "reason": reason, "message": message}
 
 
-async def test_the_paths_of_the_api(server: Server, cluster: Cluster) -> None:
+async def test_the_paths_of_the_api(server: Server, cluster: KubeClient) -> None:
     job = {"metadata": {"name": "mnist", "namespace": "team", "resourceVersion": "7"}}
     server.answers = [(200, {}), (201, {}), (200, {}), (200, {"kind": "Pod"})]
     await cluster.get(CLAIMS, "team", "data")
@@ -95,13 +95,13 @@ async def test_the_paths_of_the_api(server: Server, cluster: Cluster) -> None:
         (404, "NotFound", errors.NotFound),
         (409, "AlreadyExists", errors.AlreadyExists),
         (409, "Conflict", errors.Conflict),
-        (403, "Forbidden", errors.Refused),
-        (422, "Invalid", errors.Refused),
+        (403, "Forbidden", errors.Rejected),
+        (422, "Invalid", errors.Rejected),
         (500, "InternalError", errors.ClusterError),
     ],
 )
 async def test_every_refusal_has_its_class(
-    server: Server, cluster: Cluster, code: int, reason: str, kind: type
+    server: Server, cluster: KubeClient, code: int, reason: str, kind: type
 ) -> None:
     server.answers = [(code, a_status(reason, "pods is full"))]
     with pytest.raises(errors.ClusterError, match="pods is full") as caught:
@@ -109,20 +109,20 @@ async def test_every_refusal_has_its_class(
     assert type(caught.value) is kind and caught.value.code == code
 
 
-async def test_too_many_requests_are_asked_again(server: Server, cluster: Cluster) -> None:
+async def test_too_many_requests_are_asked_again(server: Server, cluster: KubeClient) -> None:
     server.answers = [(429, a_status("TooManyRequests")), (429, a_status("TooManyRequests")), (201, {"kind": "Pod"})]
     assert await cluster.create(PODS, {"metadata": {"name": "a", "namespace": "team"}}) == {"kind": "Pod"}
     assert len(server.asked) == 3
 
 
-async def test_too_many_for_too_long_is_the_queues_matter(server: Server, cluster: Cluster) -> None:
-    server.answers = [(429, a_status("TooManyRequests"))] * module.TRIES
+async def test_too_many_for_too_long_is_the_queues_matter(server: Server, cluster: KubeClient) -> None:
+    server.answers = [(429, a_status("TooManyRequests"))] * module.MAX_ATTEMPTS
     with pytest.raises(errors.ClusterError) as caught:
         await cluster.get(PODS, "team", "a")
-    assert caught.value.code == 429 and len(server.asked) == module.TRIES
+    assert caught.value.code == 429 and len(server.asked) == module.MAX_ATTEMPTS
 
 
-async def test_the_time_that_the_server_names_is_waited_for(server: Server, cluster: Cluster) -> None:
+async def test_the_time_that_the_server_names_is_waited_for(server: Server, cluster: KubeClient) -> None:
     server.retry_after = "1"
     server.answers = [(429, a_status("TooManyRequests")), (201, {"kind": "Pod"})]
     began = time.monotonic()
@@ -131,18 +131,18 @@ async def test_the_time_that_the_server_names_is_waited_for(server: Server, clus
 
 
 async def test_a_wait_that_is_too_long_for_a_request_is_left_to_the_queue(
-    server: Server, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    server: Server, cluster: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "MAX_WAIT", 0.01)
     server.retry_after = "60"
-    server.answers = [(429, a_status("TooManyRequests"))] * module.TRIES
+    server.answers = [(429, a_status("TooManyRequests"))] * module.MAX_ATTEMPTS
     with pytest.raises(errors.ClusterError) as caught:
         await cluster.get(PODS, "team", "a")
     assert caught.value.retry_after == 60.0, "and the queue is told"
 
 
 async def test_a_write_that_is_done_after_the_time_out_may_have_been_done(
-    server: Server, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    server: Server, cluster: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TIMEOUT", aiohttp.ClientTimeout(total=0.1))
     made, hurry = [], asyncio.Event()
@@ -155,7 +155,7 @@ async def test_a_write_that_is_done_after_the_time_out_may_have_been_done(
     server.answers = [dawdle, (409, a_status("AlreadyExists", "there is one"))]
     pod = {"metadata": {"name": "a", "namespace": "team"}}
     try:
-        with pytest.raises(errors.Unanswered, match="no reply: .*Timeout"):
+        with pytest.raises(errors.NoResponse, match="no reply: .*Timeout"):
             await cluster.create(PODS, pod)
         with pytest.raises(errors.AlreadyExists):  # what the next pass finds
             await cluster.create(PODS, pod)
@@ -164,43 +164,43 @@ async def test_a_write_that_is_done_after_the_time_out_may_have_been_done(
     assert made == [pod] and server.counted == [("create", "pods", 0), ("create", "pods", 409)]
 
 
-async def test_no_reply_may_mean_that_it_was_done(server: Server, cluster: Cluster) -> None:
+async def test_no_reply_may_mean_that_it_was_done(server: Server, cluster: KubeClient) -> None:
     def hang_up(request: web.Request) -> web.StreamResponse:
         assert request.transport is not None
         request.transport.abort()
         return web.Response()
 
     server.answers = [hang_up]
-    with pytest.raises(errors.Unanswered):
+    with pytest.raises(errors.NoResponse):
         await cluster.create(PODS, {"metadata": {"name": "a", "namespace": "team"}})
     assert server.counted == [("create", "pods", 0)]
 
 
-async def test_a_proxy_that_speaks_html_is_an_error_in_words(server: Server, cluster: Cluster) -> None:
+async def test_a_proxy_that_speaks_html_is_an_error_in_words(server: Server, cluster: KubeClient) -> None:
     server.answers = [lambda request: web.Response(status=502, text="<html>Bad Gateway</html>")]
     with pytest.raises(errors.ClusterError, match="Bad Gateway"):
         await cluster.get(PODS, "team", "a")
 
 
-async def test_a_listing_is_read_page_by_page_and_metadata_only(server: Server, cluster: Cluster) -> None:
+async def test_a_listing_is_read_page_by_page_and_metadata_only(server: Server, cluster: KubeClient) -> None:
     def page(name: str, token: str) -> Answer:
         meta = {"namespace": "team", "name": name, "uid": f"uid-{name}", "resourceVersion": "5"}
         return 200, {"metadata": {"continue": token}, "items": [{"metadata": meta}]}
 
     server.answers = [page("a", "next"), page("b", "")]
-    found = [item async for item in cluster.listing(PODS, "team", "disttrain.dev/job")]
+    found = [item async for item in cluster.list_metadata(PODS, "team", "disttrain.dev/job")]
     assert [(i.name, i.uid, i.version) for i in found] == [("a", "uid-a", "5"), ("b", "uid-b", "5")]
     assert "PartialObjectMetadataList" in server.asked[0][2]["Accept"]
     assert "labelSelector=disttrain.dev/job" in server.asked[0][1] and "continue=next" in server.asked[1][1]
 
 
-async def test_a_delete_that_is_done_at_once_says_nothing_of_the_object(server: Server, cluster: Cluster) -> None:
+async def test_a_delete_that_is_done_at_once_says_nothing_of_the_object(server: Server, cluster: KubeClient) -> None:
     server.answers = [(200, {"kind": "Status", "status": "Success"}), (200, {"kind": "Pod"})]
     assert await cluster.delete(JOBS, "team", "mnist", "u") is None
     assert await cluster.delete(PODS, "team", "mnist-0", "u") == {"kind": "Pod"}
 
 
-async def test_credentials_for_those_who_bring_a_client(cluster: Cluster) -> None:
+async def test_credentials_for_those_who_bring_a_client(cluster: KubeClient) -> None:
     found = await cluster.credentials()
     assert found.token == "secret" and found.server.startswith("http://127.0.0.1")
 

@@ -52,7 +52,7 @@ async def test_what_is_missing_is_looked_for_every_five_seconds() -> None:
     lookups = Lookups(kube)
     missing = await lookups.children(JOB, NOW)
     assert not missing.service_exists and missing.claim is None
-    assert lookups.recheck(KEY) == later(5)
+    assert lookups.next_expiry(KEY) == later(5)
     kube.put(CLAIMS, a_claim(labels={labels.JOB: "mnist"}))
     assert (await lookups.children(JOB, later(4))).claim is None
     assert (await lookups.children(JOB, later(5))).claim is not None
@@ -86,14 +86,14 @@ async def test_nothing_stays_of_what_is_forgotten() -> None:
     lookups = Lookups(settled())
     await lookups.children(JOB, NOW)
     lookups.forget(KEY)
-    assert lookups.recheck(KEY) is None
+    assert lookups.next_expiry(KEY) is None
 
 
 async def test_our_own_service_need_not_be_looked_for() -> None:
     kube, plain = Counting(), a_seen_job()
     lookups = Lookups(kube)
     await lookups.children(plain, NOW)
-    lookups.service_made(plain)
+    lookups.record_service_created(plain)
     assert (await lookups.children(plain, later(100))).service_exists
     assert kube.asked == 1
 

@@ -34,7 +34,7 @@ def test_a_task_tells_its_steps_and_a_command_does_not() -> None:
 
 
 def test_another_number_of_workers_rewinds_a_model_that_is_cut_over_all_ranks() -> None:
-    rewinds = {s: a_seen_job(strategy={"parallelism": {"shard": s}}).spec.resize_rewinds for s in ("full", "hybrid")}
+    rewinds = {s: a_seen_job(strategy={"parallelism": {"shard": s}}).spec.resize_needs_checkpoint for s in ("full", "hybrid")}
     assert rewinds == {"full": True, "hybrid": False}
 
 

@@ -226,6 +226,6 @@ def test_a_pod_that_overran_its_own_disk_limit_has_failed_by_itself() -> None:
 
 
 def test_a_pod_in_which_somebody_elses_container_runs_on_lingers() -> None:
-    assert pod(a_raw_pod(phase="Running", container=ended(0))).lingers
-    assert not pod(a_raw_pod(phase="Succeeded", container=ended(0))).lingers
-    assert not pod(a_raw_pod(phase="Running", container={"running": {}})).lingers
+    assert pod(a_raw_pod(phase="Running", container=ended(0))).outlives_trainer
+    assert not pod(a_raw_pod(phase="Succeeded", container=ended(0))).outlives_trainer
+    assert not pod(a_raw_pod(phase="Running", container={"running": {}})).outlives_trainer

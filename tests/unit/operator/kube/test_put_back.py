@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.kube.kinds import JOBS, Raw
-from disttrain_operator.kube.resync import BLIND_SECONDS, Resync
+from disttrain_operator.kube.resync import STALE_TIMEOUT_SECONDS, Resync
 from support.fakes.kube import copied
 from support.harness.operator_world import KEY, STEPS, JobSnapshot, process_fails
 from support.raw_objects import a_raw_job
@@ -59,7 +59,7 @@ async def test_what_no_write_shows_the_comparison_finds() -> None:
     world.kube.deliver(world.cache)
     restore(world, saved)
     await resync.compare()
-    time = BLIND_SECONDS
+    time = STALE_TIMEOUT_SECONDS
     await resync.compare()
     assert resync.problem() is not None, "the liveness probe fails, and the next operator reads everything anew"
     assert world.cache.job(KEY) is not None

@@ -13,7 +13,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_operator import reconciler
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.kube.errors import ClusterError, Conflict, Refused, Unanswered
+from disttrain_operator.kube.errors import ClusterError, Conflict, Rejected, NoResponse
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Raw
 from disttrain_operator.manifests import drills
 from support.fakes.kube import Crash, Write, reply_lost
@@ -44,7 +44,7 @@ async def test_it_makes_each_child_once() -> None:
 async def test_a_standby_takes_the_place_of_a_lost_pod_and_another_one_is_made_behind_it() -> None:
     world = JobSnapshot(standby=1, faults={5: pod_vanishes(1)})
     await world.until(lambda w: w.training.step >= STEPS - 1)
-    assert world.status.seats == (0, 3, 2) and world.status.incarnation == 2 and world.status.attempts == 0
+    assert world.status.members == (0, 3, 2) and world.status.incarnation == 2 and world.status.attempts == 0
     assert world.by_index(3).rank == 1 and world.by_index(1).rank is None
     assert (await finished(world)).status.state == "Succeeded"
     await world.until(lambda w: set(w.kube.named(PODS)) == {"mnist-0", "mnist-2", "mnist-3"})
@@ -52,10 +52,10 @@ async def test_a_standby_takes_the_place_of_a_lost_pod_and_another_one_is_made_b
 
 async def test_an_elastic_job_goes_on_smaller_and_grows_again() -> None:
     world = JobSnapshot(elastic={"minWorkers": 2, "maxWorkers": 3}, faults={5: pod_vanishes(1)}, steps=60)
-    await world.until(lambda w: w.status.seats == (0, 2) and w.training.by == 2)
+    await world.until(lambda w: w.status.members == (0, 2) and w.training.by == 2)
     assert world.status.workers.desired == 3
     await world.until(lambda w: w.training.by == 3)
-    assert world.status.seats == (0, 2, 1) and world.by_index(1).rank == 2
+    assert world.status.members == (0, 2, 1) and world.by_index(1).rank == 2
     assert (await finished(world)).status.state == "Succeeded"
     assert (world.status.incarnation, world.status.recoveries, world.status.attempts) == (3, 1, 0)
 
@@ -160,7 +160,7 @@ async def test_after_a_failure_agents_hear_first_and_people_second() -> None:
 
 
 async def test_no_agent_waits_for_an_event_that_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciler, "TOLD_SECONDS", 0.001)
+    monkeypatch.setattr(reconciler, "EVENT_WAIT_SECONDS", 0.001)
     world = JobSnapshot(faults={6: pod_vanishes(2)})
 
     async def hang(*_: object) -> None:
@@ -237,7 +237,7 @@ async def test_nothing_is_remembered_of_a_job_that_is_gone() -> None:
     await world.until(lambda w: w.training.step >= 2)
     world.kube.remove(JOBS, "team", "mnist")
     await world.round()
-    assert not world.reconciler._memory and world.reconciler.lookups.recheck(KEY) is None
+    assert not world.reconciler._memory and world.reconciler.lookups.next_expiry(KEY) is None
 
 
 async def test_two_jobs_of_one_name_in_two_namespaces_have_nothing_to_do_with_each_other() -> None:
@@ -276,7 +276,7 @@ async def test_an_operator_that_is_behind_cannot_write_over_a_newer_status() -> 
     world.deaf_rounds = 3
     world.kube.change(JOBS, "team", "mnist", lambda j: j["status"].update(incarnation=7))
     world.vanish(1)  # which this operator answers with incarnation 2, if it can
-    world.cache.pod_gone(next(uid for uid, a in world.agents.items() if a.index == 1))
+    world.cache.delete_pod(next(uid for uid, a in world.agents.items() if a.index == 1))
     await world.round()
     assert world.status.incarnation >= 7
 
@@ -348,7 +348,7 @@ async def test_a_refused_pod_does_not_stop_the_others_and_a_condition_says_why()
 
     def fault(number: int, write: Write, do):  # type: ignore[no-untyped-def]
         if write.name == "mnist-1" and world.now < NOW + timedelta(seconds=30):
-            raise Refused("exceeded quota", code=403)
+            raise Rejected("exceeded quota", code=403)
         return do()
 
     world.kube.fault = fault
@@ -399,7 +399,7 @@ async def test_a_standby_that_the_quota_forbids_makes_no_pass_late() -> None:
 async def test_a_refused_standby_makes_no_replacement_late_and_is_forgotten_at_the_end() -> None:
     world = JobSnapshot(standby=1, steps=200)
 
-    world.kube.fault = refuses("mnist-3", Refused("exceeded quota", code=403))
+    world.kube.fault = refuses("mnist-3", Rejected("exceeded quota", code=403))
     for _ in range(120):
         await world.round()
     world.vanish(1)
@@ -420,7 +420,7 @@ async def test_a_reply_that_was_lost_makes_no_hot_loop() -> None:
         if write.name == "mnist-1" and write.verb == "create" and not lost:
             lost.append(write.name)
             do()
-            raise Unanswered("timed out")
+            raise NoResponse("timed out")
         return do()
 
     world.kube.fault = fault
@@ -470,7 +470,7 @@ async def test_a_dead_node_with_all_workers_is_given_up_when_kubernetes_has_dele
 async def test_a_refused_service_is_said_once_and_makes_nothing_late() -> None:
     """Groups meet by address."""
     world = JobSnapshot(steps=1000)
-    world.kube.fault = refuses("services", Refused("exceeded quota", code=403))
+    world.kube.fault = refuses("services", Rejected("exceeded quota", code=403))
     for _ in range(12):
         await world.round()
         await world.reconciler.reconcile(
@@ -483,7 +483,7 @@ async def test_a_refused_service_is_said_once_and_makes_nothing_late() -> None:
 async def test_a_refused_claim_is_said_once() -> None:
     world = JobSnapshot()
 
-    world.kube.fault = refuses("persistentvolumeclaims", Refused("exceeded quota", code=403))
+    world.kube.fault = refuses("persistentvolumeclaims", Rejected("exceeded quota", code=403))
     for _ in range(12):
         await world.round()
     refusals = [e for e in world.kube.events if e["reason"] == "ActionRefused"]

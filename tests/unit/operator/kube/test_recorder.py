@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from disttrain_operator.core.actions import Event
-from disttrain_operator.kube.errors import Refused
+from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.rate_limit import BURST, EVERY_SECONDS
-from disttrain_operator.kube.recorder import Recorder, without_echoes
+from disttrain_operator.kube.recorder import Recorder, deduplicate
 from support.fakes.kube import FakeKube
 from support.raw_objects import NOW, a_seen_job
 
@@ -30,7 +30,7 @@ async def test_the_same_words_at_another_transition_are_another_event() -> None:
 
 def test_two_conditions_that_turn_for_one_reason_are_one_piece_of_news() -> None:
     said = [Event("Failed", "boom"), Event("Failed", "boom", True), Event("Failed", "other")]
-    assert without_echoes(said) == [Event("Failed", "boom", True), Event("Failed", "other")]
+    assert deduplicate(said) == [Event("Failed", "boom", True), Event("Failed", "other")]
 
 
 async def test_a_problem_is_said_once_however_often_it_is_met() -> None:
@@ -45,7 +45,7 @@ async def test_an_event_that_is_refused_harms_nobody(caplog: pytest.LogCaptureFi
     kube = FakeKube()
 
     def fault(*_: object) -> None:
-        raise Refused("namespace is terminating", code=403)
+        raise Rejected("namespace is terminating", code=403)
 
     kube.fault = fault
     await Recorder(kube, "operator-0").transition(JOB, [Event("Running", "runs")], "17", NOW)

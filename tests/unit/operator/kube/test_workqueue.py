@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from disttrain_operator.kube.errors import ClusterError
-from disttrain_operator.workqueue import MAX_BACKOFF, Handled, WorkQueue, backoff
+from disttrain_operator.workqueue import MAX_BACKOFF, ReconcileResult, WorkQueue, backoff
 
 Handle = Callable[[str], Awaitable[float | None]]
 
@@ -15,7 +15,7 @@ class Rig:
     """Runs a queue until `done` is set by a handler."""
 
     def __init__(self, handle: Handle, concurrency: int = 4) -> None:
-        self.handled: list[Handled] = []
+        self.handled: list[ReconcileResult] = []
         self.done = asyncio.Event()
         self.waits: list[int] = []
         self.queue: WorkQueue[str] = WorkQueue(
@@ -187,7 +187,7 @@ def test_the_back_off_doubles_up_to_its_limit_and_is_spread() -> None:
 async def test_what_was_noted_while_another_worked_has_not_waited_for_us() -> None:
     """A standby of three days takes over: its probe would end it, and its metrics would tell of days."""
     time, done = 0.0, asyncio.Event()
-    handled: list[Handled] = []
+    handled: list[ReconcileResult] = []
 
     async def handle(key: str) -> None:
         done.set()
@@ -195,7 +195,7 @@ async def test_what_was_noted_while_another_worked_has_not_waited_for_us() -> No
     queue: WorkQueue[str] = WorkQueue(handle, concurrency=1, clock=lambda: time, on_handled=handled.append)
     queue.add("a")
     time = 259_200.0
-    queue.count_from_now()
+    queue.reset_wait_times()
     work = asyncio.create_task(queue.run())
     await done.wait()
     await asyncio.sleep(0)

@@ -9,7 +9,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Progress
 from disttrain_operator.core.conditions import ConditionType, set_condition
 from disttrain_operator.core.model import Recovery, Status, WorkerCounts
-from disttrain_operator.manifests.pacing import Pace, eta_seconds, follow, same_intent, write_due
+from disttrain_operator.manifests.pacing import SpeedWindow, eta_seconds, update_speed_window, has_same_intent, next_write_time
 from support.snapshots import NOW, later
 
 AT_STEP_10 = Status(incarnation=1, progress=Progress(step=10, total_steps=100))
@@ -22,23 +22,23 @@ def saying(message: str, reason: str = "WaitingForWorkers", now: datetime = NOW)
 
 
 def test_nothing_changed_is_never_written() -> None:
-    assert write_due(AT_STEP_10, AT_STEP_10, None, NOW) is None
+    assert next_write_time(AT_STEP_10, AT_STEP_10, None, NOW) is None
 
 
 def test_a_difference_that_the_wire_does_not_show_is_never_written() -> None:
     finer = replace(AT_STEP_10, progress=replace(AT_STEP_10.progress, loss=0.12345678))
     coarser = replace(AT_STEP_10, progress=replace(AT_STEP_10.progress, loss=0.12345681))
-    assert write_due(finer, coarser, None, NOW) is None
+    assert next_write_time(finer, coarser, None, NOW) is None
 
 
 def test_progress_alone_is_written_every_five_seconds() -> None:
-    assert write_due(AT_STEP_10, AT_STEP_11, NOW, later(1)) == later(5)
-    assert write_due(AT_STEP_10, AT_STEP_11, NOW, later(5)) == later(5)
-    assert write_due(AT_STEP_10, AT_STEP_11, NOW, later(60)) == later(60)
+    assert next_write_time(AT_STEP_10, AT_STEP_11, NOW, later(1)) == later(5)
+    assert next_write_time(AT_STEP_10, AT_STEP_11, NOW, later(5)) == later(5)
+    assert next_write_time(AT_STEP_10, AT_STEP_11, NOW, later(60)) == later(60)
 
 
 def test_the_first_progress_is_written_at_once() -> None:
-    assert write_due(AT_STEP_10, AT_STEP_11, None, NOW) == NOW
+    assert next_write_time(AT_STEP_10, AT_STEP_11, None, NOW) == NOW
 
 
 @pytest.mark.parametrize(
@@ -52,17 +52,17 @@ def test_the_first_progress_is_written_at_once() -> None:
     ids=["incarnation", "replacing", "counts", "a condition"],
 )
 def test_everything_else_is_written_at_once(new: Status) -> None:
-    assert write_due(AT_STEP_10, new, NOW, later(1)) == later(1)
+    assert next_write_time(AT_STEP_10, new, NOW, later(1)) == later(1)
 
 
 def test_only_the_wording_of_a_condition_can_wait() -> None:
-    assert write_due(saying("1 of 3"), saying("2 of 3"), NOW, later(1)) == later(5)
-    assert write_due(saying("1 of 3"), saying("1 of 3", "ImagePullBackOff"), NOW, later(1)) == later(1)
+    assert next_write_time(saying("1 of 3"), saying("2 of 3"), NOW, later(1)) == later(5)
+    assert next_write_time(saying("1 of 3"), saying("1 of 3", "ImagePullBackOff"), NOW, later(1)) == later(1)
 
 
 def test_checkpoints_at_every_step_do_not_write_at_every_step() -> None:
     saved = replace(AT_STEP_10, checkpoint=Checkpoint(step=10, digest="d", path="p", incarnation=1, time=""))
-    assert write_due(AT_STEP_10, saved, NOW, later(1)) == later(5)
+    assert next_write_time(AT_STEP_10, saved, NOW, later(1)) == later(5)
 
 
 FAILED = Recovery(incarnation=1, cause="SIGKILL", failure_class=FailureClass.SIGNAL, failed_at=NOW)
@@ -71,8 +71,8 @@ COMING_BACK = replace(saying("0 of 3"), incarnation=2, last_recovery=FAILED)
 
 def test_what_is_seen_of_a_group_that_comes_together_again_can_wait_for_a_second() -> None:
     seen = replace(saying("3 of 3", "Ready"), incarnation=2, last_recovery=replace(FAILED, source="survivor"))
-    assert write_due(COMING_BACK, seen, NOW, later(0.1)) == later(1)
-    assert write_due(COMING_BACK, seen, NOW, later(3)) == later(3)
+    assert next_write_time(COMING_BACK, seen, NOW, later(0.1)) == later(1)
+    assert next_write_time(COMING_BACK, seen, NOW, later(3)) == later(3)
 
 
 @pytest.mark.parametrize(
@@ -80,26 +80,26 @@ def test_what_is_seen_of_a_group_that_comes_together_again_can_wait_for_a_second
     [
         replace(COMING_BACK, last_recovery=replace(FAILED, recover_seconds=0.2)),
         replace(COMING_BACK, incarnation=3),
-        replace(COMING_BACK, seats=(0, 3, 2)),
+        replace(COMING_BACK, members=(0, 3, 2)),
         replace(COMING_BACK, completion_time=NOW),
     ],
     ids=["it trains again", "another failure", "a standby", "the end"],
 )
 def test_its_end_and_every_intent_cannot(new: Status) -> None:
-    assert write_due(COMING_BACK, new, NOW, later(0.1)) == later(0.1)
+    assert next_write_time(COMING_BACK, new, NOW, later(0.1)) == later(0.1)
 
 
 def test_an_intent_is_what_somebody_will_act_on() -> None:
-    assert same_intent(AT_STEP_10, AT_STEP_11) and same_intent(saying("1 of 3"), saying("2 of 3"))
-    assert not same_intent(AT_STEP_10, replace(AT_STEP_10, replacing=("uid",)))
+    assert has_same_intent(AT_STEP_10, AT_STEP_11) and has_same_intent(saying("1 of 3"), saying("2 of 3"))
+    assert not has_same_intent(AT_STEP_10, replace(AT_STEP_10, replacing=("uid",)))
 
 
-def steps(*seen: tuple[float, int], total: int = 100, incarnation: int = 1) -> tuple[Pace | None, Status, datetime]:
+def steps(*seen: tuple[float, int], total: int = 100, incarnation: int = 1) -> tuple[SpeedWindow | None, Status, datetime]:
     pace, status, now = None, Status(), NOW
     for seconds, step in seen:
         status = Status(incarnation=incarnation, progress=Progress(step=step, total_steps=total))
         now = later(seconds)
-        pace = follow(pace, status, now)
+        pace = update_speed_window(pace, status, now)
     return pace, status, now
 
 
@@ -119,7 +119,7 @@ def test_speed_is_measured_over_the_last_minute_or_two() -> None:
 def test_a_restart_starts_the_measure_afresh() -> None:
     pace, _, _ = steps((0, 10), (10, 20))
     status = Status(incarnation=2, progress=Progress(step=15, total_steps=100))
-    assert eta_seconds(follow(pace, status, later(20)), status, later(20)) is None
+    assert eta_seconds(update_speed_window(pace, status, later(20)), status, later(20)) is None
 
 
 def test_the_last_step_leaves_nothing() -> None:

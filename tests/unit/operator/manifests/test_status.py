@@ -17,9 +17,9 @@ from disttrain_contract.drill import Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType
-from disttrain_operator.core.goodput import Bucket, GoodputLedger
-from disttrain_operator.core.model import Drilled, NodeFailure, Recovery, StandbyTrouble, Status, WorkerCounts
-from disttrain_operator.manifests.status import from_wire, measured, to_wire
+from disttrain_operator.core.goodput import TimeBucket, GoodputLedger
+from disttrain_operator.core.model import DrillRecord, NodeFailure, Recovery, StandbyFailures, Status, WorkerCounts
+from disttrain_operator.manifests.status import from_wire, round_measurement, to_wire
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
 WHOLE = st.integers(min_value=0, max_value=2**53 - 1)
@@ -48,14 +48,14 @@ STATUSES = st.builds(
     charges=st.lists(TIMES, max_size=3).map(tuple),
     charged_step=WHOLE,
     without_progress=WHOLE,
-    goodput=st.builds(GoodputLedger, current=st.sampled_from(Bucket), since=TIMES, seconds=st.dictionaries(st.sampled_from(Bucket), st.floats(0, 1e9))),
+    goodput=st.builds(GoodputLedger, current=st.sampled_from(TimeBucket), since=TIMES, seconds=st.dictionaries(st.sampled_from(TimeBucket), st.floats(0, 1e9))),
     start_time=maybe(TIMES),
     completion_time=maybe(TIMES),
     restart_after=maybe(TIMES),
     replacing=st.lists(st.uuids().map(str), max_size=3).map(tuple),
     workers=st.builds(WorkerCounts, desired=WHOLE, ready=WHOLE, active=WHOLE, succeeded=WHOLE, failed=WHOLE, standby=maybe(WHOLE)),
-    seats=st.lists(WHOLE, max_size=5, unique=True).map(tuple),
-    standby_trouble=maybe(st.builds(StandbyTrouble, failures=WHOLE, failed_at=TIMES, cause=TEXT)),
+    members=st.lists(WHOLE, max_size=5, unique=True).map(tuple),
+    standby_failures=maybe(st.builds(StandbyFailures, failures=WHOLE, failed_at=TIMES, cause=TEXT)),
     progress=maybe(
         st.builds(
             Progress, step=WHOLE, total_steps=maybe(WHOLE), epoch=maybe(WHOLE), loss=maybe(NUMBERS),
@@ -80,7 +80,7 @@ STATUSES = st.builds(
     ),
     drills=st.lists(
         st.builds(
-            Drilled, fault=st.sampled_from(Fault), where=TEXT, step=WHOLE, recovered=st.booleans(), failure_class=maybe(TEXT), cause=maybe(TEXT),
+            DrillRecord, fault=st.sampled_from(Fault), where=TEXT, step=WHOLE, recovered=st.booleans(), failure_class=maybe(TEXT), cause=maybe(TEXT),
             detect_seconds=maybe(st.floats(0, 1e9)), recover_seconds=maybe(st.floats(0, 1e9)), source=maybe(TEXT), lost_steps=maybe(WHOLE),
             incarnation=maybe(WHOLE), pod=maybe(TEXT), rank=maybe(WHOLE), injected=maybe(st.booleans()),
         ),
@@ -139,7 +139,7 @@ def test_a_loss_that_json_cannot_say_is_left_out(loss: Any) -> None:
 
 
 def test_numbers_are_written_as_people_read_them() -> None:
-    assert measured(0.123456789) == 0.123457 and measured(1234567.0) == 1234570.0
+    assert round_measurement(0.123456789) == 0.123457 and round_measurement(1234567.0) == 1234570.0
 
 
 def test_a_stop_that_lost_nothing_says_so_though_there_is_no_checkpoint() -> None:
@@ -148,9 +148,9 @@ def test_a_stop_that_lost_nothing_says_so_though_there_is_no_checkpoint() -> Non
 
 
 @pytest.mark.parametrize("seats", [[0, "1"], [0, 0], [0, -1], [True, 0], "01", None])
-def test_seats_are_read_whole_or_not_at_all(seats: Any) -> None:
-    assert from_wire({"members": seats}).seats == ()
-    assert from_wire({"members": [0, 3, 2]}).seats == (0, 3, 2)
+def test_seats_are_read_whole_or_not_at_all(members: Any) -> None:
+    assert from_wire({"members": members}).members == ()
+    assert from_wire({"members": [0, 3, 2]}).members == (0, 3, 2)
 
 
 def test_an_agent_that_reports_nonsense_cannot_break_the_write() -> None:

@@ -1,0 +1,50 @@
+"""Computes the RestoreVerified condition: whether training resumed from the checkpoint that was last committed.
+
+The rank has already verified the files against their manifest. Comparing its report with the commit in the status also
+detects a checkpoint that was removed or replaced as a whole.
+"""
+
+from __future__ import annotations
+
+from disttrain_contract.messages import Checkpoint, Restore
+
+
+def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | None) -> tuple[bool, str, str] | None:
+    """Compare the state from which an incarnation started with the last recorded commit.
+
+    Returns:
+        The condition's value, reason and message. None for an ordinary first start, and if `recorded` was committed
+        after the restore, which means that the restore was checked earlier.
+    """
+    if recorded is not None and recorded.incarnation >= incarnation:
+        return None
+    resumed = f"incarnation {incarnation} resumed from step {restore.step}"
+    if restore.source == "remote":
+        resumed += ", fetched from checkpoint.remote"
+    if restore.source == "survivor":
+        return True, "FromSurvivor", f"{resumed}, using the state of a surviving rank"
+    if restore.source == "buddy":
+        return True, "FromBuddy", f"{resumed}, using the buddy copies of surviving ranks"
+    skipped = f"; skipped: {'; '.join(restore.skipped)}" if restore.skipped else ""
+    if restore.source == "none" and restore.skipped:
+        return False, "NothingVerified", f"no checkpoint passed verification, so training starts at step 0{skipped}"
+    if recorded is not None:
+        if restore.step < recorded.step and not restore.skipped:
+            detail = f"step {recorded.step} was committed as {recorded.digest}, but {recorded.path} no longer exists"
+            return False, "CommittedMissing", f"{resumed}: {detail}"
+        if restore.step == recorded.step and restore.digest != recorded.digest:
+            return False, "DigestMismatch", f"{resumed}: {_describe_mismatch(restore, recorded)}{skipped}"
+    if restore.source == "none":
+        message = f"training starts at step 0 (resume: Never); the previous run was moved to {restore.archive_path}"
+        return (True, "StartedFresh", message) if restore.archive_path else None
+    matches = recorded is not None and (restore.step, restore.digest) == (recorded.step, recorded.digest)
+    comparison = ", equal to the one recorded at its commit" if matches else ""
+    reason = "SkippedCorrupt" if restore.skipped else "Verified"
+    return True, reason, f"{resumed}, digest {restore.digest[:19]}… verified{comparison}{skipped}"
+
+
+def _describe_mismatch(restore: Restore, recorded: Checkpoint) -> str:
+    return (
+        f"its files match their manifest {restore.digest}, but the commit was reported as {recorded.digest}. Either an "
+        "incarnation saved the step again and failed before reporting it, or the volume was modified"
+    )
