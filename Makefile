@@ -13,7 +13,7 @@ TORCH_VERSIONS ?= 2.14 2.16
 # Further pytest options, such as --durations=20.
 PYTEST_OPTIONS ?=
 # The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
-CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/unit/dev tests/unit/helm
+CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/unit/helm
 PY := .venv/bin/python
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"

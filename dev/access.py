@@ -53,6 +53,5 @@ def run(command: list[str], env: dict[str, str], *, quiet: bool = False, text: s
     """Run a command in the repository with `text` as its input. Raises SystemExit with its stderr if it fails."""
     process = subprocess.run(command, env=env, cwd=REPOSITORY, capture_output=quiet, text=True, check=False, input=text)
     if process.returncode != 0:
-        raise SystemExit(
-            f"`{' '.join(command)}` failed: {(done.stderr or '').strip() or f'exit code {process.returncode}'}"
-        )
+        detail = (process.stderr or "").strip() or f"exit code {process.returncode}"
+        raise SystemExit(f"`{' '.join(command)}` failed: {detail}")
