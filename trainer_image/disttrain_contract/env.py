@@ -105,6 +105,13 @@ class RunConfig:
     """Whether the number of workers may change during training."""
     grace_seconds: float = 30.0
     """The pod's termination grace period. Ranks get slightly less time to save a checkpoint and exit."""
+    in_process_recovery: bool = False
+    """Whether `command` trains with `TrainingContext`."""
+
+    @property
+    def recovers_in_process(self) -> bool:
+        """Whether the ranks report steps, save checkpoints through the runtime and outlive their process group."""
+        return self.entrypoint is not None or self.in_process_recovery
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,6 +36,8 @@ class Phase(IntEnum):
     """Transferring state from the ranks that have it to those that do not."""
     EXCHANGING = 13
     """At a sync point of a local-update method. Other ranks may be many steps behind, and full models are sent."""
+    BETWEEN_STEPS = 14
+    """In a script's own code outside `TrainingContext.step`, such as an evaluation, which may wait for other ranks."""
 
     @property
     def label(self) -> str:
@@ -49,7 +51,7 @@ HANG_TIMEOUT_HINT = (
 COLLECTIVE_PHASES = frozenset(
     {
         Phase.STARTING, Phase.COORDINATING, Phase.REPORTING, Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.RECONFIGURING,
-        Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING,
+        Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING, Phase.BETWEEN_STEPS,
     }
 )  # fmt: skip
 """Phases in which a rank may be blocked waiting for another rank."""

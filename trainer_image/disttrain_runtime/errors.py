@@ -143,7 +143,8 @@ PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistSto
 """torch.distributed raises these when a peer, the store or the network is gone."""
 
 NCCL_PEER_FAILURE_TEXTS = (
-    "ncclRemoteError", "NCCL communicator was aborted", "NCCL Async Error", "NCCL operation failed", "remote process exited",
+    "ncclRemoteError", "NCCL communicator was aborted", "NCCL Async Error", "NCCL operation failed",
+    "remote process exited",
 )  # fmt: skip
 """What NCCL and torch report in a rank that has lost a peer."""
 

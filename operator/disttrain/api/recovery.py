@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import MAX_SECONDS, ApiModel, Rule, not_implemented, only, rules
+from disttrain.api.schema import MAX_SECONDS, ApiModel, Rule, immutable, not_implemented, only, rules
 
 FailureReason = Literal[
     "CodeError",
@@ -82,6 +82,13 @@ class Budget(ApiModel):
 class Recovery(ApiModel):
     """How the job responds to worker failures."""
 
+    in_process: bool | None = Field(
+        None,
+        description="Set to true if spec.command trains with disttrain_runtime.TrainingContext. Surviving ranks then "
+        "keep their process and state after a failure, the job reports its progress, and all of spec.checkpoint "
+        "applies. Jobs with an entrypoint always recover in process.",
+        json_schema_extra=immutable(),
+    )
     rules: list[RecoveryRule] | None = Field(
         None,
         max_length=32,
@@ -103,8 +110,9 @@ class Recovery(ApiModel):
         ge=1,
         description="Seconds without progress after which a rank counts as hung. "
         "Its stack is saved and it is killed. For "
-        "entrypoint jobs, the default is the larger of 1.8 s and five times the 99th percentile of the step "
-        "time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more time. A "
+        "entrypoint and inProcess jobs, the default is the larger of 1.8 s and five times the 99th percentile of the "
+        "step "
+        "time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more time. Any other "
         "command job counts as hung when none of its ranks or their child processes has used CPU or written "
         "output for this long. This misses hangs that busy-wait, as on most GPUs. If unset, the only hang "
         "detected in a command job is a rank stopped by SIGSTOP, after 1.8 s. Existing pods keep their value, "

@@ -132,8 +132,9 @@ class CheckpointSpec(ApiModel):
     # No schema default: the API server would fill it in for command jobs too, where any value is refused.
     resume: Literal["IfUnchanged", "Always", "Never"] | None = Field(
         None,
-        description="What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs). "
-        "IfUnchanged, the default, continues from them if entrypoint, args, image, image digest and literal "
+        description="What a new job does with the checkpoints of an earlier job of the same name (entrypoint "
+        "and recovery.inProcess jobs). "
+        "IfUnchanged, the default, continues from them if entrypoint or command, args, image, image digest and literal "
         "env values are the same, and otherwise fails with reason RunChanged. Always continues from them. "
         "Never keeps them under another name and starts from step 0. This field has no effect on recoveries "
         "of a running job.",
@@ -227,6 +228,8 @@ _HAS_COMPRESSION = (
 _HAS_SERVERS = (
     "(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))"
 )
+_IS_IN_PROCESS = "(has(self.recovery) && has(self.recovery.inProcess) && self.recovery.inProcess)"
+_USES_RUNTIME = f"(has(self.entrypoint) || {_IS_IN_PROCESS})"
 _GPU_LIMIT = "self.resources.limits['nvidia.com/gpu']"
 _HAS_PROCESS_COUNT = "has(self.processesPerWorker) && type(self.processesPerWorker) != string"
 _PROCESSES = (
@@ -340,14 +343,25 @@ SPEC_RULES = (
         "Choose another mountPath.",
     ),
     Rule(
-        "!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)",
-        "spec.checkpoint.remote applies only to jobs with an entrypoint, because a command saves its own "
-        "checkpoints. Remove the field.",
+        "!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.inProcess) || self.recovery.inProcess",
+        "spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process. "
+        "Remove the field.",
     ),
     Rule(
-        "!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)",
-        "spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own "
-        "checkpoints. Remove the field.",
+        f"!{_IS_IN_PROCESS} || !has(self.command) || "
+        "!self.command.exists(w, w.endsWith('torchrun') || w == 'torch.distributed.run')",
+        "spec.recovery.inProcess cannot be combined with torchrun, which restarts all its processes after a failure. "
+        "Use command: [python, train.py].",
+    ),
+    Rule(
+        f"!has(self.checkpoint) || !has(self.checkpoint.remote) || {_USES_RUNTIME}",
+        "spec.checkpoint.remote applies only to jobs with an entrypoint or with spec.recovery.inProcess, because any "
+        "other command saves its own checkpoints. Remove the field.",
+    ),
+    Rule(
+        f"!has(self.checkpoint) || !has(self.checkpoint.resume) || {_USES_RUNTIME}",
+        "spec.checkpoint.resume applies only to jobs with an entrypoint or with spec.recovery.inProcess, because any "
+        "other command loads its own checkpoints. Remove the field.",
     ),
     Rule(
         "!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != 'partition')",
@@ -360,9 +374,9 @@ SPEC_RULES = (
         f"- 1 ({_AUTO_NOTE}).",
     ),
     Rule(
-        "!has(self.drill) || has(self.entrypoint)",
-        "spec.drill applies only to jobs with an entrypoint, because a command does not report steps. Use "
-        "`disttrain drill` instead.",
+        f"!has(self.drill) || {_USES_RUNTIME}",
+        "spec.drill applies only to jobs with an entrypoint or with spec.recovery.inProcess, because any other "
+        "command does not report steps. Use `disttrain drill` instead.",
     ),
     Rule(
         "!has(self.evaluation) || has(self.entrypoint)",
@@ -385,9 +399,10 @@ SPEC_RULES = (
         "spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.",
     ),
     Rule(
-        f"!has(self.checkpoint) || has(self.entrypoint) || ({' && '.join(_DEFAULT_CHECKPOINT_SCHEDULE)})",
-        "spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint, "
-        "because a command saves its own checkpoints. Set only spec.checkpoint.volume.",
+        f"!has(self.checkpoint) || {_USES_RUNTIME} || ({' && '.join(_DEFAULT_CHECKPOINT_SCHEDULE)})",
+        "spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint or with "
+        "spec.recovery.inProcess, because any other command saves its own checkpoints. Set only "
+        "spec.checkpoint.volume.",
     ),
     Rule(
         "!has(self.processesPerWorker) || type(self.processesPerWorker) == string || "

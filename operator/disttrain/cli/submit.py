@@ -9,6 +9,7 @@ import typer
 
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
+from disttrain.sdk.client import uses_runtime_checkpoints
 
 if TYPE_CHECKING:
     from disttrain.sdk import Client, Job, Submitted
@@ -118,7 +119,6 @@ def _print_result(submitted: Submitted, dry_run: bool) -> None:
     console.print(f"disttrainjob {job.name} {outcome}" + (" (dry run)" if dry_run else ""))
     if job.finished and not submitted.changed:
         delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} --wait"
-        fresh = (
-            " (with --fresh to start from step 0)" if job.spec.get("entrypoint") and job.spec.get("checkpoint") else ""
-        )
+        can_resume = uses_runtime_checkpoints(job.spec) and job.spec.get("checkpoint")
+        fresh = " (with --fresh to start from step 0)" if can_resume else ""
         console.print(f"it has already {job.state.lower()}; to run it again: {delete}, then submit it{fresh}")

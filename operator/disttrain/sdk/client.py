@@ -309,9 +309,15 @@ class Client:
         return dict(response.body) if isinstance(response.body, Mapping) else {}
 
 
+def uses_runtime_checkpoints(spec: Mapping[str, Any]) -> bool:
+    """Return whether the runtime, and not the job's own command, saves and loads the job's checkpoints."""
+    recovery = spec.get("recovery")
+    return bool(spec.get("entrypoint") or (isinstance(recovery, Mapping) and recovery.get("inProcess")))
+
+
 def _omits_resume(manifest: Mapping[str, Any]) -> bool:
     spec = manifest.get("spec") or {}
-    return bool(spec.get("entrypoint")) and not (spec.get("checkpoint") or {}).get("resume")
+    return uses_runtime_checkpoints(spec) and not (spec.get("checkpoint") or {}).get("resume")
 
 
 def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
@@ -319,9 +325,10 @@ def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
     spec = manifest.get("spec")
     if not isinstance(spec, Mapping):
         return manifest  # The API server will report the error.
-    if spec.get("command"):
+    if spec.get("command") and not uses_runtime_checkpoints(spec):
         raise errors.BadInput(
-            "--fresh applies only to jobs with an entrypoint, because a command loads its own checkpoints",
+            "--fresh applies only to jobs with an entrypoint or with spec.recovery.inProcess, because any other "
+            "command loads its own checkpoints",
             hint="give the job another name, or remove the files that the command saved",
         )
     if not isinstance(checkpoint := spec.get("checkpoint"), Mapping):

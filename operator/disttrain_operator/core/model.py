@@ -98,7 +98,7 @@ class Spec:
     managed_by: str | None = None
     avoid_unhealthy_nodes: bool = True
     reports_steps: bool = True
-    """True for a task. False for a `command`, of which the operator only knows whether it is running."""
+    """True for a task or with `recovery.inProcess`. Of another `command`, the operator only knows whether it runs."""
     syncs_periodically: bool = False
     """Whether ranks train locally between sync points, so that a new group resumes from the last sync point."""
     resize_needs_checkpoint: bool = False

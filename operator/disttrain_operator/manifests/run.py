@@ -61,6 +61,7 @@ def build_run_config(job: Job) -> RunConfig:
         hang_timeout_seconds=raw.number(raw.obj(spec, "recovery"), "hangTimeoutSeconds"),
         elastic=job.spec.min_workers is not None,
         grace_seconds=float(grace_seconds(job)),
+        in_process_recovery=bool(raw.items(spec, "command")) and raw.obj(spec, "recovery").get("inProcess") is True,
     )
 
 

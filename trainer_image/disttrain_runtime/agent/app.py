@@ -84,7 +84,7 @@ class App:
             worker_index=worker.worker_index,
             stop_seconds=max(worker.run.grace_seconds - RESERVED_SECONDS, worker.run.grace_seconds / 2),
             standalone=not worker.operator_url,
-            in_process_recovery=worker.run.entrypoint is not None,
+            in_process_recovery=worker.run.recovers_in_process,
         )
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
@@ -171,7 +171,7 @@ class App:
 
     def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:
         run = self._worker.run
-        policy = HangPolicy(timeout=run.hang_timeout_seconds, spinning=has_gpus, scripts=run.entrypoint is None)
+        policy = HangPolicy(timeout=run.hang_timeout_seconds, spinning=has_gpus, scripts=not run.recovers_in_process)
         callbacks = WatchdogCallbacks(
             self._output.write_stacks, self._on_rank_hung, self._on_rank_killed, self._notify_operator
         )
@@ -256,7 +256,7 @@ class App:
 
     def _protect_previous_logs(self, members: Membership) -> None:
         worker, directory = self._worker, get_job_directory(self._worker)
-        if directory is not None and worker.run.entrypoint is not None:
+        if directory is not None and worker.run.recovers_in_process:
             run = build_record(worker.job_uid, worker.run, {**self._environment, IMAGE_DIGEST: members.image_digest})
             self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
 
@@ -288,7 +288,8 @@ class App:
             self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares(self._processes))
 
     def _maintain_spares(self, count: int) -> None:
-        if self._config.can_reconfigure:
+        # A script gets no spare, because it may read its rank before it creates its TrainingContext.
+        if self._config.can_reconfigure and self._worker.run.entrypoint is not None:
             self._spares.maintain(count)
 
     # Drills

@@ -20,6 +20,7 @@ from disttrain_contract.torchrun import add_torchrun_options, is_torchrun, torch
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
 
 WORKER_MODULE = "disttrain_runtime.worker"
+CONTEXT_MODULE = "disttrain_runtime.recovery.context"
 PRELOAD = (WORKER_MODULE, "torch._dynamo")
 """The modules that the fork server imports for a task.
 
@@ -71,7 +72,9 @@ def select_preload_modules(run: RunConfig, path: str | None) -> tuple[str, ...]:
     """
     if run.entrypoint is not None:
         return PRELOAD if run.strategy.home is None else (*PRELOAD, run.strategy.home.partition(":")[0])
-    return SCRIPT_PRELOAD if can_fork(build_rank_command(run), path) else ()
+    if not can_fork(build_rank_command(run), path):
+        return ()
+    return (*SCRIPT_PRELOAD, CONTEXT_MODULE) if run.in_process_recovery else SCRIPT_PRELOAD
 
 
 def build_base_environment(worker: WorkerEnv, processes: int, base: Mapping[str, str]) -> dict[str, str]:
@@ -79,7 +82,7 @@ def build_base_environment(worker: WorkerEnv, processes: int, base: Mapping[str,
 
     The fork server starts with it.
     """
-    specific = NCCL_RECOVERY_ENV if worker.run.entrypoint is not None else _launcher_defaults(worker.run)
+    specific = NCCL_RECOVERY_ENV if worker.run.recovers_in_process else _launcher_defaults(worker.run)
     return _default_env(processes) | specific | dict(base) | worker.to_env()
 
 

@@ -26,6 +26,7 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     """Parse the command line and return the environment that the operator would give the job's only worker."""
     parser = argparse.ArgumentParser(prog="python -m disttrain_runtime.agent.trial", description=__doc__)
     parser.add_argument("--entrypoint", metavar="MODULE:BUILD", help="the task to run; its arguments follow --")
+    parser.add_argument("--in-process", action="store_true", help="the command uses TrainingContext")
     parser.add_argument("--processes", type=int, metavar="N", help="default: one for each GPU, else one")
     parser.add_argument(
         "--volume", type=Path, metavar="DIR", help="keep checkpoints and logs in DIR/trial (default: save nothing)"
@@ -42,7 +43,7 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
     options = parser.parse_args(arguments)
     if options.entrypoint is None and not options.command:
         parser.error("nothing to run: pass a command after --, or use --entrypoint")
-    if options.resume is not None and (options.entrypoint is None or options.volume is None):
+    if options.resume is not None and (not (options.entrypoint or options.in_process) or options.volume is None):
         parser.error("--resume needs --entrypoint and --volume")
     every_steps = options.every_steps
     if every_steps is not None and options.volume is None:
@@ -55,6 +56,7 @@ def build_trial_environment(arguments: Sequence[str]) -> dict[str, str]:
         args=tuple(options.command) if options.entrypoint else (),
         processes_per_worker=options.processes,
         seed=options.seed,
+        in_process_recovery=options.in_process,
         checkpoint=CheckpointConfig(every_steps=every_steps, resume=options.resume or ResumePolicy.IF_UNCHANGED),
     )
     worker = WorkerEnv(

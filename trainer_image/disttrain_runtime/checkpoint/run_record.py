@@ -52,7 +52,7 @@ def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRec
     """Describe the run of a job from its configuration and the environment of a rank."""
     return RunRecord(
         job_uid=job_uid,
-        entrypoint=run.entrypoint or "",
+        entrypoint=run.entrypoint or shlex.join(run.command),
         args=run.args,
         image=env.get(contract.IMAGE, ""),
         image_digest=env.get(contract.IMAGE_DIGEST, ""),

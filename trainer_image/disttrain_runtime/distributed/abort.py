@@ -22,7 +22,7 @@ SENT_BYTES_METRIC = "sentBytesPerStep"
 """The metric that shows how much traffic compression and infrequent synchronization save."""
 _FDS = "/proc/self/fd"
 _TCP_INFO = struct.Struct("=128xQ64xQQ")
-"""The kernel's `struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
+"""`struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
 LINGER_SECONDS = 0.05
 """The delay before peers see an abort. Even on a busy machine, they have answered pending requests by then."""
 _MAX_IDLE_CHECKS = 8

@@ -233,7 +233,7 @@ _left_groups: list[dist.ProcessGroup] = []
 
 
 def is_group_aborted() -> bool:
-    """Return whether the GPU collectives of the current group were aborted, so that later errors are not this rank's."""
+    """Return whether the GPU collectives of the current group were aborted. Later errors are then not this rank's."""
     return dist.is_initialized() and dist.group.WORLD in _aborts
 
 

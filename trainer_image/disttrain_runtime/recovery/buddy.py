@@ -300,7 +300,8 @@ class BuddyReplication:
         nonce = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
         if last_sync_step != NO_STATE and self._state.layout()["parts"] == self._state.num_shards:
             inventory = RankInventory(
-                _digest(layout), saved_step, last_sync_step, frozenset(self._copies), self._state.has_pending_update, self._state.shard_index,
+                _digest(layout), saved_step, last_sync_step, frozenset(self._copies),
+                self._state.has_pending_update, self._state.shard_index,
                 live_group=self._get_version(last_sync_step, 0).group, last_group=self._group_id, nonce=nonce,
             )  # fmt: skip
         else:

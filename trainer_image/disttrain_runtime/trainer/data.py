@@ -130,8 +130,8 @@ class _BatchDataset(Dataset[Any]):
                 f"{type(batch).__name__} of {len(batch)}" if isinstance(batch, (tuple, list)) else type(batch).__name__
             )
             raise TaskError(
-                f"Task: a collated batch must be a pair (inputs, targets), got {description}. Return a tokenizer's dict as the "
-                "inputs, and put token weights into the targets, where Task.weight can read them"
+                f"Task: a collated batch must be a pair (inputs, targets), got {description}. Return a "
+                "tokenizer's dict as the inputs, and put token weights into the targets for Task.weight"
             )
         weights = _to_sample_weights(self.weight(batch[1]), share) if self.weight is not None else None
         return share, batch[0], batch[1], weights

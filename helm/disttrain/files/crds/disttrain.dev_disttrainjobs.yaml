@@ -162,12 +162,21 @@ spec:
             - message: spec.volumes cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. Choose
                 another mountPath.
               rule: '!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != ''/checkpoints'')'
-            - message: spec.checkpoint.remote applies only to jobs with an entrypoint, because a command saves its own checkpoints.
+            - message: spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process.
                 Remove the field.
-              rule: '!has(self.checkpoint) || !has(self.checkpoint.remote) || has(self.entrypoint)'
-            - message: spec.checkpoint.resume applies only to jobs with an entrypoint, because a command loads its own checkpoints.
-                Remove the field.
-              rule: '!has(self.checkpoint) || !has(self.checkpoint.resume) || has(self.entrypoint)'
+              rule: '!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.inProcess) || self.recovery.inProcess'
+            - message: 'spec.recovery.inProcess cannot be combined with torchrun, which restarts all its processes after a
+                failure. Use command: [python, train.py].'
+              rule: '!(has(self.recovery) && has(self.recovery.inProcess) && self.recovery.inProcess) || !has(self.command)
+                || !self.command.exists(w, w.endsWith(''torchrun'') || w == ''torch.distributed.run'')'
+            - message: spec.checkpoint.remote applies only to jobs with an entrypoint or with spec.recovery.inProcess, because
+                any other command saves its own checkpoints. Remove the field.
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.remote) || (has(self.entrypoint) || (has(self.recovery)
+                && has(self.recovery.inProcess) && self.recovery.inProcess))'
+            - message: spec.checkpoint.resume applies only to jobs with an entrypoint or with spec.recovery.inProcess, because
+                any other command loads its own checkpoints. Remove the field.
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.resume) || (has(self.entrypoint) || (has(self.recovery)
+                && has(self.recovery.inProcess) && self.recovery.inProcess))'
             - message: spec.drill contains a partition, which needs at least 2 workers. Raise spec.workers or use stop-rank.
               rule: '!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != ''partition'')'
             - message: "spec.drill targets a rank that does not exist. Use a rank from 0 to workers \xD7 processesPerWorker\
@@ -178,9 +187,9 @@ spec:
                 != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && ''nvidia.com/gpu''
                 in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'') ?
                 int(string(self.resources.limits[''nvidia.com/gpu''])) : 1)].all(ranks, self.drill.all(d, d.rank < ranks))'
-            - message: spec.drill applies only to jobs with an entrypoint, because a command does not report steps. Use `disttrain
-                drill` instead.
-              rule: '!has(self.drill) || has(self.entrypoint)'
+            - message: spec.drill applies only to jobs with an entrypoint or with spec.recovery.inProcess, because any other
+                command does not report steps. Use `disttrain drill` instead.
+              rule: '!has(self.drill) || (has(self.entrypoint) || (has(self.recovery) && has(self.recovery.inProcess) && self.recovery.inProcess))'
             - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
                 Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
@@ -192,10 +201,11 @@ spec:
               rule: '!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && has(self.strategy.parallelism)'
             - message: spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.
               rule: '!has(self.seed) || self.seed == 0 || has(self.entrypoint)'
-            - message: spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint, because
-                a command saves its own checkpoints. Set only spec.checkpoint.volume.
-              rule: '!has(self.checkpoint) || has(self.entrypoint) || (!has(self.checkpoint.everySteps) && !has(self.checkpoint.everySeconds)
-                && (!has(self.checkpoint.keep) || self.checkpoint.keep == 3) && (!has(self.checkpoint.async) || self.checkpoint.async))'
+            - message: spec.checkpoint.everySteps, everySeconds, keep and async apply only to jobs with an entrypoint or with
+                spec.recovery.inProcess, because any other command saves its own checkpoints. Set only spec.checkpoint.volume.
+              rule: '!has(self.checkpoint) || (has(self.entrypoint) || (has(self.recovery) && has(self.recovery.inProcess)
+                && self.recovery.inProcess)) || (!has(self.checkpoint.everySteps) && !has(self.checkpoint.everySeconds) &&
+                (!has(self.checkpoint.keep) || self.checkpoint.keep == 3) && (!has(self.checkpoint.async) || self.checkpoint.async))'
             - message: spec.processesPerWorker must be auto or a number from 1 to 64
               rule: '!has(self.processesPerWorker) || type(self.processesPerWorker) == string || (self.processesPerWorker
                 >= 1 && self.processesPerWorker <= 64)'
@@ -1821,15 +1831,20 @@ spec:
                     - Always
                     - Never
                     type: string
-                    description: What a new job does with the checkpoints of an earlier job of the same name (entrypoint jobs).
-                      IfUnchanged, the default, continues from them if entrypoint, args, image, image digest and literal env
-                      values are the same, and otherwise fails with reason RunChanged. Always continues from them. Never keeps
-                      them under another name and starts from step 0. This field has no effect on recoveries of a running
-                      job.
+                    description: What a new job does with the checkpoints of an earlier job of the same name (entrypoint and
+                      recovery.inProcess jobs). IfUnchanged, the default, continues from them if entrypoint or command, args,
+                      image, image digest and literal env values are the same, and otherwise fails with reason RunChanged.
+                      Always continues from them. Never keeps them under another name and starts from step 0. This field has
+                      no effect on recoveries of a running job.
               recovery:
                 description: How the job responds to worker failures.
                 type: object
                 properties:
+                  inProcess:
+                    type: boolean
+                    description: Set to true if spec.command trains with disttrain_runtime.TrainingContext. Surviving ranks
+                      then keep their process and state after a failure, the job reports its progress, and all of spec.checkpoint
+                      applies. Jobs with an entrypoint always recover in process.
                   rules:
                     maxItems: 32
                     type: array
@@ -1921,12 +1936,12 @@ spec:
                     minimum: 1
                     type: integer
                     description: Seconds without progress after which a rank counts as hung. Its stack is saved and it is
-                      killed. For entrypoint jobs, the default is the larger of 1.8 s and five times the 99th percentile of
-                      the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
-                      time. A command job counts as hung when none of its ranks or their child processes has used CPU or written
-                      output for this long. This misses hangs that busy-wait, as on most GPUs. If unset, the only hang detected
-                      in a command job is a rank stopped by SIGSTOP, after 1.8 s. Existing pods keep their value, so suspend
-                      and resume the job to apply a change.
+                      killed. For entrypoint and inProcess jobs, the default is the larger of 1.8 s and five times the 99th
+                      percentile of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation
+                      get more time. Any other command job counts as hung when none of its ranks or their child processes
+                      has used CPU or written output for this long. This misses hangs that busy-wait, as on most GPUs. If
+                      unset, the only hang detected in a command job is a rank stopped by SIGSTOP, after 1.8 s. Existing pods
+                      keep their value, so suspend and resume the job to apply a change.
                   buddyEverySteps:
                     minimum: 0
                     type: integer
@@ -1935,6 +1950,11 @@ spec:
                       possible while costing less than 3 % of the training time. 0 disables them, so that all ranks restore
                       from the volume after a failure. Each rank needs memory for four times its shard. Existing pods keep
                       their value.
+                x-kubernetes-validations:
+                - rule: has(self.inProcess) == has(oldSelf.inProcess) && (!has(self.inProcess) || self.inProcess == oldSelf.inProcess)
+                  message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its
+                    checkpoints are kept (see spec.checkpoint.resume).
+                  fieldPath: .inProcess
               evaluation:
                 description: Evaluation during training (entrypoint jobs).
                 type: object

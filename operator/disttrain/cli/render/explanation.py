@@ -148,7 +148,7 @@ def describe_checkpoints(job: Job) -> Iterator[str]:
         if checkpoint.every_steps
         else formatting.format_duration(checkpoint.every_seconds or 0)
     )
-    if config.entrypoint:
+    if config.recovers_in_process:
         how = "in the background" if checkpoint.asynchronous else "blocking training"
         yield f"every {every}, {how}, to {job_dir}/{paths.CHECKPOINTS}; keeps the newest {checkpoint.keep}"
         yield _describe_resume(checkpoint.resume, f"{job_dir}/{paths.PREVIOUS_RUNS}")
@@ -171,7 +171,7 @@ def _describe_resume(policy: str, archive: str) -> str:
 
 
 def _describe_no_volume(job: Job) -> str:
-    if _is_task(job):
+    if _recovers_in_process(job):
         return "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from step 0"
     return "nothing on a volume: there is no spec.checkpoint, so what the command writes in its pods is lost with them"
 
@@ -192,7 +192,7 @@ def describe_recovery(job: Job, processes: int) -> Iterator[str]:
         "the program fails: "
         f"{_describe_outcome(job, code, survivors=ranks - 1)}{budget if end and not code.ends else ''}"
     )
-    if _is_task(job) and ranks > 1:
+    if _recovers_in_process(job) and ranks > 1:
         yield f"all ranks are lost: training resumes from {_describe_fallback(job)}"
     yield (
         "the program cannot be started or imported: "
@@ -213,7 +213,7 @@ def _describe_shrinking(job: Job, min_workers: int) -> str:
         return f"spec.elastic: the group cannot shrink, because it needs at least {remaining}"
     batch = (
         "the global batch and the sample order stay the same"
-        if _is_task(job)
+        if run.build_run_config(job).entrypoint
         else "the command must handle a different WORLD_SIZE"
     )
     return (
@@ -231,8 +231,8 @@ def _describe_outcome(job: Job, outcome: preview.Outcome, *, survivors: int) -> 
 
 
 def _describe_state_source(job: Job, survivors: int) -> str:
-    """Describe where the state comes from. Only the ranks of a task outlive their group (decision 0009)."""
-    if not _is_task(job):
+    """Describe where the state comes from. Only ranks that recover in process outlive their group (decision 0009)."""
+    if not _recovers_in_process(job):
         return "all ranks restart, and the command resumes from its own checkpoints"
     if survivors < 1:
         return f"no rank survives, so training resumes from {_describe_fallback(job)}"
@@ -256,8 +256,8 @@ def _describe_fallback(job: Job) -> str:
     return "the newest checkpoint" if job.spec.claim is not None else "step 0"
 
 
-def _is_task(job: Job) -> bool:
-    return run.build_run_config(job).entrypoint is not None
+def _recovers_in_process(job: Job) -> bool:
+    return run.build_run_config(job).recovers_in_process
 
 
 def describe_completion(job: Job) -> Iterator[str]:

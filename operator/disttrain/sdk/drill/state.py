@@ -121,7 +121,8 @@ def is_ready(options: DrillOptions, job: Job, previous_step: int) -> bool:
 
 def reports_steps(job: Job) -> bool:
     """Return whether the job reports its steps. Command jobs normally do not."""
-    return not job.spec.get("command") or job.status.progress is not None
+    is_in_process = (job.spec.get("recovery") or {}).get("inProcess", False)
+    return not job.spec.get("command") or is_in_process or job.status.progress is not None
 
 
 def find_obstacle(options: DrillOptions, job: Job) -> str:

@@ -53,6 +53,7 @@ IDLE_SECONDS, IDLE_SHARE = 0.1, 0.02
 
 PHASE_LIMITS = {
     Phase.STARTING: 3600.0,  # A task may download data, and loading a large checkpoint may be slow.
+    Phase.BETWEEN_STEPS: 3600.0,  # A script may evaluate or export a model without sending heartbeats.
     Phase.SAVING: 600.0,
     Phase.EVALUATING: 300.0,  # Per batch.
     Phase.LOADING: 60.0,  # The data store may stall.
@@ -258,6 +259,6 @@ def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
         return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
     if policy.timeout is None:
         return max(phase_limit, compute_step_limit(heartbeat))
-    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING):
+    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING, Phase.BETWEEN_STEPS):
         return max(phase_limit, policy.timeout)
     return policy.timeout if heartbeat.timed else max(policy.timeout, FIRST_STEP_SECONDS)

@@ -1,0 +1,15 @@
+# A plain DDP script on three workers. Run `kubectl apply -f job.yaml`, then `kubectl get dtj ddp -w`.
+apiVersion: disttrain.dev/v1alpha1
+kind: DistTrainJob
+metadata:
+  name: ddp
+spec:
+  image: docker.io/disttrain/trainer:dev
+  command: [python, /workspace/examples/ddp/train.py]
+  args: [--epochs, "200"]
+  workers: 3
+  recovery:
+    inProcess: true        # The script uses TrainingContext.
+  checkpoint:
+    volume: {size: 1Gi}
+    everySteps: 200
