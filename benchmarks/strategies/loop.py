@@ -16,13 +16,12 @@ from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
-from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.recovery.rng import RngStream, reseed
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.loop import Training
+from disttrain_runtime.trainer.loop import TaskTrainer
 from disttrain_runtime.worker import make_deterministic
 
 _numbers = count()
@@ -45,14 +44,11 @@ class Loop:
         self.config = WorkerConfig(rank_info=self.place, identity=JobIdentity(), run=run, job_dir=volume)
         reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
-        self.strategy = make_strategy(config, self.task, select_device(self.place))
         self.elsewhere = 0.0
         """Seconds that were not this loop's: reports and checks, which go by its clock, do not fall due in them."""
-        reporter = Reporter(None, lambda text: None, self._now)
-        self.training = Training(
-            self.config, self.task, self.strategy, reporter, self._now, Heartbeat.from_env(os.environ)
-        )
-        self.training.warm_up()
+        runtime = RankRuntime(self.config, Heartbeat.from_env(os.environ), self._now)
+        self.trainer = TaskTrainer(self.task, runtime, select_device(self.place))
+        self.strategy = self.trainer.strategy
         self.connections = GroupSockets()
 
     def _now(self) -> float:
@@ -65,25 +61,25 @@ class Loop:
 
     def run(self, before: Callable[[int], None]) -> None:
         """Train. `before` hears of each step (counted from 0) just before it is made, when all of the one before is done."""
-        inner = self.training._batches
+        inner = self.trainer.iterate_batches
 
-        def batches(luck: int) -> Iterator[Batch]:
-            for batch in inner(luck):
+        def batches(first_step: int, end_step: int) -> Iterator[Batch]:
+            for batch in inner(first_step, end_step):
                 before(batch.share.step)  # outside the step: how long that takes is what the loop goes by
                 yield batch
 
-        self.training._batches = batches  # type: ignore[method-assign]
+        self.trainer.iterate_batches = batches  # type: ignore[method-assign]
         try:
-            self.training.run(self.group, self.config.identity)
+            self.trainer.context.run_in_group(self.group, self.trainer.train)
         except Enough:
             pass
         finally:
-            self.training._batches = inner  # type: ignore[method-assign]
+            self.trainer.iterate_batches = inner  # type: ignore[method-assign]
 
     @property
     def metrics(self) -> dict[str, Any]:
         """Of the newest evaluation."""
-        return self.training.metrics
+        return self.trainer.hooks.eval_metrics
 
 
 def _folder() -> Path:

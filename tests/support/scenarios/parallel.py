@@ -22,11 +22,13 @@ from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.recovery.state_transfer import NO_STATE
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.parallel.fsdp import FullyShard
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.trainer.strategy_state import StrategyState
 from support.faulty_writer import WriterFault
 from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build
@@ -108,7 +110,8 @@ def best_while_a_part_is_written(join_group: JoinGroup, folder: str) -> tuple[bo
         job_dir=Path(folder),
         run=RunConfig(entrypoint="a:b"),
     )
-    checkpoints = Checkpointer(config, run.order, run.strategy, Reporter(None, lambda _: None, time.monotonic))
+    state = StrategyState(run.strategy, run.order)
+    checkpoints = Checkpointer(config, state, Reporter(None, time.monotonic), Heartbeat())
     checkpoints.join(run.group, config.identity)
     checkpoints.restore(0.0)
     run.strategy.before_update = checkpoints.wait_for_copy

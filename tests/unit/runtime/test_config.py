@@ -73,8 +73,7 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"run": RunConfig(command=("python",))}, "no entrypoint"),
-        ({"place": RankInfo(rank=3, world_size=3)}, "RANK=3 does not fit WORLD_SIZE=3"),
+        ({"rank_info": RankInfo(rank=3, world_size=3)}, "RANK=3 does not fit WORLD_SIZE=3"),
         ({"identity": JobIdentity(incarnation=0)}, "incarnation must be at least 1"),
         (
             {"run": RunConfig(entrypoint="a:b", checkpoint=CheckpointConfig(every_steps=1, every_seconds=1))},
@@ -88,7 +87,7 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
             {"run": RunConfig(entrypoint="a:b", evaluation=EvaluationConfig(every_steps=-1))},
             "evaluation.everySteps must be greater",
         ),
-        ({"job_dir": None}, "there is no volume to keep them on"),
+        ({"job_dir": None}, "there is no volume or checkpoint directory"),
         (
             {
                 "run": RunConfig(
@@ -97,13 +96,13 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
                     strategy=StrategyConfig(privacy=Privacy(noise_multiplier=1, max_grad_norm=1, delta=1e-5)),
                 )
             },
-            "never leaves the volume",
+            "must stay on the volume",
         ),
     ],
 )
 def test_a_contradiction_is_named(changes: dict[str, object], complaint: str) -> None:
     good: dict[str, object] = {
-        "place": RankInfo(),
+        "rank_info": RankInfo(),
         "identity": JobIdentity(),
         "run": RUN,
         "job_dir": Path("/checkpoints/mnist"),

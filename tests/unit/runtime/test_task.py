@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task, call_model, zero_loss
-from disttrain_runtime.trainer.evaluate import _wide
+from disttrain_runtime.trainer.evaluate import _to_float32
 
 pytestmark = pytest.mark.torch
 
@@ -81,7 +81,7 @@ def test_where_nothing_counts_the_loss_is_zero_and_gradients_are_too_whatever_th
     loss = zero_loss({"logits": (weight * torch.inf, weight.sum()), "length": 3, "ids": torch.arange(3)})
     torch.autograd.backward(loss)
     assert loss.item() == 0 and weight.grad is not None
-    with pytest.raises(TaskError, match="the model must give tensors"):
+    with pytest.raises(TaskError, match="the model must return tensors"):
         zero_loss(object())
 
 
@@ -109,5 +109,5 @@ def test_a_dataclass_of_tensors_is_as_good_as_a_dict() -> None:
     logits = torch.ones(2, 3, requires_grad=True)
     zero_loss(Answer(logits)).backward()
     assert logits.grad is not None and not logits.grad.any()
-    widened = _wide(Answer(logits.bfloat16()))
+    widened = _to_float32(Answer(logits.bfloat16()))
     assert widened.logits.dtype is torch.float32 and widened.words == "none"

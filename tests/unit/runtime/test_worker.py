@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import socket
-import threading
-import time
 from dataclasses import asdict
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from typing_extensions import override
 
 pytest.importorskip("torch")
 
@@ -21,19 +17,13 @@ import torch
 
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Failure, Reconfigure, decode_rank_message, encode_reconfigure
-from disttrain_contract.stall import Phase
+from disttrain_contract.messages import Failure, decode_rank_message
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
-from disttrain_runtime.config import from_env
 from disttrain_runtime.distributed import rendezvous
-from disttrain_runtime.distributed.abort import GroupSockets
-from disttrain_runtime.errors import NoGpuError, classify_failure
-from disttrain_runtime.recovery.heartbeat import Heartbeat
-from disttrain_runtime.recovery.state_transfer import NO_STATE
-from disttrain_runtime.trainer.loop import Training
-from disttrain_runtime.worker import Worker, main
+from disttrain_runtime.errors import NoGpuError
+from disttrain_runtime.worker import main
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("restore_signal_handlers")]
 
 
 def test_a_run_that_this_image_does_not_understand_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
@@ -50,7 +40,7 @@ def test_gpus_that_torch_cannot_use_are_no_reason_to_train_on_the_processor(monk
 
 def test_a_contradiction_in_the_command_line_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--entrypoint", "a:b", "--every-steps", "5"], {}) == 64
-    assert "there is no volume to keep them on" in capsys.readouterr().err
+    assert "there is no volume or checkpoint directory" in capsys.readouterr().err
 
 
 def heard(run: RunConfig, tmp_path: Path) -> tuple[int, list[Any]]:
@@ -101,81 +91,13 @@ def test_what_makes_no_sense_together_is_refused_also_without_an_api_server(tmp_
     assert failure.message.startswith("strategy: compression.rank is for powerSGD")
 
 
-RUN = json.dumps(asdict(RunConfig(entrypoint="a:b")))
+def test_failure_before_any_state_has_no_step(tmp_path: Path) -> None:
+    """Otherwise a job that cannot open its volume would be reported to have failed at step -1."""
+    (tmp_path / "file").touch()
+    _, (failure,) = heard(RunConfig(entrypoint="support.tasks.basic:build"), tmp_path / "file" / "job")
+    assert (failure.failure_class, failure.step) == ("Storage", None)
 
 
-def test_who_fails_before_it_has_any_state_names_no_step() -> None:
-    """Else a job that was refused its checkpoints would have ended at step -1."""
-    worker = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({}))
-    worker.training = cast(Training, SimpleNamespace(step=NO_STATE))
-    assert worker._failure(classify_failure(ValueError("foreign"))).step is None
-
-
-class Counted(GroupSockets):
-    """Connections of a group that only count how often they are cut."""
-
-    cuts = 0
-
-    @override
-    def at_rest(self) -> bool:
-        return True
-
-    @override
-    def cut(self) -> None:
-        self.cuts += 1
-
-
-def test_an_order_that_is_heard_while_the_next_group_begins_cuts_only_the_old_one() -> None:
-    """The listening thread has seen that the old group is over; before it acts, the rank's own thread is in the next one."""
-    worker = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({}))
-    old, new = Counted(), Counted()
-    worker._connections = old
-    moved = threading.Thread(target=worker._connect, args=(new,))
-
-    def over() -> bool:
-        moved.start()
-        moved.join(0.2)
-        return True
-
-    worker._is_replaced = over  # type: ignore[method-assign]
-    worker._heard()
-    moved.join(20)
-    assert (old.cuts, new.cuts, worker._connections is new) == (1, 0, True)
-
-
-@pytest.mark.parametrize(("over", "lost", "cuts"), [(True, True, 1), (True, False, 0), (False, True, 0)])
-def test_only_a_group_that_is_over_and_has_lost_a_rank_is_cut_at_once(over: bool, lost: bool, cuts: int) -> None:
-    worker, group = Worker(from_env({contract.RUN: RUN}), Heartbeat.from_env({})), Counted()
-    worker._connect(group)
-    worker._is_replaced, group.lost = lambda: over, lambda: lost  # type: ignore[method-assign]
-    worker.heartbeat.enter(Phase.SAVING)
-    worker._bring_out()
-    assert group.cuts == 0, "who is gone in a last save may be done with it"
-    worker.heartbeat.enter(Phase.BACKWARD)
-    assert worker._bring_out() == (lost or not over)
-    assert group.cuts == cuts
-
-
-def test_an_order_that_lies_there_before_the_rank_is_ready_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its group was over before it began. The listening thread must outlive that: the next order gives a place."""
-    real = threading.Thread.start
-
-    def quick(thread: threading.Thread) -> None:
-        real(thread)
-        thread.join(0.2)  # it is at work before whoever started it goes on
-
-    monkeypatch.setattr(threading.Thread, "start", quick)
-    ours, theirs = socket.socketpair()
-    ours.sendall(encode_reconfigure(Reconfigure(incarnation=2)))
-    config = from_env({contract.RUN: RUN, contract.INCARNATION: "1", contract.REPORT_FD: str(theirs.fileno())})
-    worker = Worker(config, Heartbeat.from_env({}))
-    end = time.monotonic() + 20
-    while not worker._is_replaced():
-        assert time.monotonic() < end
-        time.sleep(0.005)
-    ours.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment={"RANK": "0"})))
-    assert worker.orders is not None
-    order = worker.orders.wait(1, lambda: time.monotonic() > end)
-    assert order is not None and order.environment == {"RANK": "0"}
-    ours.close()
-    theirs.close()
+def test_job_without_entrypoint_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([], {contract.RUN: json.dumps({"command": ["python"]})}) == 64
+    assert "no entrypoint" in capsys.readouterr().err

@@ -122,7 +122,8 @@ def _check_model_tensors(state: Mapping[str, Any], fingerprint: Fingerprint) -> 
     model = state.get("model")
     items = model.items() if isinstance(model, Mapping) else ()
     tensors = {(n, str(t.dtype).removeprefix("torch."), tuple(t.shape)) for n, t in items if isinstance(t, Tensor)}
-    if tensors != {(p.name, p.dtype, p.shape) for p in fingerprint.parameters}:
+    other_modules = tuple(f"{key}/" for key in state)  # A TrainingContext may have modules besides "model".
+    if tensors != {(p.name, p.dtype, p.shape) for p in fingerprint.parameters if not p.name.startswith(other_modules)}:
         raise ValueError("the model's tensors do not match its manifest")
 
 

@@ -111,7 +111,10 @@ def build_refusal(location: str, recorded: RunRecord | None, run: RunRecord) -> 
             "resume: Never (disttrain submit --fresh) to start from step 0 and keep them under another name"
         )
     else:
-        advice = "Pass --resume Always to continue from them, or choose another directory to start from step 0"
+        advice = (
+            'Pass --resume Always (resume="Always" for a TrainingContext) to continue from them, or choose another '
+            "directory to start from step 0"
+        )
     return RunChangedError(f"the checkpoints in {_shorten(location, 160)} {cause}. Nothing was trained. {advice}")
 
 

@@ -98,7 +98,7 @@ class GroupSockets:
             time.sleep(LINGER_SECONDS)
             self.close()
 
-    def count_bytes_sent(self) -> int:
+    def sent(self) -> int:
         """Return the TCP payload bytes sent on the open sockets, without retransmissions."""
         return sum(_read_traffic(fd, name)[1] for fd, name in self._list_new_sockets())
 

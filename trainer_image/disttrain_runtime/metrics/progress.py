@@ -94,7 +94,7 @@ class ProgressTracker:
         """
         steps = step - self._traffic_step
         if sockets is not None and steps > 0:
-            total = sockets.count_bytes_sent()
+            total = sockets.sent()
             sent = total - self._bytes_sent  # This is negative if the program has closed a connection of its own.
             self._traffic = {SENT_BYTES_METRIC: round(sent / steps)} if self._traffic_step and sent >= 0 else {}
             self._traffic_step, self._bytes_sent = step, total

@@ -28,6 +28,7 @@ from typing_extensions import override
 from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import from_script
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import select_device
 from disttrain_runtime.errors import PeerGoneError, TrainingStopped, UsageError, is_peer_failure
 from disttrain_runtime.metrics.reporting import configure_logging
@@ -177,6 +178,11 @@ class TrainingContext:
                 cleanup.enter_context(register_optimizer_step_pre_hook(self._before_optimizer_step))
             track_compilation(self._runtime.heartbeat)
             self.engine.run(lambda: self._call_train(train))
+
+    def run_in_group(self, group: Group, train: Callable[[TrainingContext], object]) -> None:
+        """Train a custom `TrainingState` in an existing group, without recovery. For benchmarks and tests."""
+        self._has_run = True
+        self.engine.run_in_group(group, lambda: self._call_train(train))
 
     def step(self) -> AbstractContextManager[None]:
         """Return a context manager for one training step. Leaving it normally is a collective.

@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 import torch
 import xxhash
 from torch import Tensor, nn
+from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from typing_extensions import override
@@ -40,6 +41,8 @@ from disttrain_runtime.recovery.state_transfer import broadcast_state
 
 logger = logging.getLogger(__name__)
 
+MODEL_KEY = "model"
+"""The entry that `disttrain_runtime.checkpoint.export` extracts from a checkpoint."""
 POSITION_KEY = "data_position"
 _RANK_PREFIX = "rank_"
 _VALID_NAME = re.compile(rf"(?!{_RANK_PREFIX}|part_|{POSITION_KEY}$)[a-z][a-z0-9_]*")
@@ -97,6 +100,7 @@ class ObjectState(TrainingState):
         self._needs_change_check = self._needs_replica_check = self._is_first_sync_point = False
 
         self._index_modules()
+        self._initial_fingerprint = self.fingerprint()
         for name, optimizer in self._optimizers.items():
             self.require_registered(_get_parameters(optimizer), f"state[{name!r}]")
 
@@ -177,6 +181,11 @@ class ObjectState(TrainingState):
             raise UsageError(
                 "the train function ignores the restored position, so it would start from the first batch after every "
                 "recovery. Iterate with ctx.epochs() and ctx.batches(), or over range(ctx.completed_steps, total)"
+            )
+        if self.fingerprint() != self._initial_fingerprint:
+            raise UsageError(
+                "a parameter or buffer has changed its name, shape or dtype since the TrainingContext was created, so "
+                "checkpoints would not load. Finish building the model first, with a forward pass if it needs one"
             )
         objects = (*self._others.values(), *self._rank_local.values())
         has_scheduler = any(hasattr(obj, "optimizer") or hasattr(obj, "scheduler") for obj in objects)
@@ -400,7 +409,11 @@ class ObjectState(TrainingState):
     @override
     def fingerprint(self) -> Fingerprint:
         shapes = tuple(
-            ParameterShape(f"{name}.{key}", str(value.dtype).removeprefix("torch."), tuple(value.shape))
+            ParameterShape(
+                key if name == MODEL_KEY else f"{name}/{key}",
+                str(value.dtype).removeprefix("torch."),
+                tuple(value.shape),
+            )
             for name, module in self._modules.items()
             for key, value in module.state_dict().items()
             if isinstance(value, Tensor)
@@ -436,15 +449,21 @@ def _validate_object(label: str, name: str, obj: Any) -> None:
         is_loader = isinstance(obj, torch.utils.data.DataLoader)
         fix = "Iterate over it with ctx.batches() instead" if is_loader else "Wrap it in an object that has both"
         raise UsageError(f"{label} is a {type(obj).__name__}, which lacks state_dict() or load_state_dict(). {fix}")
+    if name == MODEL_KEY and not isinstance(obj, nn.Module):
+        raise UsageError(f"{label} must be a torch.nn.Module. Give this {type(obj).__name__} another name")
     submodules = list(obj.modules()) if isinstance(obj, nn.Module) else []
     if any(isinstance(module, DistributedDataParallel) for module in submodules):
         raise UsageError(
             f"{label} is wrapped in DistributedDataParallel, which is tied to one process group. Register the "
             "unwrapped module, and call ctx.ddp() inside the train function"
         )
+    if any(isinstance(module, LazyModuleMixin) and module.has_uninitialized_params() for module in submodules):
+        raise UsageError(
+            f"{label} has lazy modules without parameters. Run one forward pass before creating the context"
+        )
     try:
         tensors = collect_tensors({name: obj.state_dict()})
-    except (TaskError, ValueError) as error:
+    except TaskError as error:
         raise UsageError(f"{label}: {error}") from None
     dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
     is_fsdp = any(type(module).__name__ == "FullyShardedDataParallel" for module in submodules)

@@ -32,21 +32,21 @@ def cut_again_and_again(meet: Callable[[], tuple[Group, GroupSockets]]) -> int:
         group, own = meet()
         group.barrier()
         if group.rank == 1:
-            threading.Timer(0.1 + number / 1000, own.cut).start()
-        own.settle()
+            threading.Timer(0.1 + number / 1000, own.abort).start()
+        own.freeze()
         buckets = [torch.zeros(size) for size in (300_000, 1_000_000, 1_000_000)]
         with suppress(RuntimeError):
             while True:
                 works += [require_work(dist.all_reduce(bucket, async_op=True)) for bucket in buckets]
                 for work in works[-len(buckets) :]:
                     work.wait()
-        own.cut()
+        own.abort()
         leave_group()
     meet()
     end = time.monotonic() + 10
-    while (lost := sum(not work.is_completed() for work in works)) and time.monotonic() < end:
+    while (has_lost_peer := sum(not work.is_completed() for work in works)) and time.monotonic() < end:
         time.sleep(0.05)
-    return lost
+    return has_lost_peer
 
 
 @pytest.mark.more

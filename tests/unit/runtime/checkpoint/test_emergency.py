@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint import emergency as heir
+from disttrain_runtime.checkpoint import emergency
 from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.restore import assemble, verify
 from support.checkpoints import CheckpointDir, state_of
@@ -23,13 +23,13 @@ US = FenceHolder("uid", 1)
 
 @pytest.fixture(autouse=True)
 def _no_moment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heir, "MOMENT_SECONDS", 0.0)
+    monkeypatch.setattr(emergency, "TAKEOVER_SECONDS", 0.0)
 
 
 def save(
-    job: CheckpointDir, step: int, holder: FenceHolder = US, patience: float = 0.0
+    job: CheckpointDir, step: int, holder: FenceHolder = US, timeout: float = 0.0
 ) -> Checkpoint | CheckpointProblem | None:
-    return heir.save(job.volume.job_dir, holder, state_of(step), job.metadata(step), patience)
+    return emergency.save(job.volume.job_dir, holder, state_of(step), job.metadata(step), timeout)
 
 
 def test_the_last_that_hold_the_state_save_it_once(job: CheckpointDir) -> None:
@@ -73,7 +73,7 @@ def test_a_volume_that_is_gone_is_a_problem_with_a_reason(job: CheckpointDir) ->
 def test_what_the_leader_is_writing_is_not_written_a_second_time(job: CheckpointDir) -> None:
     """Two copies of a large state on one disk would both be late."""
     with ThreadPoolExecutor(1) as pool, file_lock(job.volume.job_dir / WRITER_LOCK):
-        told = pool.submit(save, job, 7, patience=60.0)
+        told = pool.submit(save, job, 7, timeout=60.0)
         job.save(7)
         assert told.result(30) is None, "it is there, and nobody waits for the lock's end"
 
@@ -91,9 +91,9 @@ def test_what_smb_says_of_a_lock_that_somebody_has_is_understood(
 
     monkeypatch.setattr(fcntl, "flock", smb)
     with file_lock(job.volume.job_dir / WRITER_LOCK):
-        assert isinstance(save(job, 7, patience=0.1), Checkpoint)
+        assert isinstance(save(job, 7, timeout=0.1), Checkpoint)
 
 
 def test_a_lock_that_is_left_of_a_dead_node_costs_no_state(job: CheckpointDir) -> None:
     with file_lock(job.volume.job_dir / WRITER_LOCK):
-        assert isinstance(save(job, 7, patience=0.1), Checkpoint)
+        assert isinstance(save(job, 7, timeout=0.1), Checkpoint)

@@ -247,7 +247,7 @@ def test_checkpoint_of_another_task_prevents_fresh_start(job: CheckpointDir) -> 
     changed = replace(job.expected, fingerprint=Fingerprint(parameters=(), optimizer="torch.optim.adamw.AdamW"))
     with pytest.raises(
         ForeignCheckpointError,
-        match="parameter w is only in the checkpoint.*undo the change, give the job another name",
+        match="parameter w is only in the checkpoint.*Undo the change, give the job another name",
     ):
         search(job.volume, changed)
     assert job.volume.steps() == (10,)

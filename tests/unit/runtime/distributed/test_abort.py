@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from disttrain_runtime.distributed import abort as connections
+from disttrain_runtime.distributed import abort
 from disttrain_runtime.distributed.abort import GroupSockets
 
 Pair = tuple[socket.socket, socket.socket]
@@ -34,21 +34,21 @@ def before() -> Iterator[Pair]:
 
 
 def between_look_and_cut(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object]) -> None:
-    look = connections._sockets
+    look = abort._list_sockets
 
     def looked() -> dict[int, str]:
         found = look()
         happens()
         return found
 
-    monkeypatch.setattr(connections, "_sockets", looked)
+    monkeypatch.setattr(abort, "_list_sockets", looked)
 
 
 def test_what_was_open_before_stays_and_what_came_after_is_cut(before: Pair) -> None:
     group = GroupSockets()
     one, other = joined()
     with one, other:
-        group.cut()
+        group.abort()
         assert other.recv(1) == b"", "a wait for it has an end"
         before[0].send(b"x")
         assert before[1].recv(1) == b"x"
@@ -61,7 +61,7 @@ def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytes
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
         group = GroupSockets()
         with server.accept()[0] as ours:
-            group.cut()
+            group.abort()
             assert ours.recv(1) == b"", "our own wait ends at once"
             ours.sendall(b"x")
         for _ in range(3):  # though its owner has closed it
@@ -82,7 +82,7 @@ def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
         group = GroupSockets()
         with server.accept()[0]:
             monkeypatch.setattr(kind, call, Mock(side_effect=error))
-            group.cut()
+            group.abort()
             assert peer.recv(1) == b""
 
 
@@ -90,22 +90,22 @@ def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
     group = GroupSockets()
     one, other = joined()
     with one, other:
-        assert not group.lost()
-        group.settle()
+        assert not group.has_lost_peer()
+        group.freeze()
         for end in joined():
             end.close()
-        assert not group.lost(), "that was the user's"
+        assert not group.has_lost_peer(), "that was the user's"
         one.close()
-        assert group.lost()
+        assert group.has_lost_peer()
 
 
 def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
     group = GroupSockets()
     one, other = joined()
-    group.settle()
+    group.freeze()
     database, server = joined()
     with one, other, database, server:
-        group.cut()
+        group.abort()
         assert other.recv(1) == b""
         database.send(b"x")
         assert server.recv(1) == b"x"
@@ -120,7 +120,7 @@ def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
     locked = os.open(tmp_path / "fence.lock", os.O_RDWR | os.O_CREAT)
     fcntl.flock(locked, fcntl.LOCK_EX)
     between_look_and_cut(monkeypatch, lambda: os.dup2(locked, one.fileno()))
-    group.cut()
+    group.abort()
     assert group.sent() == 0
     for fd in (locked, one.detach()):
         os.close(fd)
@@ -136,7 +136,7 @@ def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
     one, other = joined()
     with one, other:
         between_look_and_cut(monkeypatch, lambda: os.dup2(before[0].fileno(), one.fileno()))
-        group.cut()
+        group.abort()
         before[0].send(b"x")
         assert before[1].recv(1) == b"x"
 
@@ -146,29 +146,29 @@ def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> Non
     group = GroupSockets()
     one, other = joined()
     with one, other:
-        assert not group.at_rest(), "one look says nothing"
-        assert group.at_rest()
+        assert not group.is_idle(), "one look says nothing"
+        assert group.is_idle()
         one.send(b"x")
-        assert not group.at_rest()
-        assert not group.at_rest(), "it lies there"
+        assert not group.is_idle()
+        assert not group.is_idle(), "it lies there"
         other.recv(1)
-        assert group.at_rest()
+        assert group.is_idle()
 
 
 def test_what_is_not_the_groups_may_move_while_it_rests() -> None:
     group = GroupSockets()
     one, other = joined()
-    group.settle()
+    group.freeze()
     writer, answer = joined()
     with one, other, writer, answer:
-        group.at_rest()
+        group.is_idle()
         writer.send(b"nobody reads it yet")
-        assert group.at_rest()
+        assert group.is_idle()
 
 
 def test_connections_that_never_rest_are_cut_all_the_same() -> None:
     group = GroupSockets()
     one, other = joined()
     with one, other:
-        looks = [bool(one.send(b"x")) and group.at_rest() for _ in range(connections._LOOKS + 1)]
-    assert looks == [False] * connections._LOOKS + [True]
+        looks = [bool(one.send(b"x")) and group.is_idle() for _ in range(abort._MAX_IDLE_CHECKS + 1)]
+    assert looks == [False] * abort._MAX_IDLE_CHECKS + [True]

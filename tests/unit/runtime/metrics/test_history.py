@@ -14,19 +14,19 @@ pytest.importorskip("tensorboardX")
 
 from tensorboardX.proto.event_pb2 import Event
 
-from disttrain_runtime.metrics.history import History, Line, decode
+from disttrain_runtime.metrics.history import History, MetricsRecord, decode
 
 
-def training(step: int) -> Line:
-    return Line(step=step, time=step * 1.5, epoch=0, loss=1 / step)
+def training(step: int) -> MetricsRecord:
+    return MetricsRecord(step=step, time=step * 1.5, epoch=0, loss=1 / step)
 
 
-def private(step: int) -> Line:
-    return Line(step=step, time=step * 1.5, epoch=0, training={"lr": 0.5, "epsilon": step / 2})
+def private(step: int) -> MetricsRecord:
+    return MetricsRecord(step=step, time=step * 1.5, epoch=0, training={"lr": 0.5, "epsilon": step / 2})
 
 
-def evaluation(step: int) -> Line:
-    return Line(step=step, time=step * 1.5, evaluation={"accuracy": step / 100})
+def evaluation(step: int) -> MetricsRecord:
+    return MetricsRecord(step=step, time=step * 1.5, evaluation={"accuracy": step / 100})
 
 
 def opened(folder: Path, step: int) -> History:
@@ -35,7 +35,7 @@ def opened(folder: Path, step: int) -> History:
     return history
 
 
-def put(history: History, line: Line) -> None:
+def put(history: History, line: MetricsRecord) -> None:
     if history.add(line):
         history.write(line)
 
@@ -69,7 +69,7 @@ def test_a_step_whose_loss_may_not_be_told_has_the_rest(tmp_path: Path) -> None:
         "step": 5, "time": 7.5, "epoch": 0, "training": {"lr": 0.5, "epsilon": 2.5},
     }  # fmt: skip
     assert board(tmp_path) == [("training/lr", 5, 0.5), ("training/epsilon", 5, 2.5)]
-    assert opened(tmp_path, 5).lines == [private(5)]
+    assert opened(tmp_path, 5).records == [private(5)]
 
 
 def test_who_goes_on_from_an_earlier_step_takes_back_what_came_after_it(tmp_path: Path) -> None:
@@ -78,11 +78,11 @@ def test_who_goes_on_from_an_earlier_step_takes_back_what_came_after_it(tmp_path
         put(history, training(step))
         put(history, evaluation(step))
     again = opened(tmp_path, 10)
-    assert [line.step for line in again.lines] == [5, 5, 10, 10]
+    assert [line.step for line in again.records] == [5, 5, 10, 10]
     put(again, training(15))
     put(again, evaluation(15))
     whole = decode((tmp_path / "metrics.jsonl").read_bytes())
-    assert whole == history.lines
+    assert whole == history.records
     assert sorted(board(tmp_path)) == sorted(
         [("training/loss", s, round(1 / s, 6)) for s in (5, 10, 15)]
         + [("evaluation/accuracy", s, s / 100) for s in (5, 10, 15)]
@@ -99,7 +99,9 @@ def test_a_step_has_one_line_of_each_kind_however_often_it_is_settled(tmp_path: 
 
 
 def test_what_a_later_version_says_more_costs_no_line() -> None:
-    assert decode(b'{"step": 3, "time": 1.0, "loss": 0.5, "mood": "good"}\n') == [Line(step=3, time=1.0, loss=0.5)]
+    assert decode(b'{"step": 3, "time": 1.0, "loss": 0.5, "mood": "good"}\n') == [
+        MetricsRecord(step=3, time=1.0, loss=0.5)
+    ]
 
 
 def test_what_is_no_line_costs_only_itself() -> None:
@@ -110,7 +112,7 @@ def test_what_is_no_line_costs_only_itself() -> None:
         b'{"time": 1.0}',
         b'{"step": 1, "time": 1.0, "training": [1]}',
     ):
-        assert decode(wrong + b"\n" + good) == [Line(step=3, time=1.0)]
+        assert decode(wrong + b"\n" + good) == [MetricsRecord(step=3, time=1.0)]
 
 
 def test_a_file_that_cannot_go_yet_costs_no_pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,5 +164,5 @@ def test_an_evaluation_that_lacks_the_metric_that_is_asked_for_now_is_made_again
     put(first, evaluation(10))
     again = History()
     again.open(tmp_path, 10, "f1")
-    assert [line.step for line in again.lines] == [5] and not again.has(10, "evaluation")
-    assert [line.step for line in opened(tmp_path, 10).lines] == [5], "one line of each step, also in the file"
+    assert [line.step for line in again.records] == [5] and not again.has(10, "evaluation")
+    assert [line.step for line in opened(tmp_path, 10).records] == [5], "one line of each step, also in the file"

@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.metrics import history
 from disttrain_runtime.metrics.history import decode
-from disttrain_runtime.metrics.recorder import Records
+from disttrain_runtime.metrics.recorder import MetricsRecorder
 from disttrain_runtime.system import background_writer
 
 pytestmark = pytest.mark.torch
@@ -28,30 +28,30 @@ def a_disk_has_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
 
 
-def leading(job_dir: Path, fence: Fence) -> Records:
+def leading(job_dir: Path, fence: Fence) -> MetricsRecorder:
     """Of a rank that has just claimed the volume."""
     fence.claim()
-    found = Records(EvaluationConfig(), print)
-    found.take_up(job_dir, fence, 0)
+    found = MetricsRecorder(EvaluationConfig())
+    found.resume_as_writer(job_dir, fence, 0)
     return found
 
 
 def test_a_rank_that_led_writes_nothing_of_what_still_waits_once_another_one_leads(tmp_path: Path) -> None:
     old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     old.claim()
-    led, leads, gate = Records(EvaluationConfig(), print), Records(EvaluationConfig(), print), threading.Event()
-    led.take_up(tmp_path, old, 0)
+    led, leads, gate = MetricsRecorder(EvaluationConfig()), MetricsRecorder(EvaluationConfig()), threading.Event()
+    led.resume_as_writer(tmp_path, old, 0)
     led._writer.submit(gate.wait)  # a disk that takes its time
-    led.training(1, 0, 0.5, {})
-    led.follow(1)
+    led.add_training(1, 0, 0.5, {})
+    led.resume_as_follower(1)
     new.claim()
-    leads.take_up(tmp_path, new, 1)
+    leads.resume_as_writer(tmp_path, new, 1)
     gate.set()
-    assert led.sync(), "it is no failure of this rank's"
+    assert led.flush(), "it is no failure of this rank's"
     assert not (tmp_path / METRICS).exists()
     again = Fence(tmp_path, FenceHolder("uid", 3))
     again.claim()
-    led.take_up(tmp_path, again, 1)
+    led.resume_as_writer(tmp_path, again, 1)
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1], "it leads again, and remembers"
 
 
@@ -59,12 +59,12 @@ def test_a_rank_that_leads_hears_that_its_write_was_refused(tmp_path: Path) -> N
     old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     led = leading(tmp_path, old)
     new.claim()
-    led.training(1, 0, 0.5, {})
+    led.add_training(1, 0, 0.5, {})
     with pytest.raises(FencedError):
-        led.sync()
+        led.flush()
 
 
-def until_refused(records: Records) -> None:
+def until_refused(records: MetricsRecorder) -> None:
     """The thread has tried."""
     end = time.monotonic() + 60
     while records._writer._error is None:
@@ -76,11 +76,11 @@ def test_a_refusal_that_was_heard_before_it_followed_is_not_held_against_it_when
     old, new, again = (Fence(tmp_path, FenceHolder("uid", n)) for n in (1, 2, 3))
     led = leading(tmp_path, old)
     new.claim()
-    led.training(1, 0, 0.5, {})
+    led.add_training(1, 0, 0.5, {})
     until_refused(led)
-    led.follow(1)
+    led.resume_as_follower(1)
     again.claim()
-    led.take_up(tmp_path, again, 1)
+    led.resume_as_writer(tmp_path, again, 1)
 
 
 def test_a_leader_that_begins_again_from_the_volume_is_not_refused_by_its_own_new_claim(tmp_path: Path) -> None:
@@ -88,10 +88,10 @@ def test_a_leader_that_begins_again_from_the_volume_is_not_refused_by_its_own_ne
     before, again = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     leads = leading(tmp_path, before)
     again.claim()
-    leads.training(1, 0, 0.5, {})
+    leads.add_training(1, 0, 0.5, {})
     until_refused(leads)
-    leads.take_up(tmp_path, again, 1)
-    assert leads.sync()
+    leads.resume_as_writer(tmp_path, again, 1)
+    assert leads.flush()
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1]
 
 
@@ -100,13 +100,13 @@ def test_a_leader_that_goes_on_writes_what_the_disk_has_lost(tmp_path: Path) -> 
     fence = Fence(tmp_path, FenceHolder("uid", 1))
     leads = leading(tmp_path, fence)
     for step in (1, 2, 3):
-        leads.training(step, 0, 1 / step, {})
-    assert leads.sync()
+        leads.add_training(step, 0, 1 / step, {})
+    assert leads.flush()
     file = tmp_path / METRICS
     first, second, third = file.read_bytes().splitlines(keepends=True)
     file.write_bytes(first + second[:9] + third)
-    leads.take_up(tmp_path, fence, 3)
-    assert leads.sync()
+    leads.resume_as_writer(tmp_path, fence, 3)
+    assert leads.flush()
     assert [line.step for line in decode(file.read_bytes())] == [1, 2, 3]
 
 
@@ -117,13 +117,13 @@ def test_a_leader_does_not_wait_for_a_claim_that_hangs_and_has_the_lock(
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 0.1)
     fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
-    leads = Records(EvaluationConfig(), print)
+    leads = MetricsRecorder(EvaluationConfig())
     with fence.locked():
-        leads.take_up(tmp_path, fence.with_holder(FenceHolder("uid", 2)), 0)
+        leads.resume_as_writer(tmp_path, fence.with_holder(FenceHolder("uid", 2)), 0)
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
-    leads.take_up(tmp_path, fence, 0)
-    leads.training(1, 0, 0.5, {})
-    assert leads.sync() and (tmp_path / METRICS).exists(), "it answers again"
+    leads.resume_as_writer(tmp_path, fence, 0)
+    leads.add_training(1, 0, 0.5, {})
+    assert leads.flush() and (tmp_path / METRICS).exists(), "it answers again"
 
 
 def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
@@ -132,20 +132,20 @@ def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
     """It may fail once, and not the next time."""
     fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
-    before = Records(EvaluationConfig(metric="accuracy", mode="max"), print)
-    before.take_up(tmp_path, fence, 0)
-    before.evaluated(400, {"accuracy": 0.9}, lambda step: True)
-    assert before.sync() and before.best_steps == (400,)
+    before = MetricsRecorder(EvaluationConfig(metric="accuracy", mode="max"))
+    before.resume_as_writer(tmp_path, fence, 0)
+    before.add_evaluation(400, {"accuracy": 0.9}, lambda step: True)
+    assert before.flush() and before.best_steps == (400,)
 
     def stale(*_: object) -> bytes:
         raise OSError(errno.ESTALE, "Stale file handle")
 
-    new = Records(EvaluationConfig(metric="accuracy", mode="max"), print)
+    new = MetricsRecorder(EvaluationConfig(metric="accuracy", mode="max"))
     with monkeypatch.context() as ill:
         ill.setattr(Path, "read_bytes", stale)
-        new.take_up(tmp_path, fence, 2000)
+        new.resume_as_writer(tmp_path, fence, 2000)
         assert new.best_steps is None
-    assert new.sync() and new.best_steps == (400,)
+    assert new.flush() and new.best_steps == (400,)
 
 
 def test_a_board_that_cannot_be_made_costs_its_pictures_and_not_the_run(
@@ -158,8 +158,8 @@ def test_a_board_that_cannot_be_made_costs_its_pictures_and_not_the_run(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as ill:
-        ill.setattr(history, "Board", full)
-        leads.take_up(tmp_path, fence, 0)
-    leads.training(1, 0, 0.5, {})
-    assert leads.sync()
+        ill.setattr(history, "TensorBoardWriter", full)
+        leads.resume_as_writer(tmp_path, fence, 0)
+    leads.add_training(1, 0, 0.5, {})
+    assert leads.flush()
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1]

@@ -12,7 +12,7 @@ import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.errors import NonFiniteError, classify_failure
-from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors, minority, require_finite
+from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors, find_minority, require_finite
 
 pytestmark = pytest.mark.torch
 
@@ -76,12 +76,12 @@ def test_what_is_not_a_number_is_found_anywhere(value: float) -> None:
     ],
 )  # fmt: skip
 def test_the_odd_one_is_named_only_by_a_majority(digests: list[int], odd: set[int] | None) -> None:
-    assert minority(digests) == odd
+    assert find_minority(digests) == odd
 
 
 def test_a_loss_that_is_no_number_has_a_class_a_step_and_advice() -> None:
     require_finite(torch.tensor(0.5), 41, 1)
-    with pytest.raises(NonFiniteError, match="the loss of rank 1 is nan in step 41: lower the learning rate") as caught:
+    with pytest.raises(NonFiniteError, match="the loss of rank 1 is nan in step 41. Lower the learning rate") as caught:
         require_finite(torch.tensor(math.nan), 41, 1)
     assert classify_failure(caught.value).failure_class == "NonFinite"
 

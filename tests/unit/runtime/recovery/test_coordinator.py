@@ -1,17 +1,45 @@
-"""What ranks wish for, and what comes of it."""
+"""Tests the encoding of control flags and the number of steps that skip the exchange."""
 
 from __future__ import annotations
 
-from disttrain_runtime.recovery.coordinator import ControlFlags
+import pytest
+
+pytest.importorskip("torch")
+
+from disttrain_runtime.recovery.coordinator import (
+    EXCHANGE_INTERVAL_SECONDS,
+    MAX_SKIPPED_STEPS,
+    ControlFlags,
+    Coordinator,
+)
+
+pytestmark = pytest.mark.torch
 
 
-def test_what_is_agreed_is_the_largest_of_each_wish() -> None:
-    leader, told = ControlFlags(save=True, early=True), ControlFlags(stop=3)
-    rows = zip(leader.row(), told.row(), strict=True)
-    assert ControlFlags.read([max(pair) for pair in rows]) == ControlFlags(stop=3, save=True, early=True)
+def test_maximum_combines_flags() -> None:
+    rank_zero, stopping = ControlFlags(save=True, overlap=True), ControlFlags(stop=3)
+    combined = list(map(max, rank_zero.to_ints(), stopping.to_ints()))
+    assert ControlFlags.from_ints(combined) == ControlFlags(stop=3, save=True, overlap=True)
 
 
-def test_what_a_rank_says_arrives() -> None:
-    assert ControlFlags.read(ControlFlags(stop=1, report=True, copy=True).row()) == ControlFlags(
-        stop=1, report=True, copy=True
-    )
+def test_flags_round_trip() -> None:
+    flags = ControlFlags(stop=1, report=True, copy=True)
+    assert ControlFlags.from_ints(flags.to_ints()) == flags
+
+
+@pytest.mark.parametrize(
+    ("step_seconds", "until_due", "skipped"),
+    [
+        (0.001, None, MAX_SKIPPED_STEPS),
+        (0.001, 3, 2),
+        (0.001, 1, 0),
+        (0.06, None, 3),
+        (EXCHANGE_INTERVAL_SECONDS, None, 0),
+        (60.0, None, 0),
+        (0.0, None, MAX_SKIPPED_STEPS),
+    ],
+)
+def test_skipping_is_bounded_by_time_and_due_steps(step_seconds: float, until_due: int | None, skipped: int) -> None:
+    coordinator = Coordinator()
+    coordinator.step_seconds = step_seconds
+    assert coordinator.steps_to_skip(until_due) == skipped

@@ -18,39 +18,41 @@ from hypothesis import strategies as st
 from disttrain_runtime.errors import TransferError, is_peer_failure
 from disttrain_runtime.recovery.state_transfer import (
     CHUNK,
-    LONG,
+    LARGE_TENSOR_BYTES,
     NO_STATE,
     TransferPlan,
-    cut,
+    plan_state_transfer,
     recv_state,
     send_state,
-    share,
+    split_into_chunks,
 )
 
 pytestmark = pytest.mark.torch
 
 
 def test_the_newest_state_goes_to_those_who_have_none_or_are_behind() -> None:
-    assert share([7, NO_STATE, 7, 6]) == TransferPlan(7, {1: 0, 3: 2}), "two holders share the work"
-    assert share([0, NO_STATE]) == TransferPlan(0, {1: 0}), "an untrained state is a state, too"
-    assert share([5, 5]) == TransferPlan(5, {})
-    assert share([NO_STATE, NO_STATE]) is None
+    assert plan_state_transfer([7, NO_STATE, 7, 6]) == TransferPlan(7, {1: 0, 3: 2}), "two holders share the work"
+    assert plan_state_transfer([0, NO_STATE]) == TransferPlan(0, {1: 0}), "an untrained state is a state, too"
+    assert plan_state_transfer([5, 5]) == TransferPlan(5, {})
+    assert plan_state_transfer([NO_STATE, NO_STATE]) is None
 
 
 @given(st.lists(st.integers(0, 50), max_size=12), st.integers(1, 17), st.integers(1, 60))
-def test_chunks_cover_every_byte_once_and_in_order(sizes: list[int], chunk: int, long: int) -> None:
-    plan = list(cut(sizes, chunk, long))
+def test_chunks_cover_every_byte_once_and_in_order(sizes: list[int], chunk: int, large: int) -> None:
+    plan = list(split_into_chunks(sizes, chunk, large))
     seen = [(p.tensor, p.start + i) for pieces in plan for p in pieces for i in range(p.bytes)]
     assert seen == [(tensor, i) for tensor, size in enumerate(sizes) for i in range(size)]
     for pieces in plan:
         assert 0 < sum(p.bytes for p in pieces) <= chunk
-        assert [p.at for p in pieces] == [sum(q.bytes for q in pieces[:i]) for i in range(len(pieces))]
-        assert len(pieces) == 1 or all(sizes[p.tensor] < long for p in pieces), "a long one is never copied with others"
+        assert [p.offset for p in pieces] == [sum(q.bytes for q in pieces[:i]) for i in range(len(pieces))]
+        assert len(pieces) == 1 or all(sizes[p.tensor] < large for p in pieces), (
+            "a long one is never copied with others"
+        )
 
 
 @given(st.lists(st.integers(0, 9), max_size=12), st.integers(10, 17))
 def test_short_tensors_fill_whole_chunks(sizes: list[int], chunk: int) -> None:
-    assert all(sum(p.bytes for p in pieces) == chunk for pieces in list(cut(sizes, chunk, 10))[:-1])
+    assert all(sum(p.bytes for p in pieces) == chunk for pieces in list(split_into_chunks(sizes, chunk, 10))[:-1])
 
 
 class Done:
@@ -85,7 +87,7 @@ class Wire:
 STATE = {
     "model": {
         "large": torch.arange(CHUNK // 3, dtype=torch.float64),
-        "long and turned": torch.arange(LONG // 2.0).reshape(2, -1).t(),
+        "long and turned": torch.arange(LARGE_TENSOR_BYTES // 2.0).reshape(2, -1).t(),
         "turned": torch.arange(12.0).reshape(3, 4).t(),
         "flag": torch.tensor(True),
         "empty": torch.zeros(0, 3),

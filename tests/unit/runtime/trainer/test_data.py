@@ -84,12 +84,12 @@ def test_what_a_task_counts_is_counted_by_sample_and_a_stand_in_counts_nothing()
     given = task(train_data=[(0, torch.tensor([4, 9, 9])), (1, torch.tensor([4, 4, 9]))], weight=lambda t: t != 9)
     own, stand_in = training_batches(given, order, [BatchSlice(0, 0, (0, 1), 2, 2), BatchSlice(0, 2, (1,), 0, 2)], CPU)
     assert own.weights is not None and own.weights.tolist() == [1, 2] and own.loss_weight == 3
-    assert stand_in.num_samples == 0 and stand_in.empty
+    assert stand_in.loss_weight == 0 and stand_in.empty
 
 
 def test_what_is_no_weight_is_named() -> None:
     given = task(weight=lambda targets: torch.tensor([1.0, -1.0]))
-    with pytest.raises(TaskError, match="weight must give finite numbers of at least 0"):
+    with pytest.raises(TaskError, match="weight must return finite numbers of at least 0"):
         next(training_batches(given, SampleOrder(seed=0, samples=10, batch_size=2), shares(range(1), 0, 1), CPU))
 
 
@@ -118,7 +118,7 @@ class UsedUp(Noisy):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_stream_that_is_used_up_does_not_look_like_the_end_of_training(workers: int) -> None:
     given = task(train_data=UsedUp(), num_loader_workers=workers)
-    with pytest.raises(RuntimeError, match="raised StopIteration, as a stream does that is used up"):
+    with pytest.raises(RuntimeError, match="raised StopIteration, like an exhausted stream"):
         list(training_batches(given, ORDER, shares(range(2), 0, 1), CPU))
 
 

@@ -25,7 +25,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.evaluate import evaluate, try_out
+from disttrain_runtime.trainer.evaluate import dry_run_evaluation, evaluate
 from support.harness.gloo_group import run_on_ranks
 from support.tasks.counted import classes, measured
 
@@ -44,7 +44,7 @@ def test_f1_is_taken_once_from_what_all_ranks_have_counted(samples: int, accurac
 
 def test_rows_of_unequal_length_are_refused_by_name() -> None:
     """torch would add the one number of a batch that has a single class to the counts of every class."""
-    with pytest.raises(Exception, match="counts of metric 'classes' gave 1 numbers for one batch and 2 for another"):
+    with pytest.raises(Exception, match="counts of metric 'classes' returned 1 numbers for one batch and 2 for another"):
         run_on_ranks(1, classes, False)
 
 
@@ -112,10 +112,10 @@ def test_a_metric_that_is_a_mean_is_found_before_anything_is_trained() -> None:
             run=RunConfig(entrypoint="story"),
         )
         with single_rank_group():
-            try_out(task, make_strategy(StrategyConfig(), task, torch.device("cpu")), config)
+            dry_run_evaluation(task, make_strategy(StrategyConfig(), task, torch.device("cpu")), config)
 
     tried(lambda o, t: (o - t).abs().squeeze())
     tried(lambda o, t: torch.linalg.inv(o))  # may need more samples than two
     tried(lambda o, t: (o - t).abs().mean(), ranks=8)  # each batch has one sample there
-    with pytest.raises(TaskError, match="metric 'error' must give one value per sample"):
+    with pytest.raises(TaskError, match="metric 'error' must return one value per sample"):
         tried(lambda o, t: (o - t).abs().mean())

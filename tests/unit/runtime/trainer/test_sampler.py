@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_runtime.trainer import sampler
-from disttrain_runtime.trainer.sampler import SampleOrder, evaluation_shares, split_range
+from disttrain_runtime.trainer.sampler import SampleOrder, evaluation_slices, split_range
 
 orders = st.builds(SampleOrder, seed=st.integers(0, 9), samples=st.integers(1, 60), batch_size=st.integers(1, 70))
 
@@ -76,14 +76,14 @@ def test_evaluation_sees_each_sample_once_over_all_ranks(samples: int, batch_siz
     seen = [
         i
         for rank in range(world)
-        for share in evaluation_shares(samples, batch_size, rank, world)
+        for share in evaluation_slices(samples, batch_size, rank, world)
         for i in share.indices
     ]
     assert seen == list(range(samples))
 
 
 def test_an_epoch_too_long_to_be_sorted_is_a_permutation_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sampler, "LARGE", 0)
+    monkeypatch.setattr(sampler, "MAX_SORTED_SAMPLES", 0)
     for samples in (1, 2, 3, 17, 64, 65, 300):
         order = SampleOrder(seed=3, samples=samples, batch_size=7)
         first, second = (

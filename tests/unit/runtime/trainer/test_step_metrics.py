@@ -1,4 +1,4 @@
-"""What a line of the history says of a step."""
+"""Tests what the metrics history records about a step."""
 
 from __future__ import annotations
 
@@ -9,41 +9,35 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_runtime.metrics.step_metrics import Measures
+from disttrain_runtime.trainer.step_metrics import StepMetrics
 
 pytestmark = pytest.mark.torch
 
 
-def measures(*told: dict[str, float], **strategy: Any) -> Measures:
-    """Of a strategy that says this, one after the other."""
-    answers = iter(told)
+def make_step_metrics(*strategy_metrics: dict[str, float], **overrides: Any) -> StepMetrics:
+    """Return the collector for a fake strategy that reports these metrics, one dict per call."""
+    results = iter(strategy_metrics)
     group = SimpleNamespace(sum_floats=lambda values: values)
-    made = {"metrics": lambda: next(answers), "learning_rate": 0.1, "reports_loss": True, "group": group, **strategy}
-    return Measures(cast(Any, SimpleNamespace(**made)))
+    members = {"metrics": lambda: next(results), "learning_rate": 0.1, "reports_loss": True, "group": group}
+    return StepMetrics(cast(Any, SimpleNamespace(**members | overrides)))
 
 
-def test_what_was_counted_since_the_last_question_stands_until_there_is_more() -> None:
-    """A report may follow a line at the same meeting."""
-    asked = measures({"staleness": 1.5}, {}, {"staleness": 2.0})
-    assert asked.of_step()[1] == {"lr": 0.1, "staleness": 1.5}
-    assert asked.of_strategy() == {"staleness": 1.5}
-    assert asked.of_strategy() == {"staleness": 2.0}
+def test_strategy_metric_keeps_its_last_value() -> None:
+    """A history record and a progress report may both ask at the same sync point."""
+    metrics = make_step_metrics({"staleness": 1.5}, {}, {"staleness": 2.0})
+    assert metrics.collect(1)[1] == {"lr": 0.1, "staleness": 1.5}
+    assert metrics.collect_strategy_metrics() == {"staleness": 1.5}
+    assert metrics.collect_strategy_metrics() == {"staleness": 2.0}
 
 
-def test_what_does_not_exist_is_not_said() -> None:
-    assert measures({}, learning_rate=None).of_step() == (None, {}), "nobody has made the step"
-    secret = measures({"epsilon": 0.5}, reports_loss=False)
-    secret.loss = (cast(Any, 3.0), 4)
-    assert secret.of_step() == (None, {"lr": 0.1, "epsilon": 0.5})
+def test_unknown_and_private_values_are_omitted() -> None:
+    assert make_step_metrics({}, learning_rate=None).collect(1) == (None, {})
+    private = make_step_metrics({"epsilon": 0.5}, reports_loss=False)
+    private.set_loss(1, cast(Any, 3.0), 4)
+    assert private.collect(1) == (None, {"lr": 0.1, "epsilon": 0.5})
 
 
-def test_bytes_on_the_wire_are_those_of_steps_and_not_of_the_state_before_them() -> None:
-    counts = iter([5_000, 5_300, 5_450])
-    asked = measures()
-    assert asked.of_wire(3) == {}, "alone"
-    asked.begin(cast(Any, SimpleNamespace(sent=lambda: next(counts))))
-    assert asked.of_wire(3) == {}, "what came before the first report was mostly state"
-    assert asked.of_wire(6) == asked.of_wire(6) == {"sentBytesPerStep": 100}
-    assert asked.of_wire(7) == {"sentBytesPerStep": 150}
-    asked.begin(cast(Any, SimpleNamespace(sent=lambda: 70)))
-    assert asked.of_wire(8) == {}
+def test_loss_of_another_step_is_not_used() -> None:
+    metrics = make_step_metrics({}, {})
+    metrics.set_loss(1, cast(Any, 3.0), 4)
+    assert [metrics.collect(step)[0] for step in (1, 2)] == [3.0, None]

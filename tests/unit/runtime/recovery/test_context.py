@@ -1,0 +1,347 @@
+"""Tests `TrainingContext` in a single process: what it refuses, what it rolls back and how it resumes."""
+
+from __future__ import annotations
+
+import copy
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import distribute_module
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+
+from disttrain_contract import env as contract
+from disttrain_contract.exits import ExitCode
+from disttrain_runtime import TrainingContext
+from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.errors import ForeignCheckpointError, PeerGoneError, RunChangedError, UsageError
+from disttrain_runtime.recovery import context
+from disttrain_runtime.recovery.runtime import RankRuntime
+from support.cases import more
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("restore_signal_handlers")]
+
+
+@pytest.fixture(autouse=True)
+def _simulate_new_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(context, "_used_directories", set())
+
+
+@pytest.fixture
+def reconfigurable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the rank survive a `PeerGoneError`, as if an agent gave it the same rank in a new group."""
+    monkeypatch.setattr(RankRuntime, "can_reconfigure", True)
+    monkeypatch.setattr(RankRuntime, "wait_for_reconfigure", lambda _: True)
+
+
+class NoisyData(Dataset[Tensor]):
+    def __len__(self) -> int:
+        return 12
+
+    def __getitem__(self, index: int) -> Tensor:
+        return torch.randn(4) + index
+
+
+class NoisyStream(IterableDataset[Tensor]):
+    def __iter__(self) -> Iterator[Tensor]:
+        return (torch.randn(4) + index for index in range(12))
+
+
+class Script:
+    """The objects of a small training script."""
+
+    def __init__(self) -> None:
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 1))
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.1)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
+        self.state: dict[str, Any] = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
+
+    def update(self, inputs: Tensor | None = None, before_update: Callable[[], object] = lambda: None) -> None:
+        self.optimizer.zero_grad()
+        self.model(torch.randn(3, 4) if inputs is None else inputs).square().mean().backward()
+        before_update()
+        self.optimizer.step()
+
+    def train(self, loader: Iterable[Tensor], fault: Callable[[int], object] = lambda _: None, **options: Any) -> Any:
+        """Train three epochs and return the model's state. `fault` is called in each step, before the update."""
+
+        def train(ctx: TrainingContext) -> None:
+            for _ in ctx.epochs(3):
+                for inputs in ctx.batches(loader):
+                    with ctx.step():
+                        self.update(inputs, lambda: fault(ctx.completed_steps))
+                self.scheduler.step()
+
+        TrainingContext(self.state, **options).run(train)
+        return self.model.state_dict()
+
+
+def fail_once_at(*steps: int) -> Callable[[int], None]:
+    remaining = set(steps)
+
+    def fault(step: int) -> None:
+        if step in remaining:
+            remaining.remove(step)
+            raise PeerGoneError("a peer died")
+
+    return fault
+
+
+def assert_identical(actual: Any, expected: Any) -> None:
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+LOADERS: dict[str, Callable[[], Iterable[Tensor]]] = {
+    "shuffled": lambda: DataLoader(NoisyData(), 3, shuffle=True),
+    "generator": lambda: DataLoader(NoisyData(), 3, shuffle=True, generator=torch.Generator()),
+    "stream": lambda: DataLoader(NoisyStream(), 3),
+    "list": lambda: list(torch.arange(48.0).view(4, 3, 4).sin()),
+    "workers": lambda: DataLoader(NoisyData(), 3, shuffle=True, num_workers=2, persistent_workers=True),
+    "stream-workers": lambda: DataLoader(NoisyStream(), 6, num_workers=2),
+}
+
+
+@pytest.mark.usefixtures("reconfigurable")
+@pytest.mark.parametrize("kind", ["shuffled", "generator", "stream", "list", *more("workers", "stream-workers")])
+def test_failed_steps_leave_no_trace(kind: str) -> None:
+    """Step 4 is the first of an epoch, so its rollback also undoes the scheduler step that precedes it."""
+    assert_identical(Script().train(LOADERS[kind](), fail_once_at(0, 4, 6)), Script().train(LOADERS[kind]()))
+
+
+@pytest.mark.usefixtures("reconfigurable")
+def test_consumed_batches_are_not_loaded_again() -> None:
+    loaded: list[int] = []
+    loader = DataLoader(range(12), 3, collate_fn=lambda indices: loaded.append(indices[0]) or torch.randn(3, 4))
+    Script().train(loader, fail_once_at(2))
+    assert loaded[:5] == [0, 3, 6, 6, 9]
+
+
+@pytest.mark.usefixtures("reconfigurable")
+def test_failure_between_two_optimizers_is_rolled_back() -> None:
+    def run(fault: Callable[[int], object]) -> Any:
+        first, second = Script(), Script()
+        state = first.state | {f"{name}_2": obj for name, obj in second.state.items()}
+
+        def train(ctx: TrainingContext) -> None:
+            for step in range(ctx.completed_steps, 4):
+                inputs = torch.randn(3, 4)  # Randomness between steps is replayed too.
+                with ctx.step():
+                    first.update(inputs)
+                    fault(step)
+                    second.update(inputs)
+
+        TrainingContext(state).run(train)
+        return first.model.state_dict(), second.model.state_dict()
+
+    assert_identical(run(fail_once_at(0, 2)), run(lambda _: None))
+
+
+@pytest.mark.usefixtures("reconfigurable")
+def test_swallowed_peer_failure_still_recovers() -> None:
+    script, fault, starts = Script(), fail_once_at(1), []
+
+    def train(ctx: TrainingContext) -> None:
+        starts.append(ctx.completed_steps)
+        for step in range(ctx.completed_steps, 3):
+            with suppress(Exception), ctx.step():
+                fault(step)
+                script.update()
+
+    TrainingContext(script.state).run(train)
+    assert starts == [0, 1]
+
+
+def test_sigterm_saves_and_next_run_resumes(tmp_path: Path) -> None:
+    def make_script() -> Script:
+        script = Script()
+        script.state["ema"] = copy.deepcopy(script.model)
+        return script
+
+    def stop(step: int) -> None:
+        if step == 0:
+            signal.raise_signal(signal.SIGTERM)
+
+    handler, steps = signal.getsignal(signal.SIGTERM), list[int]()
+    with pytest.raises(SystemExit) as stopped:
+        make_script().train(LOADERS["shuffled"](), stop, checkpoint_dir=tmp_path)
+    assert stopped.value.code == ExitCode.STOPPED and signal.getsignal(signal.SIGTERM) == handler
+    context._used_directories.clear()
+    resumed = make_script().train(LOADERS["shuffled"](), steps.append, checkpoint_dir=tmp_path)
+    assert steps == list(range(1, 12))
+    assert_identical(resumed, Script().train(LOADERS["shuffled"]()))
+
+
+@pytest.mark.more
+def test_checkpoints_of_another_run_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Script().train(LOADERS["list"](), checkpoint_dir=tmp_path)
+    with pytest.raises(UsageError, match="another TrainingContext has already run"):
+        Script().train(LOADERS["list"](), checkpoint_dir=tmp_path)
+    context._used_directories.clear()
+    other = Script()
+    other.state["ema"] = nn.Linear(2, 2)
+    with pytest.raises(ForeignCheckpointError, match="ema/bias"):
+        other.train(LOADERS["list"](), checkpoint_dir=tmp_path)
+    context._used_directories.clear()
+    monkeypatch.setattr(sys, "argv", [*sys.argv, "--lr=1"])
+    with pytest.raises(RunChangedError, match='resume="Always"'):
+        Script().train(LOADERS["list"](), checkpoint_dir=tmp_path)
+
+
+def test_total_steps_ends_the_iterators() -> None:
+    steps: list[int] = []
+    Script().train(LOADERS["list"](), steps.append, total_steps=6)
+    assert steps == list(range(6))
+
+
+class Unserializable:
+    def state_dict(self) -> dict[str, Any]:
+        return {"path": Path()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("state", "message"),
+    [
+        ({"epoch": 3}, "lacks state_dict"),
+        ({"data": DataLoader(NoisyData())}, "Iterate over it with ctx.batches"),
+        ({"Model": nn.Linear(1, 1)}, "not a valid name"),
+        ({"rank_0": nn.Linear(1, 1)}, "not a valid name"),
+        ({"extra": Unserializable()}, "extra.path"),
+        ({"model": nn.LazyLinear(1)}, "lazy modules"),
+        ({"optimizer": torch.optim.SGD(nn.Linear(1, 1).parameters())}, "Add their module to the state"),
+        ({}, "must be a dict of named objects"),
+    ],
+)
+def test_invalid_state_is_refused(state: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        TrainingContext(state)
+
+
+def test_objects_tied_to_a_process_group_are_refused() -> None:
+    with single_rank_group():
+        with pytest.raises(UsageError, match="Register the unwrapped module"):
+            TrainingContext({"model": nn.parallel.DistributedDataParallel(nn.Linear(1, 1))})
+        with pytest.raises(UsageError, match="FSDP or DTensor"):
+            TrainingContext({"model": distribute_module(nn.Linear(1, 1), init_device_mesh("cpu", (1,)))})
+        with pytest.raises(UsageError, match="Remove the call of init_process_group"):
+            TrainingContext(Script().state).run(lambda _: None)
+
+
+def ignore_position(ctx: TrainingContext, script: Script) -> None:
+    for _ in ctx.epochs(1):
+        for inputs in DataLoader(NoisyData(), 3):
+            with ctx.step():
+                script.update(inputs)
+
+
+def ignore_epoch(ctx: TrainingContext, script: Script) -> None:
+    ctx.batches(DataLoader(NoisyData()))
+
+
+def use_foreign_sampler(ctx: TrainingContext, script: Script) -> None:
+    for _ in ctx.epochs(1):
+        ctx.batches(DataLoader(NoisyData(), sampler=DistributedSampler(NoisyData(), num_replicas=2, rank=0)))
+
+
+def pass_iterator(ctx: TrainingContext, script: Script) -> None:
+    for _ in ctx.epochs(1):
+        ctx.batches(iter(DataLoader(NoisyData())))
+
+
+def repeat(
+    before: Callable[[Script], object] = lambda _: None, after: Callable[[Script], object] = lambda _: None
+) -> Callable[[TrainingContext, Script], None]:
+    """Return a train function that runs `before` once at its start and `after` after each step's block."""
+
+    def train(ctx: TrainingContext, script: Script) -> None:
+        before(script)
+        for _ in range(ctx.completed_steps, 3):
+            with ctx.step():
+                script.update()
+            after(script)
+
+    return train
+
+
+def use_other_optimizer(ctx: TrainingContext, script: Script) -> None:
+    script.optimizer = torch.optim.Adam(script.model.parameters())
+    repeat()(ctx, script)
+
+
+def swallow_error(ctx: TrainingContext, script: Script) -> None:
+    with suppress(ValueError), ctx.step():
+        raise ValueError("bad batch")
+
+
+def nest_steps(ctx: TrainingContext, script: Script) -> None:
+    with ctx.step(), ctx.step():
+        pass
+
+
+@pytest.mark.parametrize(
+    ("train", "message"),
+    [
+        (ignore_position, "ignores the restored position"),
+        (ignore_epoch, "exactly once in each iteration"),
+        (use_foreign_sampler, "is for rank 0 of 2"),
+        (pass_iterator, "cannot take an iterator"),
+        (repeat(after=lambda s: s.scheduler.step()), r"state\['scheduler'\] changed outside"),
+        (repeat(after=lambda s: s.model[0].weight.data.mul_(0.5)), "parameters changed outside"),
+        (repeat(before=lambda s: s.model[0].reset_parameters()), "parameters changed outside"),
+        (repeat(before=lambda s: s.model.register_buffer("new", torch.ones(1))), "changed its name, shape or dtype"),
+        (repeat(after=lambda s: s.optimizer.step()), "optimizer.step.. was called outside"),
+        (use_other_optimizer, "Adam optimizer updates the model but is not in the state"),
+        (swallow_error, "continued after a step failed with ValueError: bad batch"),
+        (nest_steps, "cannot be nested"),
+        (lambda ctx, _: ctx.ddp(nn.Linear(1, 1)), "belong to no module in the state"),
+        (lambda ctx, script: ctx.ddp(script.model, static_graph=True), "static_graph"),
+    ],
+)
+def test_loop_that_would_not_resume_is_refused(train: Callable[[TrainingContext, Script], None], message: str) -> None:
+    script = Script()
+    with pytest.raises(UsageError, match=message):
+        TrainingContext(script.state).run(lambda ctx: train(ctx, script))
+
+
+def test_unregistered_scheduler_is_refused() -> None:
+    script = Script()
+    del script.state["scheduler"]
+    with pytest.raises(UsageError, match="scheduler that is not in the state"):
+        script.train(LOADERS["list"]())
+
+
+def test_context_is_usable_only_inside_one_run() -> None:
+    script, wrappers = Script(), []
+    ctx = TrainingContext(script.state)
+    with pytest.raises(UsageError, match="only inside the train function"):
+        ctx.step()
+    ctx.run(lambda ctx: wrappers.append(ctx.ddp(script.model)))
+    with pytest.raises(UsageError, match="belongs to an earlier call"):
+        wrappers[0](torch.ones(2, 4))
+    with pytest.raises(UsageError, match="only once"):
+        ctx.run(lambda _: None)
+
+
+def test_job_must_enable_in_process_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(contract.RUN, json.dumps({"command": ["python", "train.py"]}))
+    with pytest.raises(UsageError, match="spec.recovery.inProcess"):
+        TrainingContext(Script().state)
+
+
+def test_package_does_not_import_torch() -> None:
+    check = "import sys, disttrain_runtime; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", check], check=True, cwd=Path(context.__file__).parents[2])
