@@ -72,7 +72,7 @@ def _complaint(group: Group) -> list[str]:
 def test_all_groups_of_a_mesh_are_aborted_and_what_was_broken_off_becomes_no_state() -> None:
     for there, aborted, said in run_on_ranks(2, broken_off_on_a_gpu):
         assert aborted == there and len(there) > 1
-        assert said == ["an exchange between GPUs was broken off"], "and the next group is whole"
+        assert said == ["a collective on the GPU was aborted"], "and the next group is whole"
 
 
 def test_what_never_ends_in_a_group_that_was_left_holds_up_nobody_in_the_next() -> None:

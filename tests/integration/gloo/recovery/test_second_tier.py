@@ -71,4 +71,4 @@ def test_nothing_starts_at_step_0_while_the_store_cannot_say_whether_it_holds_mo
     (tmp_path / "tier").write_text("not a folder")
     told = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).reports
     assert told.failure(0).failure_class == "Storage"
-    assert "the remote one cannot be asked" in told.failure(0).message
+    assert "remote storage cannot be reached" in told.failure(0).message

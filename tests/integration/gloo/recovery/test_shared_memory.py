@@ -24,7 +24,7 @@ def small(size: str) -> tuple[str, ...]:
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("size", "words"), [("4k", "raise spec.sharedMemory"), ("64k", "unable to allocate shared memory")]
+    ("size", "words"), [("4k", "Raise spec.sharedMemory"), ("64k", "unable to allocate shared memory")]
 )
 async def test_a_rank_without_shared_memory_says_what_it_lacks(tmp_path: Path, size: str, words: str) -> None:
     """It is full when the loaders are made, or with what they load."""

@@ -268,4 +268,4 @@ def test_a_volume_that_is_no_directory_ends_the_job_early(tmp_path: Path) -> Non
     (tmp_path / "job").write_text("a file")
     with Ranks(tmp_path / "logs", TASK, 1, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [74]
-    assert "check the storage behind the claim" in ranks.reports.failure(0).message
+    assert "Check the storage behind the claim" in ranks.reports.failure(0).message
