@@ -1,4 +1,4 @@
-"""A rank's configuration: from the agent's environment, or from a person's command line; checked either way."""
+"""Tests reading and validating a rank's configuration, from the agent's environment or a command line."""
 
 from __future__ import annotations
 
@@ -24,40 +24,42 @@ def agent_env(**more: str) -> dict[str, str]:
     }  # fmt: skip
 
 
-def test_what_the_agent_says_is_what_the_rank_gets() -> None:
+def test_config_is_read_from_agent_environment() -> None:
     config = from_env(agent_env(**{contract.REPORT_FD: "9"}))
     assert config.rank_info == RankInfo(rank=2, world_size=3)
     assert config.identity == JobIdentity(job="mnist", job_uid="u-1", incarnation=4)
     assert (config.run, config.job_dir, config.report_fd) == (RUN, Path("/checkpoints/mnist"), 9)
 
 
-def test_a_newcomer_needs_only_an_entry_point() -> None:
+def test_command_line_needs_only_entrypoint() -> None:
     config = from_command_line(["--entrypoint", "digits.task:build", "--", "--epochs", "3"], {})
     assert (config.rank_info, config.job_dir, config.run.args) == (RankInfo(), None, ("--epochs", "3"))
 
 
-def test_a_strategy_on_the_command_line_is_in_the_words_of_the_contract() -> None:
-    said = '{"accumulate": 2, "synchronization": {"method": "allReduce"}}'
-    config = from_command_line(["--entrypoint", "a:b", "--strategy", said], {})
+def test_strategy_is_parsed_from_json() -> None:
+    strategy_json = '{"accumulate": 2, "synchronization": {"method": "allReduce"}}'
+    config = from_command_line(["--entrypoint", "a:b", "--strategy", strategy_json], {})
     assert config.run.strategy == StrategyConfig(accumulate=2)
 
 
-@pytest.mark.parametrize("said", ["accumulate", '{"accumulat": 2}', "[1]", '{"synchronization": 3}'])
-def test_a_strategy_that_cannot_be_read_is_refused_with_an_example(said: str) -> None:
+@pytest.mark.parametrize("strategy_json", ["accumulate", '{"accumulat": 2}', "[1]", '{"synchronization": 3}'])
+def test_invalid_strategy_error_has_example(strategy_json: str) -> None:
     with pytest.raises(EntrypointError, match="for example"):
-        from_command_line(["--entrypoint", "a:b", "--strategy", said], {})
+        from_command_line(["--entrypoint", "a:b", "--strategy", strategy_json], {})
 
 
-def test_more_servers_than_ranks_are_refused_at_the_start_and_not_when_a_node_was_lost() -> None:
-    said = '{"synchronization": {"method": "parameterServer", "servers": 3}}'
-    words = ["--entrypoint", "a:b", "--strategy", said]
+def test_too_many_servers_are_refused_only_at_first_start() -> None:
+    strategy_json = '{"synchronization": {"method": "parameterServer", "servers": 3}}'
+    arguments = ["--entrypoint", "a:b", "--strategy", strategy_json]
     with pytest.raises(EntrypointError, match="servers is more than there are ranks"):
-        from_command_line(words, {"WORLD_SIZE": "2"})
-    assert from_command_line(words, {"WORLD_SIZE": "3"}).rank_info.world_size == 3
-    assert from_command_line(words, {"WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "1"}).rank_info.world_size == 2
+        from_command_line(arguments, {"WORLD_SIZE": "2"})
+    assert from_command_line(arguments, {"WORLD_SIZE": "3"}).rank_info.world_size == 3
+    assert (
+        from_command_line(arguments, {"WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "1"}).rank_info.world_size == 2
+    )
 
 
-def test_under_torchrun_its_restarts_are_incarnations() -> None:
+def test_torchrun_restarts_are_incarnations() -> None:
     env = {
         "RANK": "1",
         "WORLD_SIZE": "2",
@@ -71,7 +73,7 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "complaint"),
+    ("changes", "message"),
     [
         ({"rank_info": RankInfo(rank=3, world_size=3)}, "RANK=3 does not fit WORLD_SIZE=3"),
         ({"identity": JobIdentity(incarnation=0)}, "incarnation must be at least 1"),
@@ -100,12 +102,12 @@ def test_under_torchrun_its_restarts_are_incarnations() -> None:
         ),
     ],
 )
-def test_a_contradiction_is_named(changes: dict[str, object], complaint: str) -> None:
-    good: dict[str, object] = {
+def test_invalid_config_is_refused(changes: dict[str, object], message: str) -> None:
+    valid: dict[str, object] = {
         "rank_info": RankInfo(),
         "identity": JobIdentity(),
         "run": RUN,
         "job_dir": Path("/checkpoints/mnist"),
     }
-    with pytest.raises(EntrypointError, match=complaint):
-        WorkerConfig(**(good | changes))  # type: ignore[arg-type]
+    with pytest.raises(EntrypointError, match=message):
+        WorkerConfig(**(valid | changes))  # type: ignore[arg-type]

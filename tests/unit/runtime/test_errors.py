@@ -1,4 +1,4 @@
-"""Who is blamed for what."""
+"""Tests the classification of exceptions."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ GLOO = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:547] Connection cl
 
 
 class DistBackendError(RuntimeError):
-    """Named as torch names it."""
+    """Has the same name as torch's error."""
 
 
 class OutOfMemoryError(RuntimeError):
-    """Named as torch names it."""
+    """Has the same name as torch's error."""
 
 
 @pytest.mark.parametrize(
@@ -47,17 +47,17 @@ class OutOfMemoryError(RuntimeError):
         (PeerStoppedError("rank 1 was told to stop"), "Network", 143),
     ],
 )
-def test_blame_goes_where_it_belongs(error: BaseException, failure_class: str, exit_code: int) -> None:
-    verdict = classify_failure(error)
-    assert (verdict.failure_class, verdict.exit_code) == (failure_class, exit_code)
+def test_failure_class_and_exit_code(error: BaseException, failure_class: str, exit_code: int) -> None:
+    failure = classify_failure(error)
+    assert (failure.failure_class, failure.exit_code) == (failure_class, exit_code)
 
 
-def test_who_was_overtaken_tells_by_which_incarnation() -> None:
+def test_fenced_error_names_newer_incarnation() -> None:
     assert classify_failure(FencedError("overtaken", 4)).fenced_by == 4
 
 
-def test_an_error_that_wraps_a_lost_peers_is_a_victims_too() -> None:
-    """As torch's pipelines do: they tell which stage stumbled, and over what in the cause."""
+def test_wrapped_peer_failure_is_network_failure() -> None:
+    """Pipelines in torch raise an error that names the stage, with the original error as its cause."""
     try:
         try:
             raise RuntimeError(GLOO)
@@ -67,12 +67,12 @@ def test_an_error_that_wraps_a_lost_peers_is_a_victims_too() -> None:
         assert classify_failure(error).failure_class == "Network"
 
 
-def test_the_message_is_the_tracebacks_last_line() -> None:
+def test_message_is_last_line_of_traceback() -> None:
     assert classify_failure(KeyError("weights")).message == "KeyError: 'weights'"
     assert classify_failure(StorageError("the volume is full")).message == "the volume is full"
 
 
-def test_what_a_loader_process_has_caught_is_said_without_its_traceback() -> None:
+def test_loader_error_message_omits_traceback() -> None:
     caught = TaskError(
         "Caught TaskError in DataLoader worker process 0.\nOriginal Traceback (most recent call last):\n"
         '  File "data.py", line 1, in f\ndisttrain_runtime.errors.TaskError: Task: a collated batch is odd\n'
@@ -80,7 +80,7 @@ def test_what_a_loader_process_has_caught_is_said_without_its_traceback() -> Non
     assert classify_failure(caught).message == "Task: a collated batch is odd"
 
 
-def test_a_traceback_is_given_only_when_it_shows_the_users_code() -> None:
+def test_traceback_is_included_only_for_user_code() -> None:
     assert classify_failure(EntrypointError("there is no module")).traceback == ""
     assert "TaskError: batch_size" in classify_failure(TaskError("batch_size")).traceback
     try:
@@ -92,14 +92,14 @@ def test_a_traceback_is_given_only_when_it_shows_the_users_code() -> None:
         assert "in the user's module" in classify_failure(error).traceback
 
 
-def test_a_long_traceback_keeps_its_end() -> None:
-    def deeper(n: int) -> None:
+def test_long_traceback_keeps_its_end() -> None:
+    def recurse(n: int) -> None:
         if n == 0:
             raise ValueError("at the bottom of it")
-        deeper(n - 1) if n % 2 else deeper(n - 1)
+        recurse(n - 1) if n % 2 else recurse(n - 1)
 
     with pytest.raises(ValueError, match="bottom") as caught:
-        deeper(400)
+        recurse(400)
     text = classify_failure(ValueError("x" * 2 * MAX_TRACEBACK)).traceback
     assert len(text) == MAX_TRACEBACK
     assert classify_failure(caught.value).traceback.rstrip().endswith("ValueError: at the bottom of it")

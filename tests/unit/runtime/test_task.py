@@ -1,4 +1,4 @@
-"""A task is checked when it is made."""
+"""Tests the validation of a `Task` and the helpers for its outputs."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ DATA = TensorDataset(torch.zeros(10, 2), torch.zeros(10))
 SGD = partial(torch.optim.SGD, lr=0.1)
 
 
-class Stream(IterableDataset[Any]):
-    """Endless."""
+class EmptyStream(IterableDataset[Any]):
+    """An iterable dataset."""
 
     def __iter__(self) -> Any:
         return iter(())
 
 
-def task(**changes: Any) -> Task:
-    given: dict[str, Any] = {
+def make_task(**changes: Any) -> Task:
+    defaults: dict[str, Any] = {
         "model": nn.Linear(2, 1), "train_data": DATA, "loss": nn.functional.mse_loss, "optimizer": SGD, "batch_size": 4, "epochs": 3,
     }  # fmt: skip
-    return Task(**(given | changes))
+    return Task(**(defaults | changes))
 
 
-def test_epochs_become_steps_and_no_sample_is_dropped() -> None:
-    assert task().total_steps == 9, "10 samples in batches of 4 are 3 steps an epoch"
-    assert task(epochs=None, steps=5).total_steps == 5
+def test_epochs_convert_to_steps_without_dropping_samples() -> None:
+    assert make_task().total_steps == 9, "10 samples in batches of 4 are 3 steps an epoch"
+    assert make_task(epochs=None, steps=5).total_steps == 5
 
 
 @pytest.mark.parametrize(
-    ("changes", "complaint"),
+    ("changes", "message"),
     [
         ({"model": lambda x: x}, "model must be a torch.nn.Module"),
         ({"model": nn.ReLU()}, "nothing to train"),
         ({"train_data": DataLoader(DATA)}, "not a DataLoader"),
-        ({"train_data": Stream()}, "a stream cannot be resumed"),
+        ({"train_data": EmptyStream()}, "a stream cannot be resumed"),
         ({"train_data": []}, "train_data is empty"),
         ({"eval_data": 5}, "eval_data must be a map-style dataset"),
         ({"metrics": {"accuracy": torch.eq}}, "eval_data is not"),
@@ -65,18 +65,18 @@ def test_epochs_become_steps_and_no_sample_is_dropped() -> None:
         ({"optimizer": SGD(nn.Linear(1, 1).parameters())}, "optimizer must be"),
     ],
 )
-def test_a_mistake_is_named(changes: dict[str, Any], complaint: str) -> None:
-    with pytest.raises(TaskError, match=complaint):
-        task(**changes)
+def test_invalid_task_is_refused(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(TaskError, match=message):
+        make_task(**changes)
 
 
-def test_a_mapping_of_inputs_becomes_keyword_arguments() -> None:
+def test_mapping_inputs_become_keyword_arguments() -> None:
     model = nn.Bilinear(2, 3, 1)
     inputs = {"input1": torch.ones(4, 2), "input2": torch.ones(4, 3)}
     assert torch.equal(call_model(model, inputs), model(**inputs))
 
 
-def test_where_nothing_counts_the_loss_is_zero_and_gradients_are_too_whatever_the_outputs_are() -> None:
+def test_zero_loss_handles_nested_outputs() -> None:
     weight = torch.ones(3, requires_grad=True)
     loss = zero_loss({"logits": (weight * torch.inf, weight.sum()), "length": 3, "ids": torch.arange(3)})
     torch.autograd.backward(loss)
@@ -85,29 +85,29 @@ def test_where_nothing_counts_the_loss_is_zero_and_gradients_are_too_whatever_th
         zero_loss(object())
 
 
-def test_class_weights_are_what_the_loss_averages_over() -> None:
+def test_class_weights_define_loss_weight() -> None:
     losses = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 4.0]), ignore_index=-1), nn.NLLLoss(torch.tensor([1.0, 4.0]))
     for loss in losses:
-        weight = task(loss=loss).weight
+        weight = make_task(loss=loss).weight
         assert weight is not None and weight(torch.tensor([0, 1, 1])).tolist() == [1.0, 4.0, 4.0]
     assert weight(torch.tensor([0, 1], dtype=torch.uint8)).tolist() == [1.0, 4.0], "torch's losses take bytes, too"
-    weight = task(loss=losses[0]).weight
+    weight = make_task(loss=losses[0]).weight
     assert weight is not None and weight(torch.tensor([[0, -1], [1, 0]])).tolist() == [[1.0, 0.0], [4.0, 1.0]]
     assert weight(torch.rand(3, 2)).tolist() == [1.0, 1.0, 1.0], "of probabilities torch takes the mean over samples"
-    assert task(loss=nn.CrossEntropyLoss()).weight is None
+    assert make_task(loss=nn.CrossEntropyLoss()).weight is None
 
 
 @dataclass
-class Answer:
-    """What a model gives, of a kind that torch's trees do not know."""
+class ModelOutput:
+    """A model output that torch's pytree does not know."""
 
     logits: Tensor
     words: str = "none"
 
 
-def test_a_dataclass_of_tensors_is_as_good_as_a_dict() -> None:
+def test_dataclass_outputs_are_supported() -> None:
     logits = torch.ones(2, 3, requires_grad=True)
-    zero_loss(Answer(logits)).backward()
+    zero_loss(ModelOutput(logits)).backward()
     assert logits.grad is not None and not logits.grad.any()
-    widened = _to_float32(Answer(logits.bfloat16()))
+    widened = _to_float32(ModelOutput(logits.bfloat16()))
     assert widened.logits.dtype is torch.float32 and widened.words == "none"

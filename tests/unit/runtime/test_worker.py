@@ -1,4 +1,4 @@
-"""The worker's own exit codes, where no group is needed."""
+"""Tests the exit codes and failure reports of a worker that fails before it trains."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ from disttrain_runtime.worker import main
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("restore_signal_handlers")]
 
 
-def test_a_run_that_this_image_does_not_understand_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_config_field_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([], {contract.RUN: json.dumps({"entrypoint": "a:b", "newer_field": 1})}) == 64
     assert "newer_field" in capsys.readouterr().err
 
 
-def test_gpus_that_torch_cannot_use_are_no_reason_to_train_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unusable_gpus_do_not_fall_back_to_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "count_visible_gpus", lambda _: 8)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(NoGpuError, match=r"8 GPUs.*can use none of them"):
         rendezvous.select_device(cast(Any, SimpleNamespace(local_rank=0)))
 
 
-def test_a_contradiction_in_the_command_line_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--entrypoint", "a:b", "--every-steps", "5"], {}) == 64
     assert "there is no volume or checkpoint directory" in capsys.readouterr().err
 
 
-def heard(run: RunConfig, tmp_path: Path) -> tuple[int, list[Any]]:
-    """Exit code and messages of a rank that does not get as far as a group."""
+def run_worker(run: RunConfig, tmp_path: Path) -> tuple[int, list[Any]]:
+    """Run a worker in this process, and return its exit code and its messages to the agent."""
     reader, writer = os.pipe()
     code = main(
         [], {contract.RUN: json.dumps(asdict(run)), contract.REPORT_FD: str(writer), contract.JOB_DIR: str(tmp_path)}
@@ -54,8 +54,8 @@ def heard(run: RunConfig, tmp_path: Path) -> tuple[int, list[Any]]:
         return code, [decode_rank_message(line)[1] for line in lines]
 
 
-def test_an_entry_point_that_cannot_be_imported_is_told_to_the_agent_and_never_retried(tmp_path: Path) -> None:
-    code, (failure,) = heard(RunConfig(entrypoint="no_such_package.task:build"), tmp_path)
+def test_import_failure_is_reported_as_entrypoint_error(tmp_path: Path) -> None:
+    code, (failure,) = run_worker(RunConfig(entrypoint="no_such_package.task:build"), tmp_path)
     assert code == 64
     assert isinstance(failure, Failure)
     assert (failure.failure_class, failure.exit_code) == ("EntrypointError", 64)
@@ -63,15 +63,15 @@ def test_an_entry_point_that_cannot_be_imported_is_told_to_the_agent_and_never_r
     assert failure.traceback == ""
 
 
-def test_a_missing_data_file_is_the_codes_fault_and_has_a_traceback(tmp_path: Path) -> None:
-    code, (failure,) = heard(RunConfig(entrypoint="support.tasks.basic:build_without_data"), tmp_path)
+def test_missing_data_file_is_code_error_with_traceback(tmp_path: Path) -> None:
+    code, (failure,) = run_worker(RunConfig(entrypoint="support.tasks.basic:build_without_data"), tmp_path)
     assert (code, failure.failure_class) == (1, "CodeError")
     assert failure.message == "FileNotFoundError: /data/train.bin is not there"
     assert "in build_without_data" in failure.traceback
 
 
-def test_an_unknown_method_is_named(tmp_path: Path) -> None:
-    code, (failure,) = heard(
+def test_unknown_method_is_named(tmp_path: Path) -> None:
+    code, (failure,) = run_worker(
         RunConfig(
             entrypoint="support.tasks.basic:build",
             strategy=StrategyConfig(synchronization=Synchronization(method="telepathy")),
@@ -82,11 +82,11 @@ def test_an_unknown_method_is_named(tmp_path: Path) -> None:
     assert "'telepathy' is unknown to this image; it has: allReduce" in failure.message
 
 
-def test_what_makes_no_sense_together_is_refused_also_without_an_api_server(tmp_path: Path) -> None:
+def test_invalid_strategy_is_refused_without_api_server(tmp_path: Path) -> None:
     strategy = StrategyConfig(
         synchronization=Synchronization(method="modelAveraging"), compression=Compression(method="topK", rank=2)
     )
-    code, (failure,) = heard(RunConfig(entrypoint="support.tasks.basic:build", strategy=strategy), tmp_path)
+    code, (failure,) = run_worker(RunConfig(entrypoint="support.tasks.basic:build", strategy=strategy), tmp_path)
     assert (code, failure.failure_class) == (64, "EntrypointError")
     assert failure.message.startswith("strategy: compression.rank is for powerSGD")
 
@@ -94,7 +94,7 @@ def test_what_makes_no_sense_together_is_refused_also_without_an_api_server(tmp_
 def test_failure_before_any_state_has_no_step(tmp_path: Path) -> None:
     """Otherwise a job that cannot open its volume would be reported to have failed at step -1."""
     (tmp_path / "file").touch()
-    _, (failure,) = heard(RunConfig(entrypoint="support.tasks.basic:build"), tmp_path / "file" / "job")
+    _, (failure,) = run_worker(RunConfig(entrypoint="support.tasks.basic:build"), tmp_path / "file" / "job")
     assert (failure.failure_class, failure.step) == ("Storage", None)
 
 

@@ -1,4 +1,4 @@
-"""Checkpoints as the training loop sees them, in a group of one."""
+"""Tests `Checkpointer` in a group of one rank."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from support.tasks.basic import build
 pytestmark = pytest.mark.torch
 
 SLOW = 0.05
-"""Seconds that a copy takes."""
+"""The duration of a slow copy, in seconds."""
 
 
 class Rank:
-    """The only one."""
+    """A strategy with its checkpointer, after the initial restore."""
 
     def __init__(self, folder: Path, checkpoint: CheckpointConfig, strategy: StrategyConfig | None = None) -> None:
         self.config = WorkerConfig(
@@ -69,21 +69,19 @@ def _group() -> Iterator[None]:
         yield
 
 
-def test_saves_by_the_clock_come_less_often_where_the_copy_takes_long(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_copy_stretches_time_based_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rank = Rank(tmp_path / "job", CheckpointConfig(every_seconds=0.001))
-    copy, told = buffers._copy, list[Any]()
+    copy, events = buffers._copy, list[Any]()
 
     def slow(*part: Any) -> None:
         time.sleep(SLOW)
         copy(*part)
 
     monkeypatch.setattr(buffers, "_copy", slow)
-    monkeypatch.setattr(Reporter, "report_checkpoint", lambda _, event: told.append(event))
+    monkeypatch.setattr(Reporter, "report_checkpoint", lambda _, event: events.append(event))
     rank.checkpoints.save(1, now=0.0)
     rank.checkpoints.wait_for_writes()
-    (commit,) = told
+    (commit,) = events
     assert isinstance(commit, Checkpoint) and commit.stalled_seconds >= SLOW
     assert not rank.checkpoints.poll_save_due(2, now=SLOW / MAX_SAVE_FRACTION), (
         "saves by the clock take a tenth of it at most"
@@ -91,9 +89,7 @@ def test_saves_by_the_clock_come_less_often_where_the_copy_takes_long(
     assert rank.checkpoints.poll_save_due(2, now=1e6)
 
 
-def test_the_best_evaluation_waits_for_a_slow_disk_and_is_saved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_best_evaluation_waits_for_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
     rank.checkpoints.save(1, 0.0)
@@ -104,7 +100,7 @@ def test_the_best_evaluation_waits_for_a_slow_disk_and_is_saved(
     assert Volume(tmp_path / "job").steps() == (2, 1) and rank.checkpoints.has_checkpoint(2)
 
 
-def test_a_disk_that_hangs_is_not_waited_for_and_what_it_lacks_is_not_the_best(
+def test_best_evaluation_skips_hanging_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(checkpointer, "BEST_LONG_WAIT_SECONDS", 0.1)
@@ -124,8 +120,8 @@ def test_a_disk_that_hangs_is_not_waited_for_and_what_it_lacks_is_not_the_best(
     assert [step for step in (1, 2, 3) if rank.checkpoints.has_checkpoint(step)] == [1, 3]
 
 
-def test_as_long_as_nobody_knows_which_was_the_best_none_is_deleted(tmp_path: Path) -> None:
-    """After a restart on a slow volume the evaluations of before are not read yet when the first checkpoint is due."""
+def test_nothing_is_deleted_while_best_is_unknown(tmp_path: Path) -> None:
+    """After a restart on a slow volume, earlier evaluations are still unread when the first checkpoint is due."""
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100, keep=1))
     for step, best in [(1, [1]), (2, None), (3, None), (4, [1])]:
         rank.checkpoints.protect_best(best, step)
@@ -134,8 +130,8 @@ def test_as_long_as_nobody_knows_which_was_the_best_none_is_deleted(tmp_path: Pa
     assert Volume(tmp_path / "job").steps() == (4, 1)
 
 
-def test_what_training_went_on_from_counts_as_read(tmp_path: Path) -> None:
-    """So retention does not delete it before another one was read."""
+def test_restored_checkpoint_counts_as_verified(tmp_path: Path) -> None:
+    """Retention then keeps it until another checkpoint is verified."""
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
     rank.checkpoints.save(1, now=0.0)
     rank.checkpoints.wait_for_writes()
@@ -145,10 +141,8 @@ def test_what_training_went_on_from_counts_as_read(tmp_path: Path) -> None:
     assert is_verified(saved)
 
 
-def test_what_is_being_written_is_not_changed_by_the_memory_that_is_made_for_the_next_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A replacement of rank 0 may save the best evaluation before it has made a step."""
+def test_prepare_does_not_overwrite_save_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replacement of rank 0 may save the best evaluation before it has taken a step."""
     monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))
     before = {name: value.clone() for name, value in rank.strategy.state_dict()["model"].items()}
@@ -165,35 +159,33 @@ def test_what_is_being_written_is_not_changed_by_the_memory_that_is_made_for_the
         assert torch.equal(saved[name], value), name
 
 
-def test_who_is_told_to_stop_without_a_group_finishes_its_part_of_a_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It may be the only one that is missing; the process that writes ends with the rank."""
+def test_stop_without_group_finishes_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be the only missing shard, and the writer process exits with the rank."""
     monkeypatch.setattr(writer_process, "PROGRAM", WriterFault(at=1, fault="slow").program())
-    remembers = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
-    rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)
+    with_residual = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
+    rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), with_residual)
     rank.checkpoints.save(1, 0.0)
     assert rank.checkpoints.is_writing_shard
     rank.checkpoints.save_without_group(1, 0.0)
     assert not rank.checkpoints.is_writing_shard
-    Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)
-    assert Volume(tmp_path / "job").steps() == (1,), "who comes next commits it"
+    Rank(tmp_path / "job", CheckpointConfig(every_steps=100), with_residual)
+    assert Volume(tmp_path / "job").steps() == (1,), "the next incarnation commits it"
 
 
-def test_a_part_that_does_not_come_to_the_disk_is_told_of_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whichever rank's it is: rank 0 hears no more than that somebody writes."""
-    told = list[Any]()
+def test_stuck_shard_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 0 knows only that some rank is still writing."""
+    events = list[Any]()
     monkeypatch.setattr(saver, "SLOW_SAVE_SECONDS", 0.0)
-    monkeypatch.setattr(Reporter, "report_checkpoint", lambda _, event: told.append(event))
-    remembers = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
-    rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), remembers)
+    monkeypatch.setattr(Reporter, "report_checkpoint", lambda _, event: events.append(event))
+    with_residual = StrategyConfig(compression=Compression(method="topK", ratio=0.5))
+    rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100), with_residual)
     rank.checkpoints.save(1, 0.0)
     for step in (2, 3):
         rank.checkpoints.commit_shards(is_writing_shard=True)
         rank.checkpoints.poll_save_due(step, 0.0)
-    (problem,) = told
+    (problem,) = events
     assert isinstance(problem, CheckpointProblem) and (problem.step, problem.reason) == (1, "IOError")
     rank.checkpoints.wait_for_writes()
     rank.checkpoints.commit_shards(is_writing_shard=False)
     rank.checkpoints.wait_for_writes()
-    assert isinstance(told[-1], Checkpoint)
+    assert isinstance(events[-1], Checkpoint)

@@ -1,4 +1,4 @@
-"""Who never led saves what it has, and takes nothing from whoever leads."""
+"""Tests that an emergency checkpoint saves a rank's state without disturbing rank zero."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ US = FenceHolder("uid", 1)
 
 
 @pytest.fixture(autouse=True)
-def _no_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def _skip_takeover_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(emergency, "TAKEOVER_SECONDS", 0.0)
 
 
@@ -32,14 +32,14 @@ def save(
     return emergency.save(job.volume.job_dir, holder, state_of(step), job.metadata(step), timeout)
 
 
-def test_the_last_that_hold_the_state_save_it_once(job: CheckpointDir) -> None:
-    told = save(job, 7)
-    assert isinstance(told, Checkpoint) and (told.step, told.incarnation) == (7, 1)
+def test_state_is_saved_once(job: CheckpointDir) -> None:
+    outcome = save(job, 7)
+    assert isinstance(outcome, Checkpoint) and (outcome.step, outcome.incarnation) == (7, 1)
     assert assemble(verify(job.volume.path(7), 7, job.expected).files.items())["model"]["w"].tolist() == [7.0] * 64
     assert save(job, 7) is None, "the first one has saved it"
 
 
-def test_a_leader_that_lives_loses_neither_its_claim_nor_its_draft_nor_a_checkpoint(job: CheckpointDir) -> None:
+def test_rank_zero_keeps_claim_draft_and_checkpoints(job: CheckpointDir) -> None:
     for step in (1, 2, 3):
         job.save(step)
     draft = job.volume.create_draft(8)
@@ -50,37 +50,35 @@ def test_a_leader_that_lives_loses_neither_its_claim_nor_its_draft_nor_a_checkpo
 
 
 @pytest.mark.parametrize("newer", [FenceHolder("uid", 2), FenceHolder("another of the same name", 1)])
-def test_where_others_go_on_nothing_is_saved(job: CheckpointDir, newer: FenceHolder) -> None:
+def test_nothing_is_saved_if_newer_group_continues(job: CheckpointDir, newer: FenceHolder) -> None:
     Fence(job.volume.job_dir, newer).claim()
     assert save(job, 7) is None
     assert job.volume.steps() == ()
 
 
-def test_a_checkpoint_of_another_group_does_not_count_for_this_one(job: CheckpointDir) -> None:
-    """It may be the one that was damaged, so that the group began before it."""
+def test_checkpoint_of_another_incarnation_does_not_count(job: CheckpointDir) -> None:
+    """That checkpoint may be corrupt, which would be why this group started from an earlier step."""
     job.save(7)
     Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
-    told = save(job, 7, FenceHolder("uid", 2))
-    assert isinstance(told, Checkpoint) and told.incarnation == 2
+    outcome = save(job, 7, FenceHolder("uid", 2))
+    assert isinstance(outcome, Checkpoint) and outcome.incarnation == 2
 
 
-def test_a_volume_that_is_gone_is_a_problem_with_a_reason(job: CheckpointDir) -> None:
+def test_missing_volume_is_reported(job: CheckpointDir) -> None:
     job.volume.checkpoints.rmdir()
-    told = save(job, 7)
-    assert isinstance(told, CheckpointProblem) and told.reason == "IOError"
+    outcome = save(job, 7)
+    assert isinstance(outcome, CheckpointProblem) and outcome.reason == "IOError"
 
 
-def test_what_the_leader_is_writing_is_not_written_a_second_time(job: CheckpointDir) -> None:
-    """Two copies of a large state on one disk would both be late."""
+def test_step_saved_by_rank_zero_is_not_saved_again(job: CheckpointDir) -> None:
+    """Two writes of a large state to one disk would both be late."""
     with ThreadPoolExecutor(1) as pool, file_lock(job.volume.job_dir / WRITER_LOCK):
-        told = pool.submit(save, job, 7, timeout=60.0)
+        outcome = pool.submit(save, job, 7, timeout=60.0)
         job.save(7)
-        assert told.result(30) is None, "it is there, and nobody waits for the lock's end"
+        assert outcome.result(30) is None, "it is there, and nobody waits for the lock's end"
 
 
-def test_what_smb_says_of_a_lock_that_somebody_has_is_understood(
-    job: CheckpointDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_smb_lock_error_is_understood(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     flock = fcntl.flock
 
     def smb(fd: int, how: int) -> None:
@@ -94,6 +92,6 @@ def test_what_smb_says_of_a_lock_that_somebody_has_is_understood(
         assert isinstance(save(job, 7, timeout=0.1), Checkpoint)
 
 
-def test_a_lock_that_is_left_of_a_dead_node_costs_no_state(job: CheckpointDir) -> None:
+def test_stale_lock_does_not_block_save(job: CheckpointDir) -> None:
     with file_lock(job.volume.job_dir / WRITER_LOCK):
         assert isinstance(save(job, 7, timeout=0.1), Checkpoint)

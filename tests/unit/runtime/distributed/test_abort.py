@@ -1,4 +1,4 @@
-"""A group's connections are cut from another thread, while their owner may close them and open other things."""
+"""Tests aborting a group's sockets from another thread, while their owner closes them and opens other files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from disttrain_runtime.distributed.abort import GroupSockets
 Pair = tuple[socket.socket, socket.socket]
 
 
-def joined() -> Pair:
+def connect_pair() -> Pair:
     with socket.create_server(("127.0.0.1", 0)) as server:
         one = socket.create_connection(server.getsockname())
         other, _ = server.accept()
@@ -27,44 +27,44 @@ def joined() -> Pair:
 
 
 @pytest.fixture
-def before() -> Iterator[Pair]:
-    one, other = joined()
+def preexisting() -> Iterator[Pair]:
+    one, other = connect_pair()
     with one, other:
         yield one, other
 
 
-def between_look_and_cut(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object]) -> None:
-    look = abort._list_sockets
+def run_after_listing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    real_list = abort._list_sockets
 
-    def looked() -> dict[int, str]:
-        found = look()
-        happens()
-        return found
+    def list_then_act() -> dict[int, str]:
+        sockets = real_list()
+        action()
+        return sockets
 
-    monkeypatch.setattr(abort, "_list_sockets", looked)
+    monkeypatch.setattr(abort, "_list_sockets", list_then_act)
 
 
-def test_what_was_open_before_stays_and_what_came_after_is_cut(before: Pair) -> None:
+def test_abort_spares_preexisting_sockets(preexisting: Pair) -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     with one, other:
         group.abort()
         assert other.recv(1) == b"", "a wait for it has an end"
-        before[0].send(b"x")
-        assert before[1].recv(1) == b"x"
+        preexisting[0].send(b"x")
+        assert preexisting[1].recv(1) == b"x"
 
 
-def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """gloo tells nobody of a write that fails in its event loop, and whoever waits for that one waits for ever."""
+def test_writes_succeed_until_linger_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that fails in gloo's event loop is not reported, so its waiter would block forever."""
     timers: list[threading.Timer] = []
     monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
         group = GroupSockets()
-        with server.accept()[0] as ours:
+        with server.accept()[0] as local:
             group.abort()
-            assert ours.recv(1) == b"", "our own wait ends at once"
-            ours.sendall(b"x")
-        for _ in range(3):  # though its owner has closed it
+            assert local.recv(1) == b"", "our own wait ends at once"
+            local.sendall(b"x")
+        for _ in range(3):  # This works although the owner has closed the socket.
             peer.sendall(b"an answer")
         assert peer.recv(1) == b"x"
         timers[0].run()
@@ -75,7 +75,7 @@ def test_no_write_fails_on_either_side_until_the_peer_is_told(monkeypatch: pytes
 @pytest.mark.parametrize(
     ("kind", "call", "error"), [(socket.socket, "dup", OSError), (threading.Timer, "start", RuntimeError)]
 )
-def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
+def test_peer_is_closed_at_once_without_descriptor_or_thread(
     kind: type, call: str, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as peer:
@@ -86,24 +86,24 @@ def test_without_room_for_a_descriptor_or_a_thread_the_peer_is_told_at_once(
             assert peer.recv(1) == b""
 
 
-def test_a_complete_group_knows_that_it_has_lost_a_connection() -> None:
+def test_frozen_group_detects_lost_peer() -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     with one, other:
         assert not group.has_lost_peer()
         group.freeze()
-        for end in joined():
+        for end in connect_pair():
             end.close()
         assert not group.has_lost_peer(), "that was the user's"
         one.close()
         assert group.has_lost_peer()
 
 
-def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
+def test_abort_spares_sockets_opened_after_freeze() -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     group.freeze()
-    database, server = joined()
+    database, server = connect_pair()
     with one, other, database, server:
         group.abort()
         assert other.recv(1) == b""
@@ -111,15 +111,13 @@ def test_what_the_users_code_opens_while_it_trains_is_not_the_groups() -> None:
         assert server.recv(1) == b"x"
 
 
-def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The fence of the checkpoints, taken by the thread that writes metrics: rank 0 waited for it for ever, for itself."""
+def test_reused_descriptor_does_not_keep_file_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The metrics thread once locked the checkpoint fence under a reused descriptor, and rank 0 deadlocked."""
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     locked = os.open(tmp_path / "fence.lock", os.O_RDWR | os.O_CREAT)
     fcntl.flock(locked, fcntl.LOCK_EX)
-    between_look_and_cut(monkeypatch, lambda: os.dup2(locked, one.fileno()))
+    run_after_listing(monkeypatch, lambda: os.dup2(locked, one.fileno()))
     group.abort()
     assert group.sent() == 0
     for fd in (locked, one.detach()):
@@ -129,46 +127,44 @@ def test_a_number_that_a_locked_file_got_meanwhile_does_not_keep_the_lock(
         fcntl.flock(again, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_a_number_that_another_connection_got_meanwhile_is_left_alone(
-    before: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reused_descriptor_of_other_socket_is_spared(preexisting: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     with one, other:
-        between_look_and_cut(monkeypatch, lambda: os.dup2(before[0].fileno(), one.fileno()))
+        run_after_listing(monkeypatch, lambda: os.dup2(preexisting[0].fileno(), one.fileno()))
         group.abort()
-        before[0].send(b"x")
-        assert before[1].recv(1) == b"x"
+        preexisting[0].send(b"x")
+        assert preexisting[1].recv(1) == b"x"
 
 
-def test_connections_rest_when_all_that_came_was_read_and_nothing_moves() -> None:
-    """A group that is whole may still finish its step, or its last save."""
+def test_group_is_idle_without_traffic_or_unread_data() -> None:
+    """An intact group may still complete its step or its last checkpoint."""
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     with one, other:
-        assert not group.is_idle(), "one look says nothing"
+        assert not group.is_idle(), "the first check has nothing to compare with"
         assert group.is_idle()
         one.send(b"x")
         assert not group.is_idle()
-        assert not group.is_idle(), "it lies there"
+        assert not group.is_idle(), "the byte is unread"
         other.recv(1)
         assert group.is_idle()
 
 
-def test_what_is_not_the_groups_may_move_while_it_rests() -> None:
+def test_other_sockets_do_not_affect_idleness() -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     group.freeze()
-    writer, answer = joined()
+    writer, answer = connect_pair()
     with one, other, writer, answer:
         group.is_idle()
         writer.send(b"nobody reads it yet")
         assert group.is_idle()
 
 
-def test_connections_that_never_rest_are_cut_all_the_same() -> None:
+def test_busy_group_counts_as_idle_eventually() -> None:
     group = GroupSockets()
-    one, other = joined()
+    one, other = connect_pair()
     with one, other:
-        looks = [bool(one.send(b"x")) and group.is_idle() for _ in range(abort._MAX_IDLE_CHECKS + 1)]
-    assert looks == [False] * abort._MAX_IDLE_CHECKS + [True]
+        results = [bool(one.send(b"x")) and group.is_idle() for _ in range(abort._MAX_IDLE_CHECKS + 1)]
+    assert results == [False] * abort._MAX_IDLE_CHECKS + [True]

@@ -1,4 +1,4 @@
-"""Who writes the lines, when another rank takes over."""
+"""Tests which rank writes the metrics history when rank zero changes."""
 
 from __future__ import annotations
 
@@ -24,112 +24,108 @@ pytestmark = pytest.mark.torch
 
 
 @pytest.fixture(autouse=True)
-def a_disk_has_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def _allow_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
 
 
-def leading(job_dir: Path, fence: Fence) -> MetricsRecorder:
-    """Of a rank that has just claimed the volume."""
+def make_writer(job_dir: Path, fence: Fence) -> MetricsRecorder:
+    """Return the recorder of a rank that has just claimed the volume."""
     fence.claim()
-    found = MetricsRecorder(EvaluationConfig())
-    found.resume_as_writer(job_dir, fence, 0)
-    return found
+    recorder = MetricsRecorder(EvaluationConfig())
+    recorder.resume_as_writer(job_dir, fence, 0)
+    return recorder
 
 
-def test_a_rank_that_led_writes_nothing_of_what_still_waits_once_another_one_leads(tmp_path: Path) -> None:
+def test_former_writer_drops_pending_writes(tmp_path: Path) -> None:
     old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
     old.claim()
-    led, leads, gate = MetricsRecorder(EvaluationConfig()), MetricsRecorder(EvaluationConfig()), threading.Event()
-    led.resume_as_writer(tmp_path, old, 0)
-    led._writer.submit(gate.wait)  # a disk that takes its time
-    led.add_training(1, 0, 0.5, {})
-    led.resume_as_follower(1)
+    previous, writer, gate = MetricsRecorder(EvaluationConfig()), MetricsRecorder(EvaluationConfig()), threading.Event()
+    previous.resume_as_writer(tmp_path, old, 0)
+    previous._writer.submit(gate.wait)  # This simulates a slow disk.
+    previous.add_training(1, 0, 0.5, {})
+    previous.resume_as_follower(1)
     new.claim()
-    leads.resume_as_writer(tmp_path, new, 1)
+    writer.resume_as_writer(tmp_path, new, 1)
     gate.set()
-    assert led.flush(), "it is no failure of this rank's"
+    assert previous.flush(), "being fenced is expected here"
     assert not (tmp_path / METRICS).exists()
     again = Fence(tmp_path, FenceHolder("uid", 3))
     again.claim()
-    led.resume_as_writer(tmp_path, again, 1)
-    assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1], "it leads again, and remembers"
+    previous.resume_as_writer(tmp_path, again, 1)
+    assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1], "it kept the record in memory"
 
 
-def test_a_rank_that_leads_hears_that_its_write_was_refused(tmp_path: Path) -> None:
+def test_fenced_writer_raises(tmp_path: Path) -> None:
     old, new = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
-    led = leading(tmp_path, old)
+    previous = make_writer(tmp_path, old)
     new.claim()
-    led.add_training(1, 0, 0.5, {})
+    previous.add_training(1, 0, 0.5, {})
     with pytest.raises(FencedError):
-        led.flush()
+        previous.flush()
 
 
-def until_refused(records: MetricsRecorder) -> None:
-    """The thread has tried."""
-    end = time.monotonic() + 60
-    while records._writer._error is None:
-        assert time.monotonic() < end
+def wait_for_write_error(recorder: MetricsRecorder) -> None:
+    """Wait until the background write has failed."""
+    deadline = time.monotonic() + 60
+    while recorder._writer._error is None:
+        assert time.monotonic() < deadline
         time.sleep(0.005)
 
 
-def test_a_refusal_that_was_heard_before_it_followed_is_not_held_against_it_when_it_leads_again(tmp_path: Path) -> None:
+def test_old_fence_error_is_forgotten_after_following(tmp_path: Path) -> None:
     old, new, again = (Fence(tmp_path, FenceHolder("uid", n)) for n in (1, 2, 3))
-    led = leading(tmp_path, old)
+    previous = make_writer(tmp_path, old)
     new.claim()
-    led.add_training(1, 0, 0.5, {})
-    until_refused(led)
-    led.resume_as_follower(1)
+    previous.add_training(1, 0, 0.5, {})
+    wait_for_write_error(previous)
+    previous.resume_as_follower(1)
     again.claim()
-    led.resume_as_writer(tmp_path, again, 1)
+    previous.resume_as_writer(tmp_path, again, 1)
 
 
-def test_a_leader_that_begins_again_from_the_volume_is_not_refused_by_its_own_new_claim(tmp_path: Path) -> None:
-    """A line that waited was written under the claim before."""
+def test_own_new_claim_does_not_fence_writer(tmp_path: Path) -> None:
+    """A pending record was bound to the previous claim."""
     before, again = Fence(tmp_path, FenceHolder("uid", 1)), Fence(tmp_path, FenceHolder("uid", 2))
-    leads = leading(tmp_path, before)
+    writer = make_writer(tmp_path, before)
     again.claim()
-    leads.add_training(1, 0, 0.5, {})
-    until_refused(leads)
-    leads.resume_as_writer(tmp_path, again, 1)
-    assert leads.flush()
+    writer.add_training(1, 0, 0.5, {})
+    wait_for_write_error(writer)
+    writer.resume_as_writer(tmp_path, again, 1)
+    assert writer.flush()
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1]
 
 
-def test_a_leader_that_goes_on_writes_what_the_disk_has_lost(tmp_path: Path) -> None:
-    """Half a line and what was glued to it, by a disk that was full for a while."""
+def test_resuming_rewrites_lost_records(tmp_path: Path) -> None:
+    """A full disk left half a line, and the next line was appended to it."""
     fence = Fence(tmp_path, FenceHolder("uid", 1))
-    leads = leading(tmp_path, fence)
+    writer = make_writer(tmp_path, fence)
     for step in (1, 2, 3):
-        leads.add_training(step, 0, 1 / step, {})
-    assert leads.flush()
+        writer.add_training(step, 0, 1 / step, {})
+    assert writer.flush()
     file = tmp_path / METRICS
     first, second, third = file.read_bytes().splitlines(keepends=True)
     file.write_bytes(first + second[:9] + third)
-    leads.resume_as_writer(tmp_path, fence, 3)
-    assert leads.flush()
+    writer.resume_as_writer(tmp_path, fence, 3)
+    assert writer.flush()
     assert [line.step for line in decode(file.read_bytes())] == [1, 2, 3]
 
 
 @pytest.mark.timeout(30)
-def test_a_leader_does_not_wait_for_a_claim_that_hangs_and_has_the_lock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writer_does_not_wait_for_hanging_claim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 0.1)
     fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
-    leads = MetricsRecorder(EvaluationConfig())
+    writer = MetricsRecorder(EvaluationConfig())
     with fence.locked():
-        leads.resume_as_writer(tmp_path, fence.with_holder(FenceHolder("uid", 2)), 0)
+        writer.resume_as_writer(tmp_path, fence.with_holder(FenceHolder("uid", 2)), 0)
     monkeypatch.setattr(background_writer, "WAIT_TIMEOUT_SECONDS", 60.0)
-    leads.resume_as_writer(tmp_path, fence, 0)
-    leads.add_training(1, 0, 0.5, {})
-    assert leads.flush() and (tmp_path / METRICS).exists(), "it answers again"
+    writer.resume_as_writer(tmp_path, fence, 0)
+    writer.add_training(1, 0, 0.5, {})
+    assert writer.flush() and (tmp_path / METRICS).exists(), "it answers again"
 
 
-def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It may fail once, and not the next time."""
+def test_best_steps_are_unknown_until_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first read fails and the second succeeds."""
     fence = Fence(tmp_path, FenceHolder("uid", 1))
     fence.claim()
     before = MetricsRecorder(EvaluationConfig(metric="accuracy", mode="max"))
@@ -141,25 +137,23 @@ def test_which_evaluation_was_the_best_is_unknown_until_the_file_has_been_read(
         raise OSError(errno.ESTALE, "Stale file handle")
 
     new = MetricsRecorder(EvaluationConfig(metric="accuracy", mode="max"))
-    with monkeypatch.context() as ill:
-        ill.setattr(Path, "read_bytes", stale)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", stale)
         new.resume_as_writer(tmp_path, fence, 2000)
         assert new.best_steps is None
     assert new.flush() and new.best_steps == (400,)
 
 
-def test_a_board_that_cannot_be_made_costs_its_pictures_and_not_the_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tensorboard_failure_does_not_stop_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fence = Fence(tmp_path, FenceHolder("uid", 1))
-    leads = leading(tmp_path, fence)
+    writer = make_writer(tmp_path, fence)
 
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    with monkeypatch.context() as ill:
-        ill.setattr(history, "TensorBoardWriter", full)
-        leads.resume_as_writer(tmp_path, fence, 0)
-    leads.add_training(1, 0, 0.5, {})
-    assert leads.flush()
+    with monkeypatch.context() as patch:
+        patch.setattr(history, "TensorBoardWriter", full)
+        writer.resume_as_writer(tmp_path, fence, 0)
+    writer.add_training(1, 0, 0.5, {})
+    assert writer.flush()
     assert [line.step for line in decode((tmp_path / METRICS).read_bytes())] == [1]

@@ -1,4 +1,4 @@
-"""Which step a split model goes on from, who gives which part to whom, and what a copy costs."""
+"""Tests at which step a sharded model resumes, and which rank sends which shard."""
 
 from __future__ import annotations
 
@@ -33,81 +33,81 @@ NEW = RankInventory(0, 0, NO_STATE, frozenset())
 
 
 def plan_in_place(inventories: list[RankInventory], num_shards: int) -> TransferPlan | None:
-    """Of a group in which each rank is what it was."""
+    """Plan a transfer for a group in which every rank keeps its shard index."""
     return plan_shard_transfer([replace(m, shard=rank % num_shards) for rank, m in enumerate(inventories)], num_shards)
 
 
-def test_nobody_has_lost_anything() -> None:
+def test_no_transfer_when_nothing_is_lost() -> None:
     assert plan_in_place([make_inventory(7), make_inventory(7)], num_shards=2) == TransferPlan(7, {})
 
 
-def test_a_replica_gives_the_part_that_the_new_rank_lacks() -> None:
+def test_replica_sends_missing_shard() -> None:
     assert plan_in_place([make_inventory(7), make_inventory(7), NEW, make_inventory(7)], num_shards=2) == TransferPlan(
         7, {2: 0}
     )
 
 
-def test_ranks_that_have_moved_up_hold_the_parts_that_they_had() -> None:
-    """Rank 0 of two replicas died, and the group is smaller by a replica: ranks 1 and 2 are 0 and 1 now, and change their parts."""
+def test_renumbered_ranks_swap_shards() -> None:
+    """Rank 0 died and the group lost a replica. Ranks 1 and 2 are now 0 and 1, so they swap shards."""
     assert plan_shard_transfer(
         [replace(make_inventory(7), shard=1), replace(make_inventory(7), shard=0)], num_shards=2
     ) == TransferPlan(7, {0: 1, 1: 0})
 
 
-def test_a_buddy_gives_its_copy_and_the_others_go_back_to_their_own() -> None:
-    """Rank 1 died; rank 2 has its copies."""
+def test_buddy_copy_rolls_group_back() -> None:
+    """Rank 1 died, and rank 2 has its copies."""
     rank0, rank2 = make_inventory(9, (4, 0), (6, 0), (4, 2), (6, 2)), make_inventory(9, (4, 2), (6, 2), (4, 1), (6, 1))
     assert plan_in_place([rank0, NEW, rank2], num_shards=3) == TransferPlan(6, {1: 2})
 
 
-def test_a_copy_that_had_not_arrived_is_passed_over() -> None:
+def test_incomplete_copy_is_skipped() -> None:
     rank0, rank2 = make_inventory(9, (4, 0), (6, 0), (4, 2), (6, 2)), make_inventory(9, (4, 2), (6, 2), (4, 1))
     assert plan_in_place([rank0, NEW, rank2], num_shards=3) == TransferPlan(4, {1: 2})
 
 
-def test_a_rank_that_had_not_finished_the_step_goes_back_with_the_others() -> None:
-    """No part of step 8 is anywhere but on rank 0."""
+def test_unfinished_step_rolls_group_back() -> None:
+    """Only rank 0 has a shard of step 8."""
     assert plan_in_place(
         [make_inventory(8, (6, 0), (6, 1)), make_inventory(7, (6, 1), (6, 0))], num_shards=2
     ) == TransferPlan(6, {})
 
 
-def test_a_checkpoint_that_is_newer_than_the_copies_is_better() -> None:
+def test_newer_checkpoint_wins_over_copies() -> None:
     assert plan_in_place([make_inventory(9, (4, 0), (4, 1), saved_step=5), NEW], num_shards=2) is None
     assert plan_in_place([make_inventory(9, (5, 0), (5, 1), saved_step=5), NEW], num_shards=2) == TransferPlan(
         5, {1: 0}
     )
 
 
-def test_a_part_that_nobody_has() -> None:
+def test_lost_shard_gives_no_plan() -> None:
     assert plan_in_place([make_inventory(9, (6, 0)), NEW], num_shards=2) is None
     assert plan_in_place([NEW, NEW], num_shards=2) is None
 
 
-def test_who_had_all_gradients_makes_the_update_that_the_others_have_made() -> None:
-    """Rank 0 was broken off while it waited, rank 1 was not; of rank 2's part a replica has updated its own, too."""
+def test_pending_update_is_applied_if_peer_applied_it() -> None:
+    """Rank 0 was interrupted while it waited, and rank 1 was not."""
     before = [replace(make_inventory(7), has_pending_update=True), make_inventory(8), NEW]
     after = apply_pending_updates(before)
     assert [m.live_step for m in after] == [8, 8, NO_STATE] and not after[0].has_pending_update
     assert plan_in_place(before, num_shards=2) is None and plan_in_place(after, num_shards=2) == TransferPlan(8, {2: 0})
 
 
-def test_who_was_a_standby_for_a_while_has_nothing_to_do_with_what_others_have_done_meanwhile() -> None:
-    """Its group broke in step 8, and another one has come to 30 since."""
-    idle = replace(make_inventory(7), has_pending_update=True, last_group=1)
-    far = replace(make_inventory(30), live_group=2)
-    assert apply_pending_updates([far, idle]) == [far, idle]
+def test_stale_standby_does_not_apply_pending_update() -> None:
+    """The standby's group failed in step 8, and another group has reached step 30 since."""
+    standby = replace(make_inventory(7), has_pending_update=True, last_group=1)
+    ahead = replace(make_inventory(30), live_group=2)
+    assert apply_pending_updates([ahead, standby]) == [ahead, standby]
 
 
-def test_who_was_a_standby_for_a_moment_makes_the_step_from_which_all_others_still_have_to_go_on() -> None:
-    """One that has made it lives, and is in its next group; nothing was trained there."""
-    idle = replace(make_inventory(7), has_pending_update=True, last_group=1)
-    there = replace(make_inventory(8), live_group=1, last_group=2)
-    assert [m.live_step for m in apply_pending_updates([there, idle])] == [8, 8]
+def test_recent_standby_applies_pending_update() -> None:
+    """A peer applied the update and joined another group, which trained nothing."""
+    standby = replace(make_inventory(7), has_pending_update=True, last_group=1)
+    peer = replace(make_inventory(8), live_group=1, last_group=2)
+    assert [m.live_step for m in apply_pending_updates([peer, standby])] == [8, 8]
 
 
-def test_parts_of_two_histories_do_not_make_a_whole() -> None:
-    """Both groups have copied their step 100: one part is from the one, the other part from the other."""
+def test_shards_of_different_groups_are_not_mixed() -> None:
+    """Two groups each computed step 100, and one shard of each is left."""
     old, new = (
         RankInventory(1, 50, 140, frozenset({ShardVersion(100, shard, group)})) for shard, group in ((0, 1), (1, 2))
     )
@@ -117,20 +117,16 @@ def test_parts_of_two_histories_do_not_make_a_whole() -> None:
     ) == TransferPlan(100, {}, 1)
 
 
-def test_what_an_older_group_has_cut_in_another_way_is_forgotten_and_not_what_all_others_have() -> None:
+def test_stale_layout_is_dropped() -> None:
     older = replace(make_inventory(90, (88, 0)), layout=5)
-    found = select_layout([make_inventory(50), replace(make_inventory(50), shard=1), older, NEW], num_shards=2)
-    assert [m.live_step for m in found] == [50, 50, NO_STATE, NO_STATE] and not found[2].copies
+    result = select_layout([make_inventory(50), replace(make_inventory(50), shard=1), older, NEW], num_shards=2)
+    assert [m.live_step for m in result] == [50, 50, NO_STATE, NO_STATE] and not result[2].copies
 
 
-def test_where_nobody_has_made_an_update_nobody_makes_it() -> None:
-    """One rank died before it had its gradients, perhaps."""
-    has_pending_update = replace(make_inventory(7), has_pending_update=True)
-    assert apply_pending_updates([has_pending_update, make_inventory(7), NEW]) == [
-        has_pending_update,
-        make_inventory(7),
-        NEW,
-    ]
+def test_pending_update_is_dropped_if_no_peer_applied_it() -> None:
+    """One rank may have died before it had its gradients."""
+    pending = replace(make_inventory(7), has_pending_update=True)
+    assert apply_pending_updates([pending, make_inventory(7), NEW]) == [pending, make_inventory(7), NEW]
 
 
 INVENTORIES = st.builds(
@@ -145,31 +141,29 @@ INVENTORIES = st.builds(
 
 
 @given(st.lists(INVENTORIES, min_size=3, max_size=6), st.integers(1, 3))
-def test_every_rank_ends_up_with_its_part_of_one_step_or_nobody_does(
-    inventories: list[RankInventory], num_shards: int
-) -> None:
-    found = plan_shard_transfer(inventories, num_shards)
+def test_plan_gives_every_rank_its_shard_of_one_step(inventories: list[RankInventory], num_shards: int) -> None:
+    result = plan_shard_transfer(inventories, num_shards)
     possible = [
         step
         for step in range(max(m.saved_step for m in inventories), 7)
         if all(any(m.has_version(ShardVersion(step, shard)) for m in inventories) for shard in range(num_shards))
     ]
-    assert (found.step if found else None) == (possible[-1] if possible else None)
-    for rank, inventory in enumerate(inventories if found else []):
-        assert found is not None
-        wanted, src_rank = ShardVersion(found.step, rank % num_shards), found.sources.get(rank)
+    assert (result.step if result else None) == (possible[-1] if possible else None)
+    for rank, inventory in enumerate(inventories if result else []):
+        assert result is not None
+        wanted, src_rank = ShardVersion(result.step, rank % num_shards), result.sources.get(rank)
         assert inventory.has_version(wanted) == (src_rank is None)
         assert src_rank is None or inventories[src_rank].has_version(wanted)
 
 
 @given(INVENTORIES)
-def test_what_a_rank_says_arrives(inventory: RankInventory) -> None:
+def test_inventory_round_trip(inventory: RankInventory) -> None:
     assert RankInventory.from_ints(inventory.to_ints()) == inventory
     assert RankInventory.from_ints(replace(inventory, has_pending_update=True).to_ints()).has_pending_update
     assert len(inventory.to_ints()) == len(NEW.to_ints())
 
 
-def test_a_copy_is_made_in_memory_that_is_there() -> None:
+def test_copy_reuses_buffers() -> None:
     shard = {
         "model": {"w": torch.ones(3)},
         "optimizer": {"state": {0: {"step": torch.tensor(4.0)}}, "groups": [{"lr": 0.1}]},

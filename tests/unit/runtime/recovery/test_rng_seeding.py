@@ -1,4 +1,4 @@
-"""The global generators, started anew."""
+"""Tests reseeding the global generators."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 pytestmark = pytest.mark.torch
 
 
-def draw(*where: int) -> tuple[float, float, float]:
-    reseed(0, RngStream.MODEL, *where)
+def draw(*step_and_rank: int) -> tuple[float, float, float]:
+    reseed(0, RngStream.MODEL, *step_and_rank)
     return float(torch.rand(())), float(np.random.rand()), random.random()
 
 
-def test_the_same_step_draws_the_same_numbers_and_its_neighbours_others() -> None:
+def test_same_step_and_rank_draw_same_numbers() -> None:
     first = draw(5, 1)
     for other in (draw(6, 1), draw(5, 0)):
         assert all(a != b for a, b in zip(first, other, strict=True))

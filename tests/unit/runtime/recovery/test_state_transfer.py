@@ -1,4 +1,4 @@
-"""State from rank to rank: who gives to whom, in which pieces, and what happens to a damaged one."""
+"""Tests planning a state transfer, splitting it into chunks and detecting corruption."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from disttrain_runtime.recovery.state_transfer import (
 pytestmark = pytest.mark.torch
 
 
-def test_the_newest_state_goes_to_those_who_have_none_or_are_behind() -> None:
+def test_plan_sends_latest_state_to_ranks_that_are_behind() -> None:
     assert plan_state_transfer([7, NO_STATE, 7, 6]) == TransferPlan(7, {1: 0, 3: 2}), "two holders share the work"
     assert plan_state_transfer([0, NO_STATE]) == TransferPlan(0, {1: 0}), "an untrained state is a state, too"
     assert plan_state_transfer([5, 5]) == TransferPlan(5, {})
@@ -38,50 +38,50 @@ def test_the_newest_state_goes_to_those_who_have_none_or_are_behind() -> None:
 
 
 @given(st.lists(st.integers(0, 50), max_size=12), st.integers(1, 17), st.integers(1, 60))
-def test_chunks_cover_every_byte_once_and_in_order(sizes: list[int], chunk: int, large: int) -> None:
+def test_chunks_cover_every_byte_in_order(sizes: list[int], chunk: int, large: int) -> None:
     plan = list(split_into_chunks(sizes, chunk, large))
-    seen = [(p.tensor, p.start + i) for pieces in plan for p in pieces for i in range(p.bytes)]
+    seen = [(p.tensor, p.start + i) for segments in plan for p in segments for i in range(p.bytes)]
     assert seen == [(tensor, i) for tensor, size in enumerate(sizes) for i in range(size)]
-    for pieces in plan:
-        assert 0 < sum(p.bytes for p in pieces) <= chunk
-        assert [p.offset for p in pieces] == [sum(q.bytes for q in pieces[:i]) for i in range(len(pieces))]
-        assert len(pieces) == 1 or all(sizes[p.tensor] < large for p in pieces), (
-            "a long one is never copied with others"
+    for segments in plan:
+        assert 0 < sum(p.bytes for p in segments) <= chunk
+        assert [p.offset for p in segments] == [sum(q.bytes for q in segments[:i]) for i in range(len(segments))]
+        assert len(segments) == 1 or all(sizes[p.tensor] < large for p in segments), (
+            "a large tensor is never packed with others"
         )
 
 
 @given(st.lists(st.integers(0, 9), max_size=12), st.integers(10, 17))
-def test_short_tensors_fill_whole_chunks(sizes: list[int], chunk: int) -> None:
-    assert all(sum(p.bytes for p in pieces) == chunk for pieces in list(split_into_chunks(sizes, chunk, 10))[:-1])
+def test_small_tensors_fill_chunks(sizes: list[int], chunk: int) -> None:
+    assert all(sum(p.bytes for p in segments) == chunk for segments in list(split_into_chunks(sizes, chunk, 10))[:-1])
 
 
-class Done:
+class FakeWork:
     def __init__(self, finish: Callable[[], None] = lambda: None) -> None:
         self.wait = finish
 
 
-class Wire:
-    """A group of two, in one process. `damage` may change a chunk on its way."""
+class FakeGroup:
+    """A group of two ranks in one process. With `damage`, it flips a bit in each chunk."""
 
     def __init__(self, damage: bool = False) -> None:
-        self.line: queue.Queue[Any] = queue.Queue()
+        self.messages: queue.Queue[Any] = queue.Queue()
         self.damage = damage
 
     def send(self, tensor: Any, to: int) -> None:
-        self.line.put(tensor.clone())
+        self.messages.put(tensor.clone())
 
-    def receive(self, tensor: Any, giver: int) -> None:
-        tensor.copy_(self.line.get(timeout=20))
+    def receive(self, tensor: Any, sender: int) -> None:
+        tensor.copy_(self.messages.get(timeout=20))
 
-    def start_send(self, tensor: Any, to: int) -> Done:
+    def start_send(self, tensor: Any, to: int) -> FakeWork:
         copy = tensor.clone()
         if self.damage:
             copy[len(copy) // 2] ^= 1
-        self.line.put(copy)
-        return Done()
+        self.messages.put(copy)
+        return FakeWork()
 
-    def start_receive(self, tensor: Any, giver: int) -> Done:
-        return Done(lambda: self.receive(tensor, giver))
+    def start_receive(self, tensor: Any, sender: int) -> FakeWork:
+        return FakeWork(lambda: self.receive(tensor, sender))
 
 
 STATE = {
@@ -97,34 +97,34 @@ STATE = {
 }
 
 
-def carried(
-    wire: Wire, given: Callable[[], None] = lambda: None, taken: Callable[[], None] = lambda: None
+def transfer(
+    group: FakeGroup, given: Callable[[], None] = lambda: None, received: Callable[[], None] = lambda: None
 ) -> dict[str, Any]:
-    giver = threading.Thread(target=send_state, args=(STATE, wire, 1, given))
-    giver.start()
+    sender = threading.Thread(target=send_state, args=(STATE, group, 1, given))
+    sender.start()
     try:
-        return recv_state(wire, 0, taken)  # type: ignore[arg-type]
+        return recv_state(group, 0, received)  # type: ignore[arg-type]
     finally:
-        giver.join(20)
+        sender.join(20)
 
 
-def test_every_kind_of_tensor_arrives_as_it_was() -> None:
-    found = carried(Wire())
+def test_all_tensor_kinds_arrive_intact() -> None:
+    state = transfer(FakeGroup())
     for name, tensor in STATE["model"].items():  # type: ignore[union-attr]
-        assert torch.equal(found["model"][name], tensor) and found["model"][name].dtype == tensor.dtype
-    assert found["optimizer"]["betas"] == (0.9, 0.999) and found["optimizer"]["state"][0]["step"] == 3.0
+        assert torch.equal(state["model"][name], tensor) and state["model"][name].dtype == tensor.dtype
+    assert state["optimizer"]["betas"] == (0.9, 0.999) and state["optimizer"]["state"][0]["step"] == 3.0
 
 
-def test_each_chunk_is_a_sign_of_life_on_both_ends() -> None:
-    """However large the state: a rank that is silent for half a minute here does not come back."""
+def test_each_chunk_triggers_heartbeat_on_both_ends() -> None:
+    """The agent kills a rank that sends no heartbeat for 30 s during a transfer."""
     given: list[int] = []
-    taken: list[int] = []
-    carried(Wire(), lambda: given.append(1), lambda: taken.append(1))
+    received: list[int] = []
+    transfer(FakeGroup(), lambda: given.append(1), lambda: received.append(1))
     large = STATE["model"]["large"]  # type: ignore[index]
-    assert len(given) == len(taken) > large.numel() * large.element_size() / CHUNK
+    assert len(given) == len(received) > large.numel() * large.element_size() / CHUNK
 
 
-def test_a_bit_that_flips_on_the_way_is_noticed_and_is_nobodys_fault() -> None:
+def test_bit_flip_is_detected_as_peer_failure() -> None:
     with pytest.raises(TransferError, match="digests differ") as caught:
-        carried(Wire(damage=True))
-    assert is_peer_failure(caught.value), "the group forms anew and tries again"
+        transfer(FakeGroup(damage=True))
+    assert is_peer_failure(caught.value), "the next group tries again"

@@ -1,4 +1,4 @@
-"""Batches for a rank."""
+"""Tests loading the batches of a task."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CPU = torch.device("cpu")
 
 
 class Noisy:
-    """Samples with noise of their own."""
+    """A dataset with random augmentation."""
 
     def __len__(self) -> int:
         return 10
@@ -35,42 +35,46 @@ class Noisy:
         return torch.randn(3), index
 
 
-def task(**changes: Any) -> Task:
-    given: dict[str, Any] = {
+def make_task(**changes: Any) -> Task:
+    task: dict[str, Any] = {
         "model": nn.Linear(3, 1), "train_data": Noisy(), "loss": nn.functional.mse_loss, "optimizer": partial(torch.optim.SGD, lr=0.1),
         "batch_size": 4, "steps": 9,
     }  # fmt: skip
-    return Task(**(given | changes))
+    return Task(**(task | changes))
 
 
 ORDER = SampleOrder(seed=3, samples=10, batch_size=4)
 
 
-def shares(steps: range, rank: int, world: int) -> list[BatchSlice]:
+def make_slices(steps: range, rank: int, world: int) -> list[BatchSlice]:
     return [ORDER.batch_slice(step, rank, world) for step in steps]
 
 
-def test_a_step_fetched_again_is_the_same_to_the_last_bit() -> None:
-    whole = list(training_batches(task(), ORDER, shares(range(6), 0, 2), CPU))
-    again = list(training_batches(task(), ORDER, shares(range(4, 6), 0, 2), CPU))
-    for a, b in zip(whole[4:], again, strict=True):
+def test_reloaded_batch_is_identical() -> None:
+    original = list(training_batches(make_task(), ORDER, make_slices(range(6), 0, 2), CPU))
+    again = list(training_batches(make_task(), ORDER, make_slices(range(4, 6), 0, 2), CPU))
+    for a, b in zip(original[4:], again, strict=True):
         assert torch.equal(a.inputs, b.inputs)
         assert tuple(a.targets.tolist()) == a.share.indices == b.share.indices
 
 
-def test_ranks_draw_different_noise_for_the_same_sample() -> None:
-    one, two = (next(iter(training_batches(task(), ORDER, shares(range(2, 3), rank, 3), CPU))) for rank in (0, 2))
-    assert two.share.num_samples == 0, "two samples for three ranks: the third fetches a stand-in"
+def test_ranks_draw_different_noise() -> None:
+    one, two = (
+        next(iter(training_batches(make_task(), ORDER, make_slices(range(2, 3), rank, 3), CPU))) for rank in (0, 2)
+    )
+    assert two.share.num_samples == 0, "with two samples for three ranks, the third loads padding"
     assert one.share.indices == two.share.indices
     assert not torch.equal(one.inputs, two.inputs)
 
 
-def test_a_collate_function_that_gives_no_pair_is_named() -> None:
+def test_batch_that_is_no_pair_is_refused() -> None:
     with pytest.raises(TaskError, match=r"must be a pair \(inputs, targets\), got dict"):
-        next(iter(training_batches(task(collate=lambda samples: {"x": 1}), ORDER, shares(range(1), 0, 1), CPU)))
+        next(
+            iter(training_batches(make_task(collate=lambda samples: {"x": 1}), ORDER, make_slices(range(1), 0, 1), CPU))
+        )
 
 
-def test_tensors_are_moved_however_they_are_nested() -> None:
+def test_nested_tensors_move_to_device() -> None:
     pair = namedtuple("pair", "left right")
     value = {"a": [torch.ones(1), (torch.ones(2), "text")], "b": pair(torch.ones(3), None)}
     moved = to_device(value, torch.device("meta"))
@@ -78,36 +82,38 @@ def test_tensors_are_moved_however_they_are_nested() -> None:
     assert (moved["a"][1][1], moved["b"].right, type(moved["b"])) == ("text", None, pair)
 
 
-def test_what_a_task_counts_is_counted_by_sample_and_a_stand_in_counts_nothing() -> None:
-    """`weight` may say it of each token."""
+def test_weights_are_summed_per_sample_and_padding_has_none() -> None:
+    """`weight` may return one value per token."""
     order = SampleOrder(seed=0, samples=2, batch_size=2)
-    given = task(train_data=[(0, torch.tensor([4, 9, 9])), (1, torch.tensor([4, 4, 9]))], weight=lambda t: t != 9)
-    own, stand_in = training_batches(given, order, [BatchSlice(0, 0, (0, 1), 2, 2), BatchSlice(0, 2, (1,), 0, 2)], CPU)
-    assert own.weights is not None and own.weights.tolist() == [1, 2] and own.loss_weight == 3
-    assert stand_in.loss_weight == 0 and stand_in.empty
+    task = make_task(train_data=[(0, torch.tensor([4, 9, 9])), (1, torch.tensor([4, 4, 9]))], weight=lambda t: t != 9)
+    real, padding = training_batches(task, order, [BatchSlice(0, 0, (0, 1), 2, 2), BatchSlice(0, 2, (1,), 0, 2)], CPU)
+    assert real.weights is not None and real.weights.tolist() == [1, 2] and real.loss_weight == 3
+    assert padding.loss_weight == 0 and padding.empty
 
 
-def test_what_is_no_weight_is_named() -> None:
-    given = task(weight=lambda targets: torch.tensor([1.0, -1.0]))
+def test_negative_weight_is_refused() -> None:
+    task = make_task(weight=lambda targets: torch.tensor([1.0, -1.0]))
     with pytest.raises(TaskError, match="weight must return finite numbers of at least 0"):
-        next(training_batches(given, SampleOrder(seed=0, samples=10, batch_size=2), shares(range(1), 0, 1), CPU))
+        next(training_batches(task, SampleOrder(seed=0, samples=10, batch_size=2), make_slices(range(1), 0, 1), CPU))
 
 
-class Away(Noisy):
-    """Its store does not answer."""
+class Unreachable(Noisy):
+    """A dataset whose storage is unreachable."""
 
     def __getitem__(self, index: int) -> tuple[Any, int]:
         raise ConnectionResetError("the store has hung up")
 
 
-def test_what_a_data_set_meets_in_a_loader_is_not_taken_for_the_loaders_death() -> None:
-    batches = training_batches(task(train_data=Away(), num_loader_workers=1), ORDER, shares(range(1), 0, 1), CPU)
+def test_dataset_connection_error_is_not_a_dead_loader() -> None:
+    batches = training_batches(
+        make_task(train_data=Unreachable(), num_loader_workers=1), ORDER, make_slices(range(1), 0, 1), CPU
+    )
     with pytest.raises(ConnectionResetError, match="the store has hung up"):
         next(batches)
 
 
-class UsedUp(Noisy):
-    """A stream behind a face of numbered samples."""
+class Exhausted(Noisy):
+    """An exhausted stream that poses as a map-style dataset."""
 
     @override
     def __getitem__(self, index: int) -> tuple[Any, int]:
@@ -116,28 +122,28 @@ class UsedUp(Noisy):
 
 @pytest.mark.more
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_stream_that_is_used_up_does_not_look_like_the_end_of_training(workers: int) -> None:
-    given = task(train_data=UsedUp(), num_loader_workers=workers)
+def test_stop_iteration_does_not_end_training(workers: int) -> None:
+    task = make_task(train_data=Exhausted(), num_loader_workers=workers)
     with pytest.raises(RuntimeError, match="raised StopIteration, like an exhausted stream"):
-        list(training_batches(given, ORDER, shares(range(2), 0, 1), CPU))
+        list(training_batches(task, ORDER, make_slices(range(2), 0, 1), CPU))
 
 
-def test_rows_of_tensors_are_what_collating_them_one_by_one_gives() -> None:
+def test_tensor_dataset_fast_path_matches_collate() -> None:
     images = torch.randn(10, 3, 2, 2).to(memory_format=torch.channels_last)
     data = TensorDataset(images, torch.arange(10))
-    for batch in training_batches(task(train_data=data), ORDER, shares(range(3), 1, 3), CPU):
+    for batch in training_batches(make_task(train_data=data), ORDER, make_slices(range(3), 1, 3), CPU):
         inputs, targets = default_collate([data[i] for i in batch.share.indices])
         assert torch.equal(batch.inputs, inputs) and torch.equal(batch.targets, targets)
         assert batch.inputs.stride() == inputs.stride()
 
 
-def test_a_data_set_that_can_give_many_samples_at_once_is_asked_once() -> None:
-    asked = []
+def test_getitems_is_called_once_per_batch() -> None:
+    requests = []
 
     class Table(Noisy):
         def __getitems__(self, indices: list[int]) -> list[tuple[Any, int]]:
-            asked.append(tuple(indices))
+            requests.append(tuple(indices))
             return [self[i] for i in indices]
 
-    (batch,) = training_batches(task(train_data=Table()), ORDER, shares(range(1), 0, 1), CPU)
-    assert asked == [batch.share.indices] == [tuple(batch.targets.tolist())]
+    (batch,) = training_batches(make_task(train_data=Table()), ORDER, make_slices(range(1), 0, 1), CPU)
+    assert requests == [batch.share.indices] == [tuple(batch.targets.tolist())]
