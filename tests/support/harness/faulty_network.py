@@ -1,7 +1,7 @@
-"""A network between ranks on which anything may happen to a packet: it is lost, late, doubled, changed, one way or both.
+"""A network between ranks that can drop, delay, duplicate or corrupt packets in either direction.
 
-Each place has a network namespace of its own whose only link is a TUN device; a thread takes whole IP packets out of one and
-puts them into another. TCP above is the kernel's own. Namespaces and links end with the wire and the ranks in them.
+Each host is a network namespace whose only link is a TUN device, and a thread forwards IP packets between them. TCP is
+the kernel's own. The namespaces disappear when the network is closed and its ranks have exited.
 """
 
 from __future__ import annotations
@@ -13,35 +13,37 @@ from collections.abc import Callable, Iterable, Iterator
 import pytest
 from dev.tun import create_tun, forward_packets, leave_network, read_packets
 
-NAMESPACE = "STORY_NAMESPACE"
-"""Where a rank's process finds the namespace to enter."""
+NAMESPACE = "TEST_NETWORK_NAMESPACE"
+"""The environment variable with the path of the namespace that a rank enters."""
 NAME, MTU = "wire0", 1500
-Weather = Callable[[int, int, bytes], Iterable[tuple[float, bytes]]]
-"""Sender, receiver, packet → what arrives, and after how many seconds."""
+PacketFault = Callable[[int, int, bytes], Iterable[tuple[float, bytes]]]
+"""Maps (sender, receiver, packet) to the packets that arrive, each with its delay in seconds."""
 _TCP, _SYN = 6, 2
 
 
-def fair(sender: int, receiver: int, packet: bytes) -> Iterable[tuple[float, bytes]]:
-    """Everything arrives at once."""
+def deliver(sender: int, receiver: int, packet: bytes) -> Iterable[tuple[float, bytes]]:
+    """Deliver the packet at once."""
     return [(0.0, packet)]
 
 
-def address(place: int) -> str:
-    """On the wire."""
-    return f"10.78.0.{place + 1}"
+def address(host: int) -> str:
+    """Return the IP address of a host."""
+    return f"10.78.0.{host + 1}"
 
 
 class Noise:
-    """Changes single bits of the long messages of one place, once it is `on`, and makes the checksum right again: as a
-    switch or a memory does that changes what it has already checked. It changes a high bit of a float's mantissa."""
+    """Flips a high mantissa bit in some of one host's full-size packets once `on` is set.
 
-    APART = 20
-    """Long packets, of which one is changed."""
+    It repairs the checksum, like a switch that corrupts a packet after checking it.
+    """
+
+    INTERVAL = 20
+    """One in this many full-size packets is corrupted."""
 
     def __init__(self, sender: int) -> None:
         self._sender, self.on, self.changed = sender, False, 0
         self._begins: dict[bytes, int] = {}
-        """Connection → the number of its first byte."""
+        """The sequence number of each connection's first byte."""
         self._long = 0
 
     def __call__(self, sender: int, receiver: int, packet: bytes) -> Iterable[tuple[float, bytes]]:
@@ -53,9 +55,9 @@ class Noise:
             self._begins[ports] = sequence + 1
         middle = len(packet) // 2 & ~3
         middle += (self._begins.get(ports, 0) - sequence + tcp + 4 * (packet[tcp + 12] >> 4) - middle) % 4
-        # gloo's headers lie between the gradients, and are full of zeros
+        # gloo's headers, which are full of zeros, must stay intact.
         self._long += self.on and len(packet) == MTU and bytes(5) not in packet[middle - 64 : middle + 64]
-        if not self._long or self._long % self.APART:
+        if not self._long or self._long % self.INTERVAL:
             return [(0.0, packet)]
         self._long += 1
         self.changed += 1
@@ -63,7 +65,7 @@ class Noise:
 
 
 def _flipped(packet: bytes, tcp: int, at: int, bits: int) -> bytes:
-    """With another byte there, and the checksum that belongs to it (RFC 1624)."""
+    """Return the packet with the bits flipped and its checksum updated (RFC 1624)."""
     changed, word = bytearray(packet), at & ~1
     changed[at] ^= bits
     old, new, check = (
@@ -77,29 +79,29 @@ def _flipped(packet: bytes, tcp: int, at: int, bits: int) -> bytes:
 
 
 class FaultyNetwork:
-    """Places that are joined. `weather` may be changed at any time."""
+    """A set of connected hosts. `fault` may be replaced at any time."""
 
-    def __init__(self, places: int) -> None:
-        self.weather: Weather = fair
+    def __init__(self, hosts: int) -> None:
+        self.fault: PacketFault = deliver
         self._cut: frozenset[tuple[int, int]] = frozenset()
         self._links: list[int] = []
         self._namespaces: list[int] = []
-        for place in range(places):
-            self._make(place)
+        for host in range(hosts):
+            self._make(host)
         self._over = threading.Event()
         self._carrier = threading.Thread(
             target=forward_packets, args=(self._links, self._route, self._over.is_set), daemon=True
         )
         self._carrier.start()
 
-    def environment(self, place: int, leader: int) -> dict[str, str]:
-        """What a rank must know that lives here."""
-        where = f"/proc/{os.getpid()}/fd/{self._namespaces[place]}"
+    def environment(self, host: int, leader: int) -> dict[str, str]:
+        """Return the environment for a rank on host `host`."""
+        where = f"/proc/{os.getpid()}/fd/{self._namespaces[host]}"
         return {NAMESPACE: where, "GLOO_SOCKET_IFNAME": NAME, "MASTER_ADDR": address(leader)}
 
-    def cut(self, *ways: tuple[int, int]) -> None:
-        """From now on these (sender, receiver) lose every packet, and no other ones do."""
-        self._cut = frozenset(ways)
+    def cut(self, *directions: tuple[int, int]) -> None:
+        """Drop all packets for exactly these (sender, receiver) pairs from now on."""
+        self._cut = frozenset(directions)
 
     def close(self) -> None:
         self._over.set()
@@ -107,15 +109,15 @@ class FaultyNetwork:
         for fd in (*self._links, *self._namespaces):
             os.close(fd)
 
-    def _make(self, place: int) -> None:
-        """In a thread that ends: a thread can have a namespace of its own."""
+    def _make(self, host: int) -> None:
+        """Create a host in a temporary thread, because a thread can have its own network namespace."""
         failed: list[OSError] = []
 
         def make() -> None:
             try:
                 leave_network()
                 self._namespaces.append(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
-                self._links.append(create_tun(NAME, address(place), MTU))
+                self._links.append(create_tun(NAME, address(host), MTU))
             except OSError as error:
                 failed.append(error)
 
@@ -129,5 +131,5 @@ class FaultyNetwork:
         sender = self._links.index(link)
         for receiver, packet in read_packets(link, len(self._links)):
             if (sender, receiver) not in self._cut:
-                for delay, arrives in self.weather(sender, receiver, packet):
+                for delay, arrives in self.fault(sender, receiver, packet):
                     yield delay, self._links[receiver], arrives

@@ -1,4 +1,4 @@
-"""A function on every rank of a real group: for stories about one strategy, without agent, reports and checkpoints."""
+"""Runs a function on every rank of a real gloo group, without agent, reports or checkpoints."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from typing import Any
 from support.harness.gloo_ranks import DEADLINE, _context, free_port
 
 Scenario = Callable[..., Any]
-"""(meet, …) → what the story says, picklable. Importable, not a closure.
+"""An importable function (join_group, *args) with a picklable result.
 
-`meet()` gives a group and its connections; it may be called again when the last group was left.
+`join_group()` returns a group and its sockets, and can be called again after the previous group was left.
 """
 
 
-def run_on_ranks(world: int, story: Scenario, *args: Any) -> list[Any]:
-    """What it says on each rank, by rank. A rank that raises makes this raise, too."""
-    answers: Any = _context.Queue()
+def run_on_ranks(world: int, scenario: Scenario, *args: Any) -> list[Any]:
+    """Return the result of `scenario` on each rank. Fail if any rank raises."""
+    results: Any = _context.Queue()
     ports = [_context.Queue() for _ in range(world)]
-    ranks = [_context.Process(target=_rank, args=(answers, ports, r, world, story, args)) for r in range(world)]
+    ranks = [_context.Process(target=_rank, args=(results, ports, r, world, scenario, args)) for r in range(world)]
     for rank in ranks:
         rank.start()
-    found: dict[int, Any] = {}
+    by_rank: dict[int, Any] = {}
     try:
-        while len(found) < world:
-            rank, answer, error = answers.get(timeout=DEADLINE)
+        while len(by_rank) < world:
+            rank, result, error = results.get(timeout=DEADLINE)
             assert error is None, f"rank {rank}: {error}"
-            found[rank] = answer
+            by_rank[rank] = result
     except queue.Empty:
-        raise AssertionError(f"nothing happened for {DEADLINE} s; there are only {sorted(found)}") from None
+        raise AssertionError(f"nothing happened for {DEADLINE} s; there are only {sorted(by_rank)}") from None
     finally:
         for rank in ranks:
             rank.kill()
             rank.join()
-    return [found[rank] for rank in range(world)]
+    return [by_rank[rank] for rank in range(world)]
 
 
-def _rank(answers: Any, ports: list[Any], rank: int, world: int, story: Scenario, args: tuple[Any, ...]) -> None:
+def _rank(results: Any, ports: list[Any], rank: int, world: int, scenario: Scenario, args: tuple[Any, ...]) -> None:
     from disttrain_runtime.config import RankInfo
     from disttrain_runtime.distributed.abort import GroupSockets
     from disttrain_runtime.distributed.group import Group
@@ -48,11 +48,11 @@ def _rank(answers: Any, ports: list[Any], rank: int, world: int, story: Scenario
 
     groups: list[Group] = []
 
-    def meet() -> tuple[Group, GroupSockets]:
-        if rank == 0:  # chosen just before it is used: others on this machine choose, too
+    def join_group() -> tuple[Group, GroupSockets]:
+        if rank == 0:  # The port is chosen just before its use, because other processes take ports too.
             port = free_port()
-            for told in ports:
-                told.put(port)
+            for port_queue in ports:
+                port_queue.put(port)
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[rank].get()))
         connections = GroupSockets()
         groups.append(form_group(RankInfo(rank=rank, world_size=world, local_rank=rank), lambda: False))
@@ -60,7 +60,7 @@ def _rank(answers: Any, ports: list[Any], rank: int, world: int, story: Scenario
 
     try:
         make_deterministic()
-        answers.put((rank, story(meet, *args), None))
+        results.put((rank, scenario(join_group, *args), None))
         groups[-1].barrier()
     except Exception:
-        answers.put((rank, None, traceback.format_exc()))
+        results.put((rank, None, traceback.format_exc()))

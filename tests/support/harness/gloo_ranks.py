@@ -1,4 +1,4 @@
-"""Real worker processes with real gloo between them, forked from one parent that has torch imported already."""
+"""Runs real worker processes with gloo, forked from a parent that has already imported torch."""
 
 from __future__ import annotations
 
@@ -41,27 +41,28 @@ from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.checkpoint.fence import LOCK
 from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from support.command_lines import command_line
-from support.harness import faulty_network as wire
+from support.harness import faulty_network
 from support.harness.faulty_network import FaultyNetwork
 
-USER = "STORY_USER"
-"""In a rank's environment: the number of the user that it is."""
+USER = "TEST_RANK_UID"
+"""The environment variable with the UID that a rank switches to."""
 DEADLINE = 90.0
-"""No story waits longer: the machine is slow, or a rank hangs."""
+"""The limit for any wait, in seconds. It is exceeded only if a rank hangs or the machine is very slow."""
 
-os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: threads that spin make every rank wait for every other
+# This must precede the import of torch. Spinning threads would slow down all ranks.
+os.environ["OMP_NUM_THREADS"] = "1"
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.support.preload"])
 
 
 @dataclass
 class RankMessages:
-    """What a group said, rank by rank."""
+    """The messages that the ranks of a group have sent."""
 
     messages: list[tuple[int, RankEvent, Any]] = field(default_factory=list)
 
     def of(self, kind: type, rank: int | None = None) -> list[Any]:
-        """The bodies of one kind, in order."""
+        """Return the message bodies of one type, in order."""
         return [body for r, _, body in self.messages if isinstance(body, kind) and rank in (None, r)]
 
     @property
@@ -81,14 +82,17 @@ class RankMessages:
         return failure
 
     def all_failed_with(self, words: str) -> bool:
-        """Whether every rank that failed by itself did with these words. Of a mistake that all make the first to meet it may be gone
-        before another one has, which is its victim then."""
-        own = [failure for failure in self.of(Failure) if failure.failure_class != FailureClass.NETWORK]
-        return bool(own) and all(words in failure.message for failure in own)
+        """Return whether every failure other than a network failure contains `words`.
+
+        If all ranks make the same mistake, the first may exit before the others reach it, which then see a network
+        failure.
+        """
+        primary = [failure for failure in self.of(Failure) if failure.failure_class != FailureClass.NETWORK]
+        return bool(primary) and all(words in failure.message for failure in primary)
 
 
 class Ranks:
-    """One incarnation: started on entry, gone on exit."""
+    """The ranks of a job, with the test in the role of their agent. They are killed when the context exits."""
 
     def __init__(
         self,
@@ -103,11 +107,14 @@ class Ranks:
         env: dict[str, str] | None = None,
         wire: FaultyNetwork | None = None,
     ):
-        """`regroups`: the ranks hear orders, as they do from an agent, so that they outlive their group. `wire`: each process
-        has a place of its own there; without it, all are on loopback."""
+        """Start the ranks.
+
+        With `regroups`, they accept `Reconfigure` messages and outlive their group. With `wire`, each runs in its own
+        namespace of that network instead of on loopback.
+        """
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
-        self._logs, self._silent, self._regroups = logs, 0, regroups
+        self._logs, self._closed, self._regroups = logs, 0, regroups
         self._started = 0
         self._sockets: dict[int, Connection] = {}
         env = {
@@ -129,15 +136,15 @@ class Ranks:
             process.join()
 
     def wait_for(self, wanted: Callable[[int, Any], bool]) -> Any:
-        """The first message that fits."""
-        end = time.monotonic() + DEADLINE
+        """Return the next message for which `wanted` is true."""
+        deadline = time.monotonic() + DEADLINE
         while True:
-            rank, body = self._next(end)
+            rank, body = self._next(deadline)
             if body is not None and wanted(rank, body):
                 return body
 
     def kill(self, rank: int, number: int = signal.SIGKILL) -> None:
-        """Send a signal to one rank; a SIGKILL has done its work when this returns."""
+        """Send a signal to one rank. After SIGKILL, wait until it has exited."""
         pid = self.processes[rank].pid
         assert pid is not None
         os.kill(pid, number)
@@ -145,9 +152,9 @@ class Ranks:
             self.processes[rank].join()
 
     def regroup(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
-        """What agents do: every rank that lives is told its place in the next group, the others are started anew.
+        """Start a new incarnation: assign ranks to the living processes and replace the others.
 
-        `members`: only these processes belong to it, in the order of their ranks; nobody else is told anything.
+        If `members` is given, only those processes take part, in rank order.
         """
         self.hold(incarnation, *members)
         self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(free_port())}
@@ -155,52 +162,52 @@ class Ranks:
         for rank, number in enumerate(members or range(self.world)):
             environment = self._environment(rank, number, leader=members[0] if members else 0)
             if number < len(self.processes) and self.processes[number].is_alive():
-                self._order(number, Reconfigure(incarnation=incarnation, environment=environment))
+                self._send(number, Reconfigure(incarnation=incarnation, environment=environment))
             else:
                 self.processes[number : number + 1] = [self._start(number, environment)]
 
     def hold(self, incarnation: int, *who: int) -> None:
-        """Tell those that live, or these of them, that their group is over."""
+        """Announce a new incarnation to all living processes, or to those in `who`."""
         for number, process in enumerate(self.processes):
             if process.is_alive() and number in (who or range(len(self.processes))):
-                self._order(number, Reconfigure(incarnation=incarnation))
+                self._send(number, Reconfigure(incarnation=incarnation))
 
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
-        """The environment of a process that is this rank now."""
+        """Return the environment of process `number` as `rank`."""
         wired = self._wire.environment(number, leader) if self._wire is not None else {}
         return self._env | place(rank, self.world) | wired
 
-    def _order(self, rank: int, order: Reconfigure) -> None:
-        os.write(self._sockets[rank].fileno(), encode_reconfigure(order))
+    def _send(self, rank: int, message: Reconfigure) -> None:
+        os.write(self._sockets[rank].fileno(), encode_reconfigure(message))
 
     def ended(self) -> list[int | None]:
-        """Wait for all; their exit codes (negative: a signal)."""
-        end = time.monotonic() + DEADLINE
-        while self._silent < self._started:
-            self._next(end)
+        """Wait for all processes and return their exit codes, which are negative for a signal."""
+        deadline = time.monotonic() + DEADLINE
+        while self._closed < self._started:
+            self._next(deadline)
         for process in self.processes:
-            process.join(max(0.1, end - time.monotonic()))
+            process.join(max(0.1, deadline - time.monotonic()))
         self.ended_codes = [process.exitcode for process in self.processes]
         return self.ended_codes
 
     def output(self, rank: int = 0) -> str:
-        """What a rank printed."""
+        """Return a rank's log."""
         return (self._logs / f"rank-{rank}.log").read_text()
 
-    def _next(self, end: float) -> tuple[int, Any]:
+    def _next(self, deadline: float) -> tuple[int, Any]:
         try:
-            rank, item = self._events.get(timeout=max(0.01, end - time.monotonic()))
+            rank, item = self._events.get(timeout=max(0.01, deadline - time.monotonic()))
         except queue.Empty:
             raise AssertionError(f"nothing happened for {DEADLINE} s\n{self.stacks()}") from None
         if item is None:
-            self._silent += 1
+            self._closed += 1
             return rank, None
         event, body = item
         self.reports.messages.append((rank, event, body))
         return rank, body
 
     def stacks(self) -> str:
-        """What all printed, and at the end of it, for each that lives, where its threads are."""
+        """Return all logs, with the current stacks of the living ranks appended."""
         for process in self.processes:
             if process.is_alive():
                 os.kill(process.pid, signal.SIGUSR2)
@@ -219,7 +226,7 @@ class Ranks:
         return process
 
     def _listen(self, rank: int, reader: Connection) -> None:
-        # reset: it died with an order unread
+        # The connection is reset if the rank dies with a message unread.
         with os.fdopen(os.dup(reader.fileno()), "rb") as lines, suppress(ConnectionResetError):
             for line in lines:
                 self._events.put((rank, decode_rank_message(line)))
@@ -227,7 +234,7 @@ class Ranks:
 
 
 def rank_main(env: dict[str, str], writer: Connection, log: str) -> None:
-    """In the forked process: become a rank as the agent would start it."""
+    """Set up the forked process as the agent would, and run the worker."""
     fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(fd, 1)
     os.dup2(fd, 2)
@@ -235,10 +242,10 @@ def rank_main(env: dict[str, str], writer: Connection, log: str) -> None:
         os.fdopen(1, "w", buffering=1, closefd=False),
         os.fdopen(2, "w", buffering=1, closefd=False),
     )
-    faulthandler.enable()  # for a rank that dies by a signal
-    faulthandler.register(signal.SIGUSR2)  # for a story that comes to no end
-    if wire.NAMESPACE in env:
-        enter_network(env[wire.NAMESPACE])
+    faulthandler.enable()  # Dump the stack after a fatal signal.
+    faulthandler.register(signal.SIGUSR2)  # `Ranks.stacks` sends this signal.
+    if faulty_network.NAMESPACE in env:
+        enter_network(env[faulty_network.NAMESPACE])
     if USER in env:
         os.setgroups([])
         os.setresuid(*[int(env[USER])] * 3)
@@ -249,40 +256,44 @@ def rank_main(env: dict[str, str], writer: Connection, log: str) -> None:
 
 
 def place(rank: int, world: int) -> dict[str, str]:
-    """All ranks in one pod."""
+    """Return the rank variables for a group in a single pod."""
     return {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)}
 
 
 def find_writers(pid: int) -> list[int]:
-    """The checkpoint writers that a rank has started."""
+    """Return the PIDs of a rank's checkpoint writers."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     children = [int(child) for task in tasks for child in (task / "children").read_text().split()]
     return [child for child in children if b"checkpoint-writer" in command_line(child)]
 
 
 def wait_for_writer(pid: int) -> int:
-    """Its one writer, as soon as that is up."""
-    end = time.monotonic() + DEADLINE
-    while not (found := find_writers(pid)):
-        assert time.monotonic() < end, "the rank has no writer"
+    """Wait for a rank's only checkpoint writer and return its PID."""
+    deadline = time.monotonic() + DEADLINE
+    while not (result := find_writers(pid)):
+        assert time.monotonic() < deadline, "the rank has no writer"
         time.sleep(0.005)
-    (writer,) = found
+    (writer,) = result
     return writer
 
 
 def free_port() -> int:
-    """A port that nobody listens on now, and that the kernel gives to no outgoing connection meanwhile. Stories that are told at
-    the same time have ports of their own: between this look and a rank's `listen` there may be seconds."""
-    teller = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 9
+    """Return an unused port outside the ephemeral range.
+
+    Each xdist worker has its own range, because seconds may pass before a rank listens on the port.
+    """
+    xdist_worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 9
     while True:
-        port = random.randrange(20000, 21000) + 1000 * teller  # below the ephemeral range
+        port = random.randrange(20000, 21000) + 1000 * xdist_worker
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port
 
 
 class StepGate:
-    """Stops a rank at one exact step: it waits until the story opens the door, and the story knows that it waits. A replacement, which
-    counts its own steps, comes to the same door."""
+    """Pauses a rank at one step until the test opens the gate.
+
+    A replacement counts its own steps, and therefore reaches the same gate again.
+    """
 
     def __init__(self, folder: Path, at: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -291,22 +302,23 @@ class StepGate:
             os.mkfifo(self.path)
 
     def arrive(self) -> None:
-        """Wait until the rank stands before the door."""
-        end = time.monotonic() + DEADLINE
+        """Wait until the rank has reached the gate."""
+        deadline = time.monotonic() + DEADLINE
         while True:
             try:
-                self._fd = os.open(self.path, os.O_WRONLY | os.O_NONBLOCK)  # succeeds only while somebody reads
+                # This succeeds only while there is a reader.
+                self._fd = os.open(self.path, os.O_WRONLY | os.O_NONBLOCK)
                 return
             except OSError:
-                assert time.monotonic() < end, "the rank never came to the door"
+                assert time.monotonic() < deadline, "the rank never came to the door"
                 threading.Event().wait(0.005)
 
     def open(self) -> None:
-        """Let it go on."""
+        """Let the rank continue."""
         os.close(self._fd)
 
     def __enter__(self) -> None:
-        """While the rank waits before it, and lets it go on after."""
+        """Wait for the rank, and keep it paused until the block ends."""
         self.arrive()
 
     def __exit__(self, *_: object) -> None:
@@ -314,25 +326,25 @@ class StepGate:
 
 
 def wait_for_checkpoint(job_dir: Path, step: int) -> None:
-    """The checkpoint is there, and its writer has let go of the fence."""
-    end = time.monotonic() + DEADLINE
+    """Wait until the checkpoint exists and its writer has released the fence."""
+    deadline = time.monotonic() + DEADLINE
     while not (job_dir / CHECKPOINTS / f"step-{step:08d}" / MANIFEST).exists():
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.005)
     with (job_dir / LOCK).open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
 
 
 def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
-    """Of each file of a checkpoint: equal digests are equal bits. Of a model that is cut, of each tensor: two runs may cut it elsewhere."""
-    found = checkpoint_files(job_dir, step)
-    if not any(name.startswith(SHARD_KEY_PREFIX) for name in found):
-        return found
+    """Return a digest per file of a checkpoint, or per tensor if it is sharded, because shard layouts may differ."""
+    result = checkpoint_files(job_dir, step)
+    if not any(name.startswith(SHARD_KEY_PREFIX) for name in result):
+        return result
     from disttrain_runtime.checkpoint.restore import assemble
     from disttrain_runtime.checkpoint.structure import flatten_state
 
     folder = job_dir / CHECKPOINTS / f"step-{step:08d}"
-    _, tensors = flatten_state(assemble((name, (folder / name).read_bytes()) for name in found))
+    _, tensors = flatten_state(assemble((name, (folder / name).read_bytes()) for name in result))
     return {
         f"{key}:{name}": hashlib.sha256(tensor.contiguous().numpy().tobytes()).hexdigest()
         for key, named in tensors.items()
@@ -341,6 +353,6 @@ def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
 
 
 def checkpoint_files(job_dir: Path, step: int) -> dict[str, str]:
-    """The files of a checkpoint and their digests."""
+    """Return the digest of each file of a checkpoint."""
     manifest = json.loads((job_dir / "checkpoints" / f"step-{step:08d}" / "manifest.json").read_text())
     return {entry["name"]: entry["sha256"] for entry in manifest["files"]}

@@ -1,4 +1,4 @@
-"""Limits that the kernel really enforces, on processes of a story."""
+"""Applies real kernel limits to the processes of a test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dev.cluster import cgroups
 
 
 class Cgroup:
-    """A control group of the story's own."""
+    """A control group for one test."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -25,14 +25,14 @@ class Cgroup:
         cgroups.enter(self._name, pid)
 
     def no_more_processes(self) -> None:
-        """What is there lives on, and threads count."""
+        """Forbid new processes and threads. Existing ones keep running."""
         self._write("pids", "pids.max", (self._folder("pids") / "pids.current").read_text())
 
     def any_number_of_processes(self) -> None:
         self._write("pids", "pids.max", "max")
 
     def processor(self, share: float) -> None:
-        """Of one core."""
+        """Limit the CPU time to `share` of one core."""
         period = 100_000
         if cgroups.is_v2():
             self._write("cpu", "cpu.max", f"{int(period * share)} {period}")
@@ -40,7 +40,7 @@ class Cgroup:
             self._write("cpu", "cpu.cfs_quota_us", str(int(period * share)))
 
     def memory(self) -> int:
-        """Bytes in use."""
+        """Return the bytes in use."""
         name = "memory.current" if cgroups.is_v2() else "memory.usage_in_bytes"
         return int((self._folder("memory") / name).read_text())
 
@@ -51,7 +51,7 @@ class Cgroup:
         (self._folder(controller) / file).write_text(text)
 
     def _folder(self, controller: str) -> Path:
-        """v1 has a hierarchy for each, or for two (`cpu,cpuacct`)."""
+        """Return the controller's directory. In cgroup v1, a hierarchy has one or two controllers (`cpu,cpuacct`)."""
         if cgroups.is_v2():
             return next(iter(self._at.values()))
         return next(folder for name, folder in self._at.items() if controller in name.split(","))
@@ -59,7 +59,7 @@ class Cgroup:
 
 @contextmanager
 def temporary_cgroup() -> Iterator[Cgroup]:
-    """Gone afterwards, with all that is in it."""
+    """Yield a new control group, and remove it and its processes afterwards."""
     name = f"disttrain-story-{uuid.uuid4().hex[:8]}"
     try:
         cgroups.make(name)
@@ -74,10 +74,11 @@ def temporary_cgroup() -> Iterator[Cgroup]:
 
 @contextmanager
 def limit_file_descriptors(pid: int = 0, but: int = 0) -> Iterator[None]:
-    """Inside, the process (this one: 0) gets no more descriptors than `but`. Its open ones are its own, wherever they are."""
+    """Allow a process, or this one if `pid` is 0, only `but` more descriptors inside the block."""
     own = pid or os.getpid()
     before = resource.prlimit(own, resource.RLIMIT_NOFILE)
-    taken = {int(entry.name) for entry in Path(f"/proc/{own}/fd").iterdir()}  # the listing itself is one of them, here
+    # For this process, it includes the listing's own.
+    taken = {int(entry.name) for entry in Path(f"/proc/{own}/fd").iterdir()}
     free = (number for number in count() if number not in taken)
     limit = next(islice(free, but, None))
     resource.prlimit(own, resource.RLIMIT_NOFILE, (limit, before[1]))

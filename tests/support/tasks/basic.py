@@ -1,4 +1,4 @@
-"""Small tasks for stories about real groups."""
+"""Small tasks for tests with real process groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from disttrain_runtime.task import Loss, Task
 
 
 class Points(Dataset[tuple[Tensor, Tensor]]):
-    """Fixed points with a little noise that is drawn anew in every step."""
+    """Fixed points, with noise that is drawn on every access."""
 
     def __init__(self, count: int, noise: float) -> None:
         generator = torch.Generator().manual_seed(7)
@@ -32,24 +32,24 @@ class Points(Dataset[tuple[Tensor, Tensor]]):
         return self.points[index] + self.noise * torch.randn(12), self.labels[index]
 
 
-class Patient(Points):
-    """Measures nothing before a file is there. While it waits there is another one, FILE.awaited."""
+class BlockingPoints(Points):
+    """Evaluation data that blocks until `file` exists, and creates FILE.awaited while it waits."""
 
     def __init__(self, file: Path) -> None:
         super().__init__(41, 0.0)
         self.file = file
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        end = time.monotonic() + 60
-        while index > 1 and not self.file.exists():  # the first two samples are tried out before there is a group
-            assert time.monotonic() < end, f"{self.file} does not come"
+        deadline = time.monotonic() + 60
+        while index > 1 and not self.file.exists():  # The dry run at startup loads the first two samples.
+            assert time.monotonic() < deadline, f"{self.file} does not come"
             self.file.with_suffix(".awaited").touch()
             time.sleep(0.01)
         return super().__getitem__(index)
 
 
 class Centre(nn.Module):
-    """Takes a running mean away that nobody has to learn."""
+    """Subtracts a running mean that is kept in a buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Centre(nn.Module):
 
 
 class Beside(nn.Module):
-    """Two layers that the loss has no need of: one is never asked, and nobody uses what the other one says."""
+    """Has two layers that get no gradient: one is never called, and the output of the other is unused."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class Beside(nn.Module):
 
 
 class Cached(nn.Module):
-    """Keeps a mask until a batch has another length, as attention does."""
+    """Caches a mask in a non-persistent buffer until the batch size changes, as attention layers do."""
 
     mask: Tensor | None
 
@@ -89,21 +89,21 @@ class Cached(nn.Module):
 
 
 class At:
-    """Wraps a loss: before some steps of a fresh run, on one rank, something happens. The first call is the rehearsal."""
+    """Wraps a loss to run an action on one rank in the given steps, as this process counts them after its warm-up."""
 
-    def __init__(self, loss: Loss, rank: int, steps: list[int], happen: Callable[[int], None]) -> None:
-        self.loss, self.happen, self.next = loss, happen, -1
+    def __init__(self, loss: Loss, rank: int, steps: list[int], action: Callable[[int], None]) -> None:
+        self.loss, self.action, self.next = loss, action, -1
         self.steps, self.rank = steps, str(rank)
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
-        if self.next in self.steps and os.environ.get("RANK") == self.rank:  # a spare is told its rank later
-            self.happen(self.next)
+        if self.next in self.steps and os.environ.get("RANK") == self.rank:  # A spare learns its rank later.
+            self.action(self.next)
         self.next += torch.is_grad_enabled()
         return self.loss(outputs, targets)
 
 
 def wait_at(doors: Path, step: int) -> None:
-    """Stand before the door until the story opens it (see Door)."""
+    """Block until the test opens the `StepGate` of this step."""
     with (doors / f"door-{step}").open() as file:
         file.read()
 
@@ -130,7 +130,7 @@ def build(
     rank: int = 1,
     at: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
-    """A classifier with everything that could spoil exactness: dropout, batch statistics, momentum, a schedule, noise."""
+    """Build a classifier with all that could make recovery inexact: dropout, BatchNorm, momentum, a schedule, noise."""
     layers = [
         *([Centre()] if centred else []),
         *([Beside()] if beside else []),
@@ -149,7 +149,7 @@ def build(
     return Task(
         model=nn.Sequential(*layers),
         train_data=Points(samples, noise),
-        eval_data=Patient(measured_behind) if measured_behind is not None else Points(41, 0.0),
+        eval_data=BlockingPoints(measured_behind) if measured_behind is not None else Points(41, 0.0),
         loss=loss,
         metrics={"accuracy": lambda outputs, targets: outputs.argmax(1) == targets},
         optimizer=partial(torch.optim.AdamW, lr=0.01),
@@ -161,7 +161,7 @@ def build(
 
 
 class Drift(nn.Module):
-    """Its one weight goes up in every step, and its loss with it."""
+    """A model whose only weight, and with it the evaluation loss, grows in every step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -176,7 +176,7 @@ def drift_loss(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def build_worse(steps: int = 24) -> Task:
-    """Every evaluation is worse than the one before."""
+    """Build a task in which every evaluation is worse than the one before."""
     return Task(
         model=Drift(),
         train_data=Points(20, 0.0),
@@ -189,7 +189,7 @@ def build_worse(steps: int = 24) -> Task:
 
 
 class Ledger(nn.Module):
-    """Its weights count how often each sample was trained on."""
+    """A model whose weights count how often each sample was trained on."""
 
     def __init__(self, samples: int) -> None:
         super().__init__()
@@ -223,7 +223,7 @@ def build_ledger(
     doors: Path | None = None,
     at: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
-    """Plain SGD on minus the mean: a step adds lr / (size of the global batch) to each sample in it, exactly once."""
+    """Build a task in which each step adds 1 / (global batch size) to the weight of each of its samples."""
     loss: Loss = minus_mean
     if doors is not None:
         loss = At(loss, 1, at, partial(wait_at, doors))
@@ -238,10 +238,10 @@ def build_ledger(
 
 
 def build_elsewhere() -> Any:
-    """Not a task."""
+    """Return something that is not a task."""
     return {"model": None}
 
 
 def build_without_data() -> Task:
-    """The user's own mistake while building."""
+    """Fail as a builder with a missing data file would."""
     raise FileNotFoundError("/data/train.bin is not there")

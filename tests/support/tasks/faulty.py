@@ -1,4 +1,4 @@
-"""Tasks in which one rank goes wrong at one step without a word: it hangs, leaves, or computes nonsense."""
+"""Tasks in which one rank silently hangs, exits or computes wrong values at one step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.tasks.basic import At, Points
 
 
 def hold_the_interpreter(step: int) -> None:
-    """Wait in C for what never comes, without letting go of the lock: no Python thread runs any more."""
+    """Deadlock in C while holding the GIL, so that no Python thread runs."""
     c, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
     c.pthread_mutex_lock(mutex)
     c.pthread_mutex_lock(mutex)
@@ -35,17 +35,17 @@ def sleep_for_ever(step: int) -> None:
     time.sleep(1000)
 
 
-def leave_at_once(step: int) -> None:
-    """Without a word, and as if all were well."""
+def exit_immediately(step: int) -> None:
+    """Exit with code 0, without any report."""
     os._exit(0)
 
 
-def leave_politely(step: int) -> None:
+def raise_system_exit(step: int) -> None:
     sys.exit(0)
 
 
 class LoopsBackward(torch.autograd.Function):
-    """Goes on for ever where the gradients are exchanged."""
+    """Spins forever in the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor) -> Tensor:
@@ -57,7 +57,7 @@ class LoopsBackward(torch.autograd.Function):
 
 
 class HoldsBackward(torch.autograd.Function):
-    """Waits for ever where the gradients are exchanged, and lets no other thread of its process run."""
+    """Blocks forever in the backward pass, holding the GIL."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor) -> Tensor:
@@ -68,8 +68,8 @@ class HoldsBackward(torch.autograd.Function):
         hold_the_interpreter(0)
 
 
-class AsksBackward(torch.autograd.Function):
-    """Waits for a word that nobody sends, while the others exchange gradients and wait for it."""
+class ReceivesBackward(torch.autograd.Function):
+    """Waits for a message that no rank sends, while the others wait for its gradients."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor) -> Tensor:
@@ -80,8 +80,8 @@ class AsksBackward(torch.autograd.Function):
         dist.recv(torch.zeros(1), src=0)
 
 
-class NoNumber(torch.autograd.Function):
-    """The value is fine, its gradient is not."""
+class NanGradient(torch.autograd.Function):
+    """Passes its input through, but returns a NaN gradient."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor) -> Tensor:
@@ -92,8 +92,8 @@ class NoNumber(torch.autograd.Function):
         return gradients[0] * math.nan
 
 
-class Spoiled:
-    """Wraps a loss: on one rank, from one step on, it is not a number."""
+class NanLoss:
+    """Wraps a loss to make it NaN on one rank from one step on."""
 
     def __init__(self, loss: Loss, rank: int, step: int) -> None:
         self.loss, self.now = loss, False
@@ -107,8 +107,8 @@ class Spoiled:
         return loss * math.nan if self.now and torch.is_grad_enabled() else loss
 
 
-class Backward:
-    """Wraps a loss: on one rank, in one step, its gradient is another."""
+class FaultyBackward:
+    """Wraps a loss to apply a faulty backward function on one rank in one step."""
 
     def __init__(self, loss: Loss, rank: int, step: int, kind: type[torch.autograd.Function]) -> None:
         self.now, self.kind = False, kind
@@ -127,13 +127,13 @@ class Backward:
 
 
 def flip_a_bit(model: nn.Module, step: int) -> None:
-    """Of one weight: the lowest of its mantissa."""
+    """Flip the lowest mantissa bit of one weight."""
     with torch.no_grad():
         next(model.parameters()).view(-1)[:1].view(torch.int32).bitwise_xor_(1)
 
 
 class Late(Points):
-    """On one rank a single sample takes the storage three seconds."""
+    """Data of which one sample takes three seconds to load on one rank."""
 
     def __init__(self, count: int, rank: int, at: int) -> None:
         super().__init__(count, 0.1)
@@ -146,34 +146,34 @@ class Late(Points):
         return super().__getitem__(index)
 
 
-HAPPENS: dict[str, Callable[[int], None]] = {
+ACTIONS: dict[str, Callable[[int], None]] = {
     "holds": hold_the_interpreter,
     "loops": loop_for_ever,
     "sleeps": sleep_for_ever,
-    "leaves": leave_at_once,
-    "exits": leave_politely,
+    "leaves": exit_immediately,
+    "exits": raise_system_exit,
 }
 
 GRADIENTS: dict[str, type[torch.autograd.Function]] = {
     "backward": LoopsBackward,
     "deaf": HoldsBackward,
-    "asks": AsksBackward,
-    "poison": NoNumber,
+    "asks": ReceivesBackward,
+    "poison": NanGradient,
 }
 
 
 def build(
     fault: str = "", rank: int = 1, at: int = 30, steps: int = 2000, pause: float = 0.0, loaders: int = 0
 ) -> Task:
-    """`fault`: see HAPPENS and GRADIENTS; or `nan`, `flip`, `late`."""
+    """Build the task. `fault` is a key of ACTIONS or GRADIENTS, or one of `nan`, `flip` and `late`."""
     model = nn.Sequential(nn.Linear(12, 48), nn.ReLU(), nn.Linear(48, 2))
     loss: Loss = nn.functional.cross_entropy
-    if fault in HAPPENS:
-        loss = At(loss, rank, [at], HAPPENS[fault])
+    if fault in ACTIONS:
+        loss = At(loss, rank, [at], ACTIONS[fault])
     elif fault == "nan":
-        loss = Spoiled(loss, rank, at)
+        loss = NanLoss(loss, rank, at)
     elif fault in GRADIENTS:
-        loss = Backward(loss, rank, at, GRADIENTS[fault])
+        loss = FaultyBackward(loss, rank, at, GRADIENTS[fault])
     elif fault == "flip":
         loss = At(loss, rank, [at], partial(flip_a_bit, model))
     if pause:
@@ -190,7 +190,7 @@ def build(
 
 
 class Paced:
-    """Wraps a loss: a step takes at least so long."""
+    """Wraps a loss to give each step a minimum duration."""
 
     def __init__(self, loss: Loss, seconds: float) -> None:
         self.loss, self.seconds = loss, seconds

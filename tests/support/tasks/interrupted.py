@@ -1,5 +1,4 @@
-"""A task in which ranks stand still where no task can make them: in the middle of sending their state, and on either side of
-the update for which all gradients have come."""
+"""Tasks that pause a rank inside the runtime: during a state transfer, or just before or after an update."""
 
 from __future__ import annotations
 
@@ -22,14 +21,14 @@ from support.tasks import parallel as split_tasks
 from support.tasks.basic import wait_at
 
 SENT = 1
-"""Chunks of a state that its giver has sent when it comes to the door."""
-GIVES = 0
-"""Its door."""
+"""How many chunks the source rank sends before it pauses."""
+SEND_GATE = 0
+"""The number of the gate at which it pauses."""
 
 
 def build(
     doors: Path,
-    giver: int = -1,
+    src_rank: int = -1,
     behind: int = -1,
     ahead: int = -1,
     dead: int = -1,
@@ -37,11 +36,14 @@ def build(
     width: int = 48,
     rank: int = -1,
 ) -> Task:
-    """`giver`: see SENT. In step `at`, `ahead` stands at door `at + 1` behind its update, `behind` at door `at` before it,
-    and finds then that the last of its exchange, which was to come from `dead`, will not come. Each once."""
+    """Build a task in which each of the given ranks pauses once.
+
+    `src_rank` pauses while it sends its state. In step `at`, `ahead` pauses at gate `at + 1` after its update, and
+    `behind` pauses at gate `at` before its update and then fails to receive from `dead`.
+    """
     here = int(os.environ["RANK"])
-    if here == giver:
-        _once(Group, "start_send", SENT, before=partial(wait_at, doors, GIVES))
+    if here == src_rank:
+        _once(Group, "start_send", SENT, before=partial(wait_at, doors, SEND_GATE))
     if here == ahead:
         _once(Replica, "update", at, after=partial(wait_at, doors, at + 1))
     if here == behind:
@@ -50,14 +52,14 @@ def build(
 
 
 def staged(at: int = -1) -> Task:
-    """For a pipeline. In step `at` its first stage has all its gradients, and then its group breaks though nobody dies."""
+    """Build a pipeline task whose first stage fails in step `at`, when it has all its gradients. No rank dies."""
     if os.environ["RANK"] == "0":
-        _once(ShardedStrategy, "update", at, before=_break_off)
+        _once(ShardedStrategy, "update", at, before=_abort)
     return split_tasks.build(dropout=0.2)
 
 
-def _break_off() -> None:
-    raise PeerGoneError("broken off")
+def _abort() -> None:
+    raise PeerGoneError("aborted")
 
 
 def _once(
@@ -67,7 +69,7 @@ def _once(
     before: Callable[[], None] = lambda: None,
     after: Callable[[], None] = lambda: None,
 ) -> None:
-    """These happen around a method's call number `calls`, counted from zero."""
+    """Run `before` and `after` around one call of a method. `calls` counts from zero."""
     real, numbers = getattr(owner, name), iter(range(1_000_000))
 
     def call(*args: Any) -> Any:

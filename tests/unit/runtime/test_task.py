@@ -33,7 +33,8 @@ class EmptyStream(IterableDataset[Any]):
 
 def make_task(**changes: Any) -> Task:
     defaults: dict[str, Any] = {
-        "model": nn.Linear(2, 1), "train_data": DATA, "loss": nn.functional.mse_loss, "optimizer": SGD, "batch_size": 4, "epochs": 3,
+        "model": nn.Linear(2, 1), "train_data": DATA, "loss": nn.functional.mse_loss, "optimizer": SGD,
+        "batch_size": 4, "epochs": 3,
     }  # fmt: skip
     return Task(**(defaults | changes))
 

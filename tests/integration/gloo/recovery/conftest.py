@@ -1,4 +1,4 @@
-"""Whole agents with three ranks each, and a hub that stands for the operator."""
+"""Fixtures that run real agents, with three ranks each, against an agent server in place of the operator."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ from support.harness.agents import StartAgent
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[StartAgent]:
-    """An agent; without a URL no operator has to tell it what to do."""
+    """Return a function that starts an agent. Without a URL, the agent runs standalone."""
     agents: list[AgentProcess] = []
 
-    def begin(
+    def start_agent(
         *args: str, url: str = "", ca: str = "", timeout: float | None = None, processes: int = 3, worker: str = "a",
         strategy: StrategyConfig | None = None,
     ) -> AgentProcess:  # fmt: skip
         run = RunConfig(
             entrypoint="support.tasks.faulty:build", args=args, processes_per_worker=processes, grace_seconds=6.0,
-            checkpoint=CheckpointConfig(every_steps=10_000), hang_timeout_seconds=timeout, strategy=strategy or StrategyConfig(),
+            checkpoint=CheckpointConfig(every_steps=10_000), hang_timeout_seconds=timeout,
+            strategy=strategy or StrategyConfig(),
         )  # fmt: skip
         folder = tmp_path / worker
         folder.mkdir()
@@ -34,14 +35,14 @@ def start(tmp_path: Path) -> Iterator[StartAgent]:
         agents.append(agent.configure(worker_index=ord(worker) - ord("a")).start())
         return agents[-1]
 
-    yield begin
+    yield start_agent
     for agent in agents:
         agent.cleanup()
 
 
 @pytest.fixture
 async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
-    """Stands for the operator."""
+    """The agent server."""
     rig = Rig(make_certificates(tmp_path))
     await rig.start()
     yield rig

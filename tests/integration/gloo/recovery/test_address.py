@@ -1,4 +1,4 @@
-"""The address of a group's first pod has gone to a pod of another job, and one rank still calls there."""
+"""Tests a rank that still connects to the address of its rank zero after another job's pod has taken it."""
 
 from __future__ import annotations
 
@@ -25,42 +25,42 @@ TASK = RunConfig(
 
 
 @pytest.mark.more
-def test_a_rank_that_calls_at_an_address_of_another_job_joins_nobody_and_harms_nobody(tmp_path: Path) -> None:
+def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> None:
     port = free_port()
-    ours = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}
-    theirs = ours | {"TORCHELASTIC_RUN_ID": "job-b"}
+    env_a = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}
+    env_b = env_a | {"TORCHELASTIC_RUN_ID": "job-b"}
     with (
-        Ranks(tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", regroups=True, env=ours) as stray,
-        Ranks(tmp_path / "b", TASK, 0, job_dir=tmp_path / "job", env=theirs) as other,
+        Ranks(tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", regroups=True, env=env_a) as stray,
+        Ranks(tmp_path / "b", TASK, 0, job_dir=tmp_path / "job", env=env_b) as other,
     ):
-        begin(stray, 1)
-        begin(other, 0)
-        connected(port)
-        begin(other, 1)
+        start_rank(stray, 1)
+        start_rank(other, 0)
+        wait_for_client(port)
+        start_rank(other, 1)
         assert other.ended() == [0, 0], other.output(0)
         stray.wait_for(lambda rank, body: isinstance(body, GroupAborted))
-        (held,) = stray.reports.of(GroupAborted)
-        assert held.failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, "it was in no group"
-    with Ranks(tmp_path / "quiet", TASK, 2, job_dir=tmp_path / "quiet-job") as quiet:
-        assert quiet.ended() == [0, 0]
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet-job", STEPS), (
-        "to the last bit"
-    )
+        (aborted,) = stray.reports.of(GroupAborted)
+        assert aborted.failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, (
+            "it joined no group"
+        )
+    with Ranks(tmp_path / "quiet", TASK, 2, job_dir=tmp_path / "quiet-job") as undisturbed:
+        assert undisturbed.ended() == [0, 0]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet-job", STEPS)
 
 
-def begin(group: Ranks, rank: int) -> None:
-    """One rank of two."""
+def start_rank(group: Ranks, rank: int) -> None:
+    """Start one rank of a group of two."""
     group.processes.append(group._start(rank, group._env | place(rank, 2)))
 
 
-def connected(port: int) -> None:
-    """Wait until somebody is connected to that port."""
-    end, ours, established = time.monotonic() + DEADLINE, f":{port:04X}", "01"
+def wait_for_client(port: int) -> None:
+    """Wait until another process is connected to the port."""
+    deadline, suffix, established = time.monotonic() + DEADLINE, f":{port:04X}", "01"
     while True:
         tables = [Path(f"/proc/net/{name}").read_text().splitlines()[1:] for name in ("tcp", "tcp6")]
         rows = [line.split() for table in tables for line in table]
-        there = [row for row in rows if row[1].endswith(ours) and row[3] == established]
-        if len(there) >= 2:  # rank 0 is its own client, too
+        connections = [row for row in rows if row[1].endswith(suffix) and row[3] == established]
+        if len(connections) >= 2:  # Rank 0 is a client of its own store.
             return
-        assert time.monotonic() < end, "nobody came"
+        assert time.monotonic() < deadline, "no rank connected"
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Real gloo groups: exact gradients, exact metrics, exactly-once data, whatever the number of ranks."""
+"""Tests that gradients, metrics and data order are exact in real gloo groups of any size."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TASK = RunConfig(
 
 
 def run(tmp_path: Path, name: str, config: RunConfig, world: int, **more: object) -> Ranks:
-    """Run a group to its good end."""
+    """Run a group until it succeeds."""
     with Ranks(tmp_path / f"{name}-logs", config, world, job_dir=tmp_path / name, **more) as ranks:  # type: ignore[arg-type]
         assert ranks.ended() == [0] * world, ranks.output(0)
         return ranks
@@ -37,8 +37,8 @@ def weights(tmp_path: Path, name: str, step: int) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.more
-def test_three_ranks_train_what_one_rank_trains_although_batches_do_not_divide(tmp_path: Path) -> None:
-    """50 samples in batches of 16: the last one has 2, so that one of three ranks has nothing to do."""
+def test_three_ranks_match_one_rank_with_uneven_batches(tmp_path: Path) -> None:
+    """With 50 samples in batches of 16, the last batch has 2, so one of three ranks has none."""
     config = replace(TASK, args=(*PLAIN, "--steps=20"))
     run(tmp_path, "one", config, 1)
     run(tmp_path, "three", config, 3)
@@ -47,8 +47,8 @@ def test_three_ranks_train_what_one_rank_trains_although_batches_do_not_divide(t
         torch.testing.assert_close(three[name], value, rtol=2e-5, atol=2e-6)
 
 
-def test_metrics_are_sums_over_all_ranks_and_not_averages_of_averages(tmp_path: Path) -> None:
-    """41 samples over three ranks: 14, 14 and 13."""
+def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:
+    """Three ranks get 14, 14 and 13 of the 41 samples."""
     config = replace(TASK, args=(*PLAIN, "--steps=5"), evaluation=EvaluationConfig(every_steps=2))
     one = run(tmp_path, "one", config, 1).reports.progress
     three = run(tmp_path, "three", config, 3).reports.progress
@@ -60,7 +60,7 @@ def test_metrics_are_sums_over_all_ranks_and_not_averages_of_averages(tmp_path: 
 
 
 def expected_ledger(samples: int, batch_size: int, steps: int) -> torch.Tensor:
-    """Each sample of each step, once, by the rule that `build_ledger` documents."""
+    """Return the weights that `build_ledger` reaches if each step uses each of its samples once."""
     order, seen = SampleOrder(seed=0, samples=samples, batch_size=batch_size), torch.zeros(samples)
     for step in range(steps):
         batch = order.global_batch(step)
@@ -68,17 +68,17 @@ def expected_ledger(samples: int, batch_size: int, steps: int) -> torch.Tensor:
     return seen
 
 
-def test_every_sample_counts_exactly_once_an_epoch_through_kills_and_other_world_sizes(tmp_path: Path) -> None:
-    """The model's weights are the ledger. 44 samples, 6 steps an epoch, 3 epochs; killed in the middle of two of them."""
+def test_each_sample_counts_once_across_kills_and_resizes(tmp_path: Path) -> None:
+    """The weights count the samples. There are 3 epochs of 6 steps, and two of them are interrupted."""
     ledger = RunConfig(
         entrypoint="support.tasks.basic:build_ledger", checkpoint=CheckpointConfig(every_steps=2, asynchronous=False)
     )
     for incarnation, (world, at) in enumerate([(2, 7), (3, 5)], start=1):
         folder = tmp_path / str(incarnation)
-        door = StepGate(folder, at)
+        gate = StepGate(folder, at)
         config = replace(ledger, args=(f"--doors={folder}", f"--at=[{at}]"))
         with Ranks(folder / "logs", config, world, job_dir=tmp_path / "job", incarnation=incarnation) as ranks:
-            door.arrive()
+            gate.arrive()
             ranks.kill(1)
             codes = ranks.ended()
         assert codes[1] == -9
@@ -89,15 +89,15 @@ def test_every_sample_counts_exactly_once_an_epoch_through_kills_and_other_world
 
 
 @pytest.mark.more
-def test_loader_processes_fetch_the_very_same_batches(tmp_path: Path) -> None:
-    """Noise is drawn while fetching: in this process or in another, the numbers are those of (seed, step, rank)."""
+def test_loader_processes_load_same_batches(tmp_path: Path) -> None:
+    """The noise depends only on (seed, step, rank), whichever process loads the batch."""
     for name, loaders in (("here", 0), ("ahead", 2)):
         run(tmp_path, name, replace(TASK, args=("--steps=12", f"--loaders={loaders}")), 2)
     here, ahead = weights(tmp_path, "here", 12), weights(tmp_path, "ahead", 12)
     assert all(torch.equal(here[name], ahead[name]) for name in here)
 
 
-def test_an_exception_in_one_rank_blames_that_rank_and_nobody_else(tmp_path: Path) -> None:
+def test_exception_blames_only_its_rank(tmp_path: Path) -> None:
     config = replace(TASK, args=("--stumbles=true", "--rank=1", "--at=[4]"))
     with Ranks(tmp_path / "logs", config, 3, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [1, 1, 1]
@@ -111,23 +111,23 @@ def test_an_exception_in_one_rank_blames_that_rank_and_nobody_else(tmp_path: Pat
         assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
-def test_survivors_of_a_kill_say_that_the_network_failed_them(tmp_path: Path) -> None:
-    door = StepGate(tmp_path, at=3)
+def test_survivors_report_network_failure(tmp_path: Path) -> None:
+    gate = StepGate(tmp_path, at=3)
     with Ranks(
         tmp_path / "logs",
         replace(TASK, args=(f"--doors={tmp_path}", "--rank=0", "--at=[3]")),
         3,
         job_dir=tmp_path / "job",
     ) as ranks:
-        door.arrive()
+        gate.arrive()
         ranks.kill(0)
         assert ranks.ended() == [-9, 1, 1]
         assert {f.failure_class for f in ranks.reports.of(Failure)} == {"Network"}
 
 
-def test_progress_comes_at_once_and_at_the_end(tmp_path: Path) -> None:
-    told = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).reports
-    steps = [p.step for p in told.of(Progress, rank=0)]
+def test_progress_is_reported_at_first_and_last_step(tmp_path: Path) -> None:
+    reports = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).reports
+    steps = [p.step for p in reports.of(Progress, rank=0)]
     assert (steps[0], steps[-1]) == (1, 25)
-    assert not told.of(Progress, rank=1), "rank 0 speaks for all"
-    assert [c.step for c in told.of(Checkpoint)] == [10, 20, 25]
+    assert not reports.of(Progress, rank=1), "only rank 0 reports progress"
+    assert [c.step for c in reports.of(Checkpoint)] == [10, 20, 25]

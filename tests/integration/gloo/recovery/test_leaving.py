@@ -1,6 +1,6 @@
-"""A rank leaves a group in which something is under way that will never end, and belongs to the next one all the same.
+"""Tests that a rank can leave a group with a collective that never ends, and join the next group.
 
-Of NCCL only who is called and when: there is no GPU here.
+There is no GPU here, so for NCCL this checks only which groups are aborted and when.
 """
 
 from __future__ import annotations
@@ -25,43 +25,45 @@ from support.harness.gloo_group import run_on_ranks
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-def left_in_the_middle(meet: Any) -> list[int]:
-    """Rank 1 never comes to the exchange, and lives: as when the end of an exchange was lost with a connection. gloo's destructor
-    waits for it; torch's DDP calls it in the next group, in the rank's own thread."""
-    group, _ = meet()
-    stays = [dist.group.WORLD] if not group.is_rank_zero else []  # else its end would be rank 0's, too
+def leave_with_pending_collective(join_group: Any) -> list[int]:
+    """Leave a collective pending, as if its completion was lost with a connection.
+
+    Rank 1 stays alive but never joins it. gloo's destructor then blocks, and DDP would run it in the main thread.
+    """
+    group, _ = join_group()
+    kept_groups = [dist.group.WORLD] if not group.is_rank_zero else []  # Destroying it would release rank 0.
     if group.is_rank_zero:
         dist.all_reduce(torch.zeros(1), async_op=True)
     leave_group()
-    group, _ = meet()
+    group, _ = join_group()
     destroy_groups()
-    return group.all_gather_int(group.rank + 10 * (1 + len(stays)))
+    return group.all_gather_int(group.rank + 10 * (1 + len(kept_groups)))
 
 
-def broken_off_on_a_gpu(meet: Any) -> tuple[set[str], set[str], list[str]]:
-    """What there is beside the calls to the GPU's library is real. The groups of a mesh, those that were aborted, and what was said."""
-    group, connections = meet()
-    calls, said = list[str](), list[str]()
+def abort_with_fake_gpu(join_group: Any) -> tuple[set[str], set[str], list[str]]:
+    """Abort a mesh with the CUDA calls faked. Return all groups, the aborted groups and the errors raised."""
+    group, sockets = join_group()
+    calls, errors = list[str](), list[str]()
     patch = pytest.MonkeyPatch()
     patch.setattr(torch.cuda, "current_stream", lambda device: SimpleNamespace(synchronize=lambda: None))
     patch.setattr(groups, "_abort", lambda broken: calls.append(broken.group_name))
     init_device_mesh("cpu", (1, 2), mesh_dim_names=("data", "stage"))
-    dist.barrier()  # who cuts while the other one still connects breaks more than is meant
-    there = {made.group_name for made in dist.distributed_c10d._world.pg_map}
+    dist.barrier()  # Aborting while the peer still connects would break its setup.
+    all_groups = {made.group_name for made in dist.distributed_c10d._world.pg_map}
     on_gpu = replace(group, device=torch.device("cuda"))
     on_gpu.wait_for_device()
     with patch.context() as gpu:
         gpu.setattr(torch.cuda, "is_available", lambda: True)
-        abort_group(connections)
-    said += _complaint(on_gpu)
+        abort_group(sockets)
+    errors += _collect_error(on_gpu)
     leave_group()
-    meet()
-    said += _complaint(on_gpu)
+    join_group()
+    errors += _collect_error(on_gpu)
     patch.undo()
-    return there, set(calls), said
+    return all_groups, set(calls), errors
 
 
-def _complaint(group: Group) -> list[str]:
+def _collect_error(group: Group) -> list[str]:
     try:
         group.wait_for_device()
     except PeerGoneError as error:
@@ -69,11 +71,11 @@ def _complaint(group: Group) -> list[str]:
     return []
 
 
-def test_all_groups_of_a_mesh_are_aborted_and_what_was_broken_off_becomes_no_state() -> None:
-    for there, aborted, said in run_on_ranks(2, broken_off_on_a_gpu):
-        assert aborted == there and len(there) > 1
-        assert said == ["a collective on the GPU was aborted"], "and the next group is whole"
+def test_abort_covers_all_mesh_groups_and_raises() -> None:
+    for all_groups, aborted, errors in run_on_ranks(2, abort_with_fake_gpu):
+        assert aborted == all_groups and len(all_groups) > 1
+        assert errors == ["a collective on the GPU was aborted"], "the next group raises nothing"
 
 
-def test_what_never_ends_in_a_group_that_was_left_holds_up_nobody_in_the_next() -> None:
-    assert run_on_ranks(2, left_in_the_middle) == [[10, 21], [10, 21]]
+def test_pending_collective_does_not_block_next_group() -> None:
+    assert run_on_ranks(2, leave_with_pending_collective) == [[10, 21], [10, 21]]

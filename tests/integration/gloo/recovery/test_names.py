@@ -1,4 +1,4 @@
-"""A rank's process carries the rank's name, also when it is given another place."""
+"""Tests that a worker's process name follows its rank."""
 
 from __future__ import annotations
 
@@ -29,44 +29,49 @@ RUN = RunConfig(entrypoint="support.tasks.basic:build", args=("--steps=4",))
 
 
 @contextmanager
-def worker(**environment: str) -> Iterator[tuple[Callable[[], str], socket.socket]]:
-    """A rank that waits for peers who never come: what it is called, and the agent's end of its line."""
-    ours, theirs = socket.socketpair()
-    known = {
-        contract.RUN: json.dumps(asdict(RUN)), contract.REPORT_FD: str(theirs.fileno()), contract.INCARNATION: "1",
-        "DISTTRAIN_JOB": "story", "DISTTRAIN_JOB_UID": "uid-1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()),
+def start_worker(**environment: str) -> Iterator[tuple[Callable[[], str], socket.socket]]:
+    """Start a rank whose peers never come. Yield a function that reads its name, and the agent's socket."""
+    agent_end, rank_end = socket.socketpair()
+    defaults = {
+        contract.RUN: json.dumps(asdict(RUN)), contract.REPORT_FD: str(rank_end.fileno()), contract.INCARNATION: "1",
+        "DISTTRAIN_JOB": "test", "DISTTRAIN_JOB_UID": "uid-1", "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
         "PYTHONPATH": f"{ROOT / 'trainer_image'}:{ROOT / 'tests'}:{ROOT}",
     }  # fmt: skip
     process = subprocess.Popen(
         [sys.executable, "-m", "disttrain_runtime.worker"],
-        env=dict(os.environ) | known | environment, pass_fds=(theirs.fileno(),),
+        env=dict(os.environ) | defaults | environment, pass_fds=(rank_end.fileno(),),
     )  # fmt: skip
-    theirs.close()
+    rank_end.close()
     try:
-        yield lambda: Path(f"/proc/{process.pid}/comm").read_text().strip(), ours
+        yield lambda: Path(f"/proc/{process.pid}/comm").read_text().strip(), agent_end
     finally:
         process.kill()
         process.wait()
-        ours.close()
+        agent_end.close()
 
 
-def becomes(name: Callable[[], str], expected: str) -> None:
-    end = time.monotonic() + 60
-    while (found := name()) != expected:
-        assert time.monotonic() < end, f"it is still called {found}"
+def wait_for_name(name: Callable[[], str], expected: str) -> None:
+    deadline = time.monotonic() + 60
+    while (current := name()) != expected:
+        assert time.monotonic() < deadline, f"it is still called {current}"
         time.sleep(0.02)
 
 
 @pytest.mark.more
-def test_a_spare_is_called_so_until_it_is_given_a_place() -> None:
-    with worker(**{contract.SPARE: "1"}) as (name, line):
-        becomes(name, "spare")
-        there = place(3, 4) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), contract.INCARNATION: "2"}
-        line.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment=there)))
-        becomes(name, "rank-3")
+def test_spare_is_renamed_when_it_gets_a_rank() -> None:
+    with start_worker(**{contract.SPARE: "1"}) as (name, control):
+        wait_for_name(name, "spare")
+        rank_env = place(3, 4) | {
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(free_port()),
+            contract.INCARNATION: "2",
+        }
+        control.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment=rank_env)))
+        wait_for_name(name, "rank-3")
 
 
 @pytest.mark.more
-def test_an_executed_rank_is_called_by_its_number() -> None:
-    with worker(**place(1, 2)) as (name, _):
-        becomes(name, "rank-1")
+def test_process_is_named_after_its_rank() -> None:
+    with start_worker(**place(1, 2)) as (name, _):
+        wait_for_name(name, "rank-1")

@@ -1,4 +1,4 @@
-"""Whole agents with real groups of three ranks: one is odd without being dead or hung. It leaves too early, or is slow."""
+"""Tests real agents with a rank that is neither dead nor hung, but exits too early or is slow."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 @pytest.mark.more
 @pytest.mark.parametrize(("fault", "blamed"), [("leaves", FailureClass.NETWORK), ("exits", FailureClass.CODE)])
-async def test_a_rank_that_ends_well_too_early_is_no_success_and_starts_again_with_the_others(
+async def test_early_exit_with_code_zero_is_a_failure(
     start: StartAgent, rig: Rig, fault: str, blamed: FailureClass
 ) -> None:
-    """Exit code 0, the first time without a word, the second time by sys.exit within a step."""
+    """The rank exits with code 0 in a step, either with os._exit or with sys.exit."""
     agent = start_connected(start, rig, f"--fault={fault}")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
     await until(lambda: (r := latest_report(rig, 1)) and r.failure, "the failure", seconds=90)
@@ -39,9 +39,7 @@ async def test_a_rank_that_ends_well_too_early_is_no_success_and_starts_again_wi
 
 
 @pytest.mark.more
-async def test_a_rank_that_gets_a_twentieth_of_a_core_is_named_and_neither_hung_nor_ended(
-    start: StartAgent, rig: Rig
-) -> None:
+async def test_throttled_rank_is_reported_as_straggler(start: StartAgent, rig: Rig) -> None:
     agent = start("--steps=1000000", url=f"wss://localhost:{rig.port}", ca=rig.certificates.ca)
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)

@@ -1,4 +1,4 @@
-"""A rank dies, the others live: the group forms anew from what they hold, and nobody can tell from the result."""
+"""Tests that a group recovers from the memory of its survivors and ends with the bits of an undisturbed run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 WORLD, STEPS = 3, 24
 PLAIN = ("--norm=false",)
-"""Batch statistics are each rank's own between two steps; the new rank 0 of a group has others than the old one had."""
+"""Disables BatchNorm, whose statistics differ between ranks and therefore change when rank 0 is replaced."""
 TASK = RunConfig(
     entrypoint="support.tasks.basic:build",
     args=(f"--steps={STEPS}",),
@@ -34,33 +34,33 @@ TASK = RunConfig(
 
 
 def quiet(folder: Path, config: RunConfig = TASK) -> dict[str, str]:
-    """What an uninterrupted run ends with."""
+    """Return the digests of the final checkpoint of an undisturbed run."""
     with Ranks(folder / "quiet-logs", config, WORLD, job_dir=folder / "quiet") as ranks:
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
     return checkpoint_digests(folder / "quiet", STEPS)
 
 
 def stopped_at(folder: Path, at: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
-    """A group whose rank stands before step `at`; the others wait for it inside that step.
+    """Start a group and pause `rank` in step `at`, where the others then wait for it.
 
-    Late, so that a replacement, which counts its own steps, does not come to the door again.
+    The step should be late enough that a replacement, which counts its own steps, does not reach the gate again.
     """
-    door = StepGate(folder, at)
+    gate = StepGate(folder, at)
     config = replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
     ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", regroups=True)
-    door.arrive()
-    return ranks, door
+    gate.arrive()
+    return ranks, gate
 
 
-def holding(ranks: Ranks, *who: int) -> None:
-    """Wait until these ranks have said that they hold."""
-    waiting = set(who)
+def holding(ranks: Ranks, *rank_numbers: int) -> None:
+    """Wait until these ranks have reported that their group failed."""
+    waiting = set(rank_numbers)
     while waiting - {rank for rank, event, _ in ranks.reports.messages if event is RankEvent.GROUP_ABORTED}:
         ranks.wait_for(lambda rank, body: isinstance(body, GroupAborted))
 
 
 def lose_rank_1(ranks: Ranks) -> None:
-    """The others hold, another one takes its place, and all train to the end."""
+    """Kill and replace rank 1, and train to the end."""
     with ranks:
         ranks.kill(1)
         holding(ranks, 0, 2)
@@ -69,8 +69,8 @@ def lose_rank_1(ranks: Ranks) -> None:
 
 
 @pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()))])
-def test_a_killed_rank_costs_no_step_and_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
-    """Also when it is rank 0, which held the store, the reports and the checkpoints."""
+def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
+    """This includes rank 0, which hosts the store, reports progress and saves checkpoints."""
     config = replace(TASK, args=(*TASK.args, *extra))
     ranks, _ = stopped_at(tmp_path, at=13, rank=victim, config=config)
     with ranks:
@@ -83,8 +83,8 @@ def test_a_killed_rank_costs_no_step_and_no_bit(tmp_path: Path, victim: int, ext
 
 
 @pytest.mark.more
-def test_what_a_model_notes_for_batches_of_one_length_costs_nobody_its_state(tmp_path: Path) -> None:
-    """The step before the death ended an epoch, with fewer samples; the ranks' parts of a batch differ, too."""
+def test_resized_cache_buffer_does_not_break_rollback(tmp_path: Path) -> None:
+    """The previous step was the last of its epoch and had a smaller batch, so the cached mask has another size."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
     ranks, _ = stopped_at(tmp_path, at=16, config=config)
     lose_rank_1(ranks)
@@ -93,8 +93,8 @@ def test_what_a_model_notes_for_batches_of_one_length_costs_nobody_its_state(tmp
 
 
 @pytest.mark.more
-def test_a_rank_that_is_killed_between_two_parts_of_its_batch_costs_no_bit(tmp_path: Path) -> None:
-    """The door is before a call of the loss, of which each step has two."""
+def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
+    """The gate counts calls of the loss, of which each step has two."""
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
     ranks, _ = stopped_at(tmp_path, at=2 * 13 + 1, config=config)
     lose_rank_1(ranks)
@@ -103,7 +103,7 @@ def test_a_rank_that_is_killed_between_two_parts_of_its_batch_costs_no_bit(tmp_p
 
 
 @pytest.mark.more
-def test_survivors_say_who_they_are_victims_of_and_keep_their_process(tmp_path: Path) -> None:
+def test_survivors_keep_process_and_report_network_failure(tmp_path: Path) -> None:
     ranks, _ = stopped_at(tmp_path, at=15)
     with ranks:
         pids = [process.pid for process in ranks.processes]
@@ -117,8 +117,8 @@ def test_survivors_say_who_they_are_victims_of_and_keep_their_process(tmp_path: 
 
 
 @pytest.mark.more
-def test_an_order_ends_the_wait_for_a_rank_that_is_stopped(tmp_path: Path) -> None:
-    """No connection breaks when a process is stopped: the others would wait for half an hour."""
+def test_reconfigure_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
+    """A stopped process keeps its connections, so the others would wait for the 30-minute timeout."""
     ranks, _ = stopped_at(tmp_path, at=14)
     with ranks:
         ranks.kill(1, signal.SIGSTOP)
@@ -132,7 +132,7 @@ def test_an_order_ends_the_wait_for_a_rank_that_is_stopped(tmp_path: Path) -> No
 
 @pytest.mark.more
 def test_three_deaths_in_a_row(tmp_path: Path) -> None:
-    """Also while the group is forming: the order for the third group overtakes the second one."""
+    """One rank dies during the rendezvous, so the third incarnation supersedes the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[3,14]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
@@ -145,7 +145,7 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
         ranks.kill(1)
         ranks.regroup(incarnation=3)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
-        with early:  # the replacement counts its own steps
+        with early:  # The replacement counts its own steps.
             ranks.kill(2)
         ranks.regroup(incarnation=4)
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
@@ -164,7 +164,7 @@ def test_all_but_one_die(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
 
 
-def test_a_rank_that_is_told_to_stop_while_it_holds_saves_what_it_has(tmp_path: Path) -> None:
+def test_sigterm_between_groups_saves_checkpoint(tmp_path: Path) -> None:
     ranks, _ = stopped_at(tmp_path, at=11)
     with ranks:
         ranks.kill(1)
@@ -176,8 +176,8 @@ def test_a_rank_that_is_told_to_stop_while_it_holds_saves_what_it_has(tmp_path: 
 
 
 @pytest.mark.more
-def test_those_whose_leader_has_died_save_what_they_have_when_they_are_told_to_stop(tmp_path: Path) -> None:
-    """Nobody is left who has saved before."""
+def test_sigterm_after_death_of_rank_zero_saves_emergency_checkpoint(tmp_path: Path) -> None:
+    """None of the survivors has saved a checkpoint before."""
     config = replace(TASK, args=(*TASK.args, *PLAIN))
     ranks, _ = stopped_at(tmp_path, at=11, rank=0, config=config)
     with ranks:
@@ -186,7 +186,7 @@ def test_those_whose_leader_has_died_save_what_they_have_when_they_are_told_to_s
         ranks.kill(1, signal.SIGTERM)
         ranks.kill(2, signal.SIGTERM)
         assert ranks.ended()[1:] == [143, 143], ranks.output(1)
-    assert [c.step for c in ranks.reports.checkpoints] == [11], "one of them, for both"
+    assert [c.step for c in ranks.reports.checkpoints] == [11], "only one of them saves"
     with Ranks(tmp_path / "again", config, WORLD, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.restores[0].step == 11
@@ -194,8 +194,8 @@ def test_those_whose_leader_has_died_save_what_they_have_when_they_are_told_to_s
 
 
 @pytest.mark.more
-def test_a_group_that_has_re_formed_saves_when_it_is_told_to_stop(tmp_path: Path) -> None:
-    """Who has heard an order once goes on listening, and must not cut the group that has yet to save."""
+def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
+    """The control thread keeps polling after the first message, and must not abort the group that has to save."""
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[9,15]", "--rank=0"))
     first, slow = StepGate(tmp_path, 9), StepGate(tmp_path, 15)
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
@@ -204,16 +204,16 @@ def test_a_group_that_has_re_formed_saves_when_it_is_told_to_stop(tmp_path: Path
         first.open()
         holding(ranks, 0, 2)
         ranks.regroup(incarnation=2)
-        with slow:  # the sixteenth call of the loss, in step 14: the tenth was made twice
+        with slow:  # This is the 16th call of the loss, in step 14, because the 10th was repeated.
             for rank in range(WORLD):
                 ranks.kill(rank, signal.SIGTERM)
-            time.sleep(1)  # some looks of whoever listens
+            time.sleep(1)  # This lets the control thread poll several times.
         assert ranks.ended() == [143] * WORLD, ranks.output(0)
     assert ranks.reports.checkpoints[-1].step >= 14
 
 
-def test_a_rank_that_is_told_to_stop_saves_what_it_has_when_its_group_breaks_then(tmp_path: Path) -> None:
-    ranks, door = stopped_at(tmp_path, at=11)
+def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
+    ranks, gate = stopped_at(tmp_path, at=11)
     with ranks:
         for rank in (0, 2):
             ranks.kill(rank, signal.SIGTERM)
@@ -222,19 +222,19 @@ def test_a_rank_that_is_told_to_stop_saves_what_it_has_when_its_group_breaks_the
     assert ranks.reports.checkpoints[-1].step == 11
 
 
-def test_the_group_shrinks_and_grows_and_sees_every_sample_once(tmp_path: Path) -> None:
-    """Rank 2 dies and nobody takes its place for a while: the same batches, in larger shares."""
+def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
+    """Rank 2 is not replaced for a while, so two ranks share the same global batches."""
     config = replace(TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--doors={tmp_path}", "--at=[7,12]"))
-    doors = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
+    gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
-        doors[0].arrive()
+        gates[0].arrive()
         ranks.kill(2)
-        doors[0].open()
+        gates[0].open()
         holding(ranks, 0, 1)
         ranks.regroup(incarnation=2, world=2)
-        doors[1].arrive()
+        gates[1].arrive()
         ranks.hold(incarnation=3)
-        doors[1].open()
+        gates[1].open()
         ranks.regroup(incarnation=3, world=3)
         assert ranks.ended() == [0] * 3, ranks.output(0)
     assert [r.source for r in ranks.reports.restores] == ["none", "survivor", "survivor"]

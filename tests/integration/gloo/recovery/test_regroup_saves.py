@@ -1,4 +1,4 @@
-"""The group forms anew while a checkpoint is being written."""
+"""Tests recoveries while a checkpoint is being written."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 SAVING = replace(TASK, checkpoint=CheckpointConfig(every_steps=10, asynchronous=True))
 
 
-def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> None:
-    """The disk takes its time over step 10; rank 1 dies; the group goes on without waiting; step 10 is committed after all."""
+def test_save_in_progress_survives_recovery(tmp_path: Path) -> None:
+    """Rank 1 dies while step 10 is being written. The group continues at once, and step 10 is still committed."""
     before, dying = StepGate(tmp_path, 5), StepGate(tmp_path, 13)
     config = replace(SAVING, args=(*SAVING.args, f"--doors={tmp_path}", "--at=[5,13]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
@@ -46,9 +46,9 @@ def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> No
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         assert ranks.reports.checkpoints == []
         os.kill(writer, signal.SIGCONT)
-        before.arrive()  # the replacement counts its own steps: two are left to step 20
+        before.arrive()  # The replacement counts its own steps, so step 20 is two steps away.
         wait_for_checkpoint(tmp_path / "job", 10)
-        assert find_writers(ranks.processes[0].pid) == [writer], "the leader kept its process"
+        assert find_writers(ranks.processes[0].pid) == [writer], "rank 0 kept its writer"
         before.open()
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.of(CheckpointProblem) == []
@@ -57,8 +57,8 @@ def test_a_save_under_way_outlives_the_group_that_began_it(tmp_path: Path) -> No
 
 
 @pytest.mark.more
-def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) -> None:
-    """Rank 0 dies with its save of step 10 unfinished, and its writer with it; nothing is left of either."""
+def test_new_rank_zero_continues_saving(tmp_path: Path) -> None:
+    """Rank 0 and its writer die before step 10 is committed."""
     before, dying = StepGate(tmp_path, 7), StepGate(tmp_path, 13)
     config = replace(SAVING, args=(*SAVING.args, "--norm=false", f"--doors={tmp_path}", "--at=[7,13]", "--rank=0"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
@@ -81,8 +81,8 @@ def test_the_next_leader_saves_on_where_the_dead_one_was_saving(tmp_path: Path) 
 
 
 @pytest.mark.more
-def test_who_lives_on_waits_for_no_disk_when_another_is_told_to_stop(tmp_path: Path) -> None:
-    """A pod is drained: the last step is saved by the rank that stays, beside the next group."""
+def test_peer_sigterm_does_not_block_on_checkpoint(tmp_path: Path) -> None:
+    """When a pod is drained, rank 0 saves the last step in the background while the next group trains."""
     before = StepGate(tmp_path, 7)
     config = replace(SAVING, args=(*SAVING.args, f"--doors={tmp_path}", "--at=[7]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
@@ -91,12 +91,12 @@ def test_who_lives_on_waits_for_no_disk_when_another_is_told_to_stop(tmp_path: P
         os.kill(writer, signal.SIGSTOP)
         ranks.kill(1, signal.SIGTERM)
         before.open()
-        holding(ranks, 0, 2)  # although nothing can be written
+        holding(ranks, 0, 2)  # The writer is still stopped.
         ranks.processes[1].join()
         ranks.regroup(incarnation=2)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         os.kill(writer, signal.SIGCONT)
-        before.arrive()  # the replacement counts its own steps
+        before.arrive()  # The replacement counts its own steps.
         before.open()
         assert ranks.ended() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.checkpoints[0].incarnation == 1 and ranks.reports.of(CheckpointProblem) == []

@@ -1,4 +1,4 @@
-"""A run that was killed and a run that was not end with the same bytes."""
+"""Tests that a run which resumes from a checkpoint ends with the same bytes as an undisturbed run."""
 
 from __future__ import annotations
 
@@ -33,71 +33,69 @@ def finish(tmp_path: Path, job_dir: Path, incarnation: int = 1, world: int = WOR
 
 
 @pytest.fixture(scope="module")
-def quiet(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """What an uninterrupted run ends with."""
+def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The digests of the final checkpoint of an undisturbed run."""
     folder = tmp_path_factory.mktemp("quiet")
     finish(folder, folder / "job")
     return checkpoint_digests(folder / "job", STEPS)
 
 
 def interrupt(tmp_path: Path, number: int, at: int, config: RunConfig = TASK) -> Ranks:
-    """Run until rank 1 stands before step `at`, send it a signal, and let the group end."""
-    door = StepGate(tmp_path, at)
+    """Signal rank 1 while it is paused in step `at`, and wait for the group to end."""
+    gate = StepGate(tmp_path, at)
     config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{at}]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        door.arrive()
+        gate.arrive()
         ranks.kill(1, number)
-        door.open()
+        gate.open()
         ranks.ended()
         return ranks
 
 
-def test_killed_and_resumed_equals_never_killed_bit_for_bit(tmp_path: Path, quiet: dict[str, str]) -> None:
+def test_resume_after_kill_is_bit_identical(tmp_path: Path, undisturbed: dict[str, str]) -> None:
     interrupt(tmp_path, signal.SIGKILL, at=13)
-    told = finish(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert told.restores == [Restore(step=10, source="volume", digest=told.restores[0].digest)]
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert reports.restores == [Restore(step=10, source="volume", digest=reports.restores[0].digest)]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
-def test_sigterm_loses_not_one_step_and_resumes_bit_for_bit(tmp_path: Path, quiet: dict[str, str]) -> None:
-    """The rank that was told exits 143 without complaint; the others name it as the reason.
+def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undisturbed: dict[str, str]) -> None:
+    """The signaled rank exits with 143 and reports nothing. The others name it as the cause.
 
-    What is done behind a step is agreed on before it, as long as steps are short; on a machine that halts for seconds, behind it.
+    Control flags are exchanged before a short step, but after it if the machine stalls for seconds.
     """
     ranks = interrupt(tmp_path, signal.SIGTERM, at=13)
     assert ranks.ended_codes == [143, 143, 143]
     saved = ranks.reports.checkpoints[-1].step
-    assert saved in (14, 15), "the step it was in is finished, and the one behind it"
+    assert saved in (14, 15), "the current step completes, and possibly the next one"
     assert ranks.reports.of(object, rank=1) == []
-    assert "rank 1 was told to stop" in ranks.reports.failure(2).message
+    assert "rank 1 was asked to stop" in ranks.reports.failure(2).message
     assert ranks.reports.failure(0).failure_class == "Network"
-    told = finish(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert told.restores[0].step == saved
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert reports.restores[0].step == saved
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
 @pytest.mark.more
-def test_a_stop_at_a_committed_step_does_not_save_it_again(tmp_path: Path) -> None:
+def test_stop_at_committed_step_does_not_save_again(tmp_path: Path) -> None:
     ranks = interrupt(tmp_path, signal.SIGTERM, at=8)
     assert [c.step for c in ranks.reports.checkpoints] in ([5, 10], [5, 9])
 
 
-def test_a_damaged_checkpoint_is_skipped_with_a_reason_and_the_one_before_it_serves(
-    tmp_path: Path, quiet: dict[str, str]
-) -> None:
+def test_corrupt_checkpoint_falls_back_to_previous(tmp_path: Path, undisturbed: dict[str, str]) -> None:
     interrupt(tmp_path, signal.SIGKILL, at=18)
     weights = tmp_path / "job" / "checkpoints" / "step-00000015" / "model.safetensors"
     data = bytearray(weights.read_bytes())
     data[len(data) // 2] ^= 0x10
     weights.write_bytes(data)
-    told = finish(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert told.restores[0].step == 10
-    assert told.restores[0].skipped == ("step 15: model.safetensors does not match its digest",)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert reports.restores[0].step == 10
+    assert reports.restores[0].skipped == ("step 15: model.safetensors does not match its digest",)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
 @pytest.mark.more
-def test_a_checkpoint_loads_into_another_world_size(tmp_path: Path) -> None:
+def test_checkpoint_loads_with_another_world_size(tmp_path: Path) -> None:
     saved = interrupt(tmp_path, signal.SIGTERM, at=13).reports.checkpoints[-1].step
     assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).reports.restores[0].step == saved
     assert set(checkpoint_digests(tmp_path / "job", STEPS)) == {
@@ -108,34 +106,34 @@ def test_a_checkpoint_loads_into_another_world_size(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_a_finished_job_applied_again_only_reports(tmp_path: Path) -> None:
+def test_finished_job_only_reports_when_restarted(tmp_path: Path) -> None:
     finish(tmp_path, tmp_path / "job")
-    told = finish(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert (told.restores[0].step, told.progress.step, told.checkpoints) == (STEPS, STEPS, [])
-    assert "accuracy" in told.progress.metrics
+    reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert (reports.restores[0].step, reports.progress.step, reports.checkpoints) == (STEPS, STEPS, [])
+    assert "accuracy" in reports.progress.metrics
 
 
-def test_a_zombie_of_an_older_incarnation_cannot_commit(tmp_path: Path, quiet: dict[str, str]) -> None:
-    """Incarnation 1 is held up (a partition, say); 2 takes over and finishes; 1 wakes up and must not touch anything."""
-    door = StepGate(tmp_path, at=7)
+def test_stale_incarnation_cannot_commit(tmp_path: Path, undisturbed: dict[str, str]) -> None:
+    """Incarnation 1 is paused while incarnation 2 finishes. When it wakes up, it must not change anything."""
+    gate = StepGate(tmp_path, at=7)
     config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[7]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as zombie:
-        door.arrive()
+        gate.arrive()
         finish(tmp_path, tmp_path / "job", incarnation=2)
-        door.open()
+        gate.open()
         assert zombie.ended() == [1] * WORLD
         assert "was overtaken" in zombie.reports.failure(0).message
         assert zombie.reports.failure(0).failure_class == "Network"
         assert zombie.reports.failure(0).fenced_by == 2
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
-def test_asynchronous_saves_end_with_the_same_bits(tmp_path: Path, quiet: dict[str, str]) -> None:
+def test_asynchronous_saves_are_bit_identical(tmp_path: Path, undisturbed: dict[str, str]) -> None:
     config = replace(TASK, checkpoint=CheckpointConfig(every_steps=1, keep=2, asynchronous=True))
-    told = finish(tmp_path, tmp_path / "job", config=config).reports
-    assert not told.of(CheckpointProblem)
-    steps = [c.step for c in told.of(Checkpoint)]
+    reports = finish(tmp_path, tmp_path / "job", config=config).reports
+    assert not reports.of(CheckpointProblem)
+    steps = [c.step for c in reports.of(Checkpoint)]
     assert steps == sorted(set(steps))
     assert steps[-1] == STEPS
     assert len(list((tmp_path / "job" / "checkpoints").iterdir())) == 2
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed

@@ -1,4 +1,4 @@
-"""The volume is lost with everything on it; a copy far away goes on from the same bit."""
+"""Tests resuming from remote storage after the volume is lost."""
 
 from __future__ import annotations
 
@@ -33,42 +33,44 @@ def run(logs: Path, job_dir: Path, run: RunConfig, codes: list[int], incarnation
         return ranks
 
 
-def test_an_empty_volume_goes_on_from_the_second_tier_bit_for_bit(tmp_path: Path) -> None:
+def test_empty_volume_resumes_from_remote_storage(tmp_path: Path) -> None:
     first = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [0, 0])
     copies = first.reports.of(RemoteCopy)
     assert (copies[-1].step, copies[-1].reason) == (STEPS, ""), "the end of training waits for its last copy"
     assert copies[-1].digest == first.reports.checkpoints[-1].digest
-    quiet = checkpoint_digests(tmp_path / "job", STEPS)
+    undisturbed = checkpoint_digests(tmp_path / "job", STEPS)
     # The mirror skips step 8 if it is still busy with step 4 when step 12 is committed.
     remote = RemoteCheckpoints(connect(f"file://{tmp_path}/tier"), Fence(tmp_path / "job", FenceHolder("uid-1", 1)))
     remote.copy(Volume(tmp_path / "job"), 8, keep=3)
     shutil.rmtree(tmp_path / "job")
     (last,) = (tmp_path / "tier" / "checkpoints").glob(f"step-{STEPS:08d}-*")
     shutil.rmtree(last)
-    told = run(
+    reports = run(
         tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [0, 0], incarnation=2
     ).reports
-    (start,) = told.restores
+    (start,) = reports.restores
     assert (start.step, start.source, start.digest) == (8, "remote", first.reports.checkpoints[1].digest)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet
+    assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
 @pytest.mark.more
-def test_a_store_that_fails_while_training_is_told_and_training_ends_well(tmp_path: Path) -> None:
-    """A file stands where a folder should be; the volume has what is needed to start."""
+def test_remote_failure_is_reported_and_training_succeeds(tmp_path: Path) -> None:
+    """A file is where the remote directory should be, but the volume has a checkpoint to start from."""
     remote = tmp_path / "tier"
     remote.mkdir()
     (remote / "checkpoints").write_text("in the way")
-    told = run(tmp_path / "a", tmp_path / "job", config(STEPS, None), [0, 0]).reports
-    told = run(tmp_path / "b", tmp_path / "job", config(STEPS + 4, f"file://{remote}"), [0, 0], incarnation=2).reports
-    assert told.restores[0].source == "volume"
-    assert {c.reason for c in told.of(RemoteCopy)} == {"RemoteFailed"}
-    assert told.checkpoints[-1].step == STEPS + 4
+    reports = run(tmp_path / "a", tmp_path / "job", config(STEPS, None), [0, 0]).reports
+    reports = run(
+        tmp_path / "b", tmp_path / "job", config(STEPS + 4, f"file://{remote}"), [0, 0], incarnation=2
+    ).reports
+    assert reports.restores[0].source == "volume"
+    assert {c.reason for c in reports.of(RemoteCopy)} == {"RemoteFailed"}
+    assert reports.checkpoints[-1].step == STEPS + 4
 
 
 @pytest.mark.more
-def test_nothing_starts_at_step_0_while_the_store_cannot_say_whether_it_holds_more(tmp_path: Path) -> None:
+def test_unreachable_remote_storage_prevents_fresh_start(tmp_path: Path) -> None:
     (tmp_path / "tier").write_text("not a folder")
-    told = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).reports
-    assert told.failure(0).failure_class == "Storage"
-    assert "remote storage cannot be reached" in told.failure(0).message
+    reports = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).reports
+    assert reports.failure(0).failure_class == "Storage"
+    assert "remote storage cannot be reached" in reports.failure(0).message

@@ -1,4 +1,4 @@
-"""A real rank with a loader process, whose /dev/shm is full."""
+"""Tests a rank with a loader process when /dev/shm is full."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from disttrain_contract.failures import FailureClass
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 
-def small(size: str) -> tuple[str, ...]:
-    """So much shared memory, for the agent and all that it starts."""
+def limit_shared_memory(size: str) -> tuple[str, ...]:
+    """Return a command prefix that gives the agent and its children a /dev/shm of this size."""
     return ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size={size} shm /dev/shm && exec "$@"', "sh")
 
 
@@ -26,14 +26,14 @@ def small(size: str) -> tuple[str, ...]:
 @pytest.mark.parametrize(
     ("size", "words"), [("4k", "Raise spec.sharedMemory"), ("64k", "unable to allocate shared memory")]
 )
-async def test_a_rank_without_shared_memory_says_what_it_lacks(tmp_path: Path, size: str, words: str) -> None:
-    """It is full when the loaders are made, or with what they load."""
+async def test_full_shared_memory_is_named_in_failure(tmp_path: Path, size: str, words: str) -> None:
+    """It fills up either when the loader starts or with the first batches."""
     if shutil.which("unshare") is None:
         pytest.skip("no unshare here")
     run = RunConfig(
         entrypoint="support.tasks.basic:build", args=("--loaders=1",), processes_per_worker=1, grace_seconds=6.0
     )
-    agent = AgentProcess(tmp_path, run, volume=tmp_path / "volume").start(wrap=small(size))
+    agent = AgentProcess(tmp_path, run, volume=tmp_path / "volume").start(wrap=limit_shared_memory(size))
     try:
         await until(lambda: "failed: " in agent.output, "a failure", seconds=90)
         assert await agent.wait_for_exit() == 1, agent.output

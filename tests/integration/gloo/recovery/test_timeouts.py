@@ -82,10 +82,10 @@ def test_gossip_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
     train_with_late_rank(tmp_path, "gossip", "--delay", "13", "--shorten-connect", "false")
 
 
-def transfer_from_late_rank(meet: JoinGroup) -> list[float]:
+def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
     """Wait for rank 0 on every kind of group at once, in both directions."""
     rendezvous.CONNECT = CONNECT
-    group, _ = meet()
+    group, _ = join_group()
     channel, stages = group.with_p2p_channel(), Mesh(group, 2, 1).ranks(STAGE)
     values = torch.full((3,), float(group.rank))
 
@@ -111,7 +111,7 @@ def test_state_transfer_and_subgroups_wait_for_late_rank() -> None:
     assert run_on_ranks(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
 
 
-def reconnect_after_missing_peer(meet: JoinGroup) -> tuple[str, list[int]]:
+def reconnect_after_missing_peer(join_group: JoinGroup) -> tuple[str, list[int]]:
     """Rank 1 reaches the store but never connects. It then joins the next group as a new process would."""
     message = ""
     with pytest.MonkeyPatch.context() as patch:
@@ -124,11 +124,11 @@ def reconnect_after_missing_peer(meet: JoinGroup) -> tuple[str, list[int]]:
         patch.setattr(rendezvous, "CONNECT", CONNECT)
         patch.setattr(rendezvous, "init_default_group", connect)
         try:
-            meet()
+            join_group()
         except PeerGoneError as error:
             message = str(error)
     leave_group()
-    group, _ = meet()
+    group, _ = join_group()
     return message, group.all_gather_int(group.rank)
 
 
@@ -138,7 +138,7 @@ def test_connect_gives_up_on_missing_peer_and_can_be_retried() -> None:
     assert ranks == [0, 1]
 
 
-def connect_late_to_cancelled_group(meet: JoinGroup) -> tuple[bool, bool]:
+def connect_late_to_cancelled_group(join_group: JoinGroup) -> tuple[bool, bool]:
     store, timeout = dist.HashStore(), rendezvous.TIMEOUT
     with pytest.raises(PeerGoneError, match="cancelled"):
         init_default_group("gloo", store, 0, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: True)
@@ -147,7 +147,7 @@ def connect_late_to_cancelled_group(meet: JoinGroup) -> tuple[bool, bool]:
     abandoned.join()
     rank = dist.get_rank()
     leave_group()
-    meet()
+    join_group()
     return rank == 1, dist.distributed_c10d.ProcessGroupGloo is torch._C._distributed_c10d.ProcessGroupGloo
 
 
@@ -155,8 +155,8 @@ def test_abandoned_connect_does_not_replace_next_group() -> None:
     assert run_on_ranks(1, connect_late_to_cancelled_group) == [(True, True)]
 
 
-def use_group_after_timeout(meet: JoinGroup) -> tuple[str, bool] | None:
-    group, _ = meet()
+def use_group_after_timeout(join_group: JoinGroup) -> tuple[str, bool] | None:
+    group, _ = join_group()
     channel, result = group.with_p2p_channel(), None
     if group.is_rank_zero:
         with pytest.raises(RuntimeError, match="Timed out"):

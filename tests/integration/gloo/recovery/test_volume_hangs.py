@@ -1,4 +1,4 @@
-"""A real file system that answers no write any more, so that the kernel itself cannot kill who waits for it."""
+"""Tests training on a frozen file system, where a process that writes cannot even be killed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
 class HangingDisk:
-    """An ext4 of its own in a file. While it is frozen, every write waits in state D, as behind a network that is gone."""
+    """An ext4 file system in a file. While it is frozen, writes block in state D, as with an unreachable server."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -37,9 +37,9 @@ class HangingDisk:
         os.truncate(image, 16 << 20)
         path.mkdir()
         for command in (["mkfs.ext4", "-q", "-F", str(image)], ["mount", "-o", "loop", str(image), str(path)]):
-            made = subprocess.run(command, capture_output=True, text=True, check=False)
-            if made.returncode:
-                pytest.skip(f"a file system of its own needs more rights: {made.stderr.strip()}")
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+            if result.returncode:
+                pytest.skip(f"a file system of its own needs more rights: {result.stderr.strip()}")
 
     def freeze(self) -> None:
         subprocess.run(["fsfreeze", "--freeze", str(self.path)], check=True)
@@ -50,77 +50,71 @@ class HangingDisk:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[HangingDisk]:
-    made = HangingDisk(tmp_path / "disk")
-    yield made
-    made.thaw()  # or whoever waits for it outlives us
-    subprocess.run(["umount", "--lazy", str(made.path)], check=True)
+    result = HangingDisk(tmp_path / "disk")
+    yield result
+    result.thaw()  # Otherwise blocked processes would outlive the test.
+    subprocess.run(["umount", "--lazy", str(result.path)], check=True)
 
 
 def states(pid: int | None) -> set[str]:
-    """Of its threads."""
-    found = set[str]()
+    """Return the states of a process's threads."""
+    current = set[str]()
     for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
-        with suppress(OSError):  # it has ended meanwhile
-            found.add(stat.read_text().rpartition(")")[2].split()[0])
-    return found
+        with suppress(OSError):  # The thread has exited.
+            current.add(stat.read_text().rpartition(")")[2].split()[0])
+    return current
 
 
-def until_one_waits_for_the_disk(ranks: Ranks) -> None:
-    """A thread of rank 0."""
-    end = time.monotonic() + DEADLINE
-    while "D" not in (found := states(ranks.processes[0].pid)):
-        assert time.monotonic() < end, f"{found}, {ranks.reports.messages}\n{ranks.stacks()}"
+def wait_until_blocked(ranks: Ranks) -> None:
+    """Wait until a thread of rank 0 is blocked on the disk."""
+    deadline = time.monotonic() + DEADLINE
+    while "D" not in (current := states(ranks.processes[0].pid)):
+        assert time.monotonic() < deadline, f"{current}, {ranks.reports.messages}\n{ranks.stacks()}"
         time.sleep(0.005)
 
 
 @contextmanager
-def hanging(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
-    """The disk hangs in step 7; a thread of rank 0, which writes the lines of the metrics, waits for it.
-    `later`: steps with a door of their own."""
-    door = StepGate(folder, at=7)
+def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
+    """Freeze the disk in step 7, and yield once rank 0's metrics thread is blocked. `later` are further gates."""
+    gate = StepGate(folder, at=7)
     config = replace(
         TASK, args=(*TASK.args, "--norm=false", f"--doors={folder}", f"--at={[7, *later]}"),
         checkpoint=CheckpointConfig(every_steps=5, keep=2),
     )  # fmt: skip
     with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", regroups=True) as ranks:
         try:
-            with door:
-                wait_for_checkpoint(
-                    disk.path / "job", 5
-                )  # or its writer would be caught with the fence, and rank 0 behind it
+            with gate:
+                # Otherwise the writer would block while it holds the fence, and rank 0 behind it.
+                wait_for_checkpoint(disk.path / "job", 5)
                 disk.freeze()
-            until_one_waits_for_the_disk(ranks)
+            wait_until_blocked(ranks)
             yield ranks
         finally:
-            disk.thaw()  # nobody who waits for it can be ended
+            disk.thaw()  # A process that is blocked on it cannot be killed.
 
 
-def steps_with_a_line(disk: HangingDisk) -> list[int]:
+def list_recorded_steps(disk: HangingDisk) -> list[int]:
     lines = decode((disk.path / "job" / METRICS).read_bytes())
     return [line.step for line in lines if line.kind == "training"]
 
 
 @pytest.mark.more
-def test_training_goes_on_while_the_volume_hangs_and_saves_again_when_it_answers(
-    tmp_path: Path, disk: HangingDisk
-) -> None:
+def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> None:
     second = StepGate(tmp_path, at=18)
-    with hanging(tmp_path, disk, 18) as ranks:
-        second.arrive()  # eleven steps on, two saves of which could not be made
+    with freeze_during_training(tmp_path, disk, 18) as ranks:
+        second.arrive()  # Two saves were due in these eleven steps.
         assert not (disk.path / "job" / "checkpoints" / "step-00000010").exists()
         disk.thaw()
         second.open()
         assert ranks.ended() == [0, 0], ranks.output()
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert steps_with_a_line(disk) == list(range(1, 25)), "none is missing, none is there twice"
+    assert list_recorded_steps(disk) == list(range(1, 25)), "none is missing, none is there twice"
 
 
 @pytest.mark.more
-def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the_other_goes_on(
-    tmp_path: Path, disk: HangingDisk
-) -> None:
+def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: HangingDisk) -> None:
     second = StepGate(tmp_path, at=9)
-    with hanging(tmp_path, disk, 9) as ranks:
+    with freeze_during_training(tmp_path, disk, 9) as ranks:
         second.arrive()
         rank = ranks.processes[0]
         os.kill(rank.pid, signal.SIGKILL)
@@ -134,22 +128,22 @@ def test_a_rank_that_the_kernel_cannot_kill_dies_when_the_volume_answers_and_the
         assert ranks.ended() == [0, 0], ranks.output(1)
     assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert steps_with_a_line(disk) == list(range(1, 25)), "also those that rank 0 died with before it had written them"
+    assert list_recorded_steps(disk) == list(range(1, 25)), "this includes the records that rank 0 had not written"
 
 
 @pytest.mark.more
-def test_a_recovery_does_not_wait_for_a_volume_that_hangs(tmp_path: Path, disk: HangingDisk) -> None:
+def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: HangingDisk) -> None:
     second = StepGate(tmp_path, at=9)
-    with hanging(tmp_path, disk, 9) as ranks:
+    with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
             ranks.kill(1)
         holding(ranks, 0)
         ranks.regroup(incarnation=2)
-        with StepGate(tmp_path, at=7):  # the replacement has made seven steps
+        with StepGate(tmp_path, at=7):  # The replacement has taken seven steps.
             disk.thaw()
         with second:
             pass
         assert ranks.ended() == [0, 0], ranks.output(0)
     assert ranks.reports.restores[-1].source == "survivor"
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert steps_with_a_line(disk) == list(range(1, 25))
+    assert list_recorded_steps(disk) == list(range(1, 25))

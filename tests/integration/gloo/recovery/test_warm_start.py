@@ -1,4 +1,4 @@
-"""Forked or executed: the same bytes at the end of training."""
+"""Tests that a rank from the fork server computes the same bytes as one that is executed."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
 THREADS = "2"
-"""More than one: how sums are split over threads shows in their last bits."""
-NO_PARENT = "from disttrain_runtime.agent import launch; launch.PRELOAD = ('no_such_module',)\n"
+"""With more than one thread, the way sums are split shows in their last bits."""
+DISABLE_FORK_SERVER = "from disttrain_runtime.agent import launch; launch.PRELOAD = ('no_such_module',)\n"
 TASK = RunConfig(
     entrypoint="tests.integration.gloo.recovery.test_warm_start:build",
     args=("--steps=12", "--width=512"),
@@ -28,7 +28,7 @@ TASK = RunConfig(
 
 
 def build(steps: int, width: int):  # type: ignore[no-untyped-def]
-    """The task of the stories, which says with how many threads it computes."""
+    """Build the basic task, and print how many threads torch and NumPy use."""
     import threading
 
     import numpy as np
@@ -43,12 +43,12 @@ def build(steps: int, width: int):  # type: ignore[no-untyped-def]
     return build_task(steps=steps, width=width, batch_size=64, samples=256)
 
 
-async def trained(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
+async def train(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
     folder.mkdir()
     agent = AgentProcess(folder, TASK, volume=folder / "volume").start(before=before)
     try:
         ended: Callable[[], bool] = lambda: agent.termination_log.stat().st_size > 0  # noqa: E731
-        for _ in range(8):  # imports of torch on a busy machine
+        for _ in range(8):  # Importing torch is slow on a busy machine.
             try:
                 await until(ended)
                 break
@@ -59,18 +59,16 @@ async def trained(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
         agent.cleanup()
     steps = sorted((folder / "volume/mnist/checkpoints").glob("step-*/*.safetensors"))
     digests = {f"{p.parent.name}/{p.name}": hashlib.sha256(p.read_bytes()).hexdigest() for p in steps}
-    (said,) = [line for line in agent.output.splitlines() if "computes with" in line]
-    return agent.output, digests, said
+    (threads,) = [line for line in agent.output.splitlines() if "computes with" in line]
+    return agent.output, digests, threads
 
 
 @pytest.mark.more
-async def test_weights_and_optimizer_are_bitwise_those_of_an_executed_rank(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_forked_rank_matches_executed_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", THREADS)
-    forked_output, forked, forked_said = await trained(tmp_path / "forked", "")
-    executed_output, executed, executed_said = await trained(tmp_path / "executed", NO_PARENT)
+    forked_output, forked, forked_threads = await train(tmp_path / "forked", "")
+    executed_output, executed, executed_threads = await train(tmp_path / "executed", DISABLE_FORK_SERVER)
     assert "ranks are forked from it" in forked_output and "executed" not in forked_output, forked_output
     assert "ranks will be executed" in executed_output
-    assert forked_said == executed_said and f"torch {THREADS}," in forked_said
+    assert forked_threads == executed_threads and f"torch {THREADS}," in forked_threads
     assert len(forked) >= 2 and forked == executed

@@ -37,7 +37,8 @@ class Noisy:
 
 def make_task(**changes: Any) -> Task:
     task: dict[str, Any] = {
-        "model": nn.Linear(3, 1), "train_data": Noisy(), "loss": nn.functional.mse_loss, "optimizer": partial(torch.optim.SGD, lr=0.1),
+        "model": nn.Linear(3, 1), "train_data": Noisy(), "loss": nn.functional.mse_loss,
+        "optimizer": partial(torch.optim.SGD, lr=0.1),
         "batch_size": 4, "steps": 9,
     }  # fmt: skip
     return Task(**(task | changes))
