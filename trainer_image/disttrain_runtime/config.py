@@ -129,15 +129,13 @@ def from_script(
             run=RunConfig(command=(script,), args=arguments, checkpoint=checkpoint),
             job_dir=Path(checkpoint_dir).absolute() if checkpoint_dir else None,
         )
-    config = from_env(env)
     # torchrun sets this variable. Its children do not inherit the descriptor that connects to the agent.
-    is_under_torchrun = "TORCHELASTIC_USE_AGENT_STORE" in env
-    if is_under_torchrun or not config.run.recovers_in_process:
+    if "TORCHELASTIC_USE_AGENT_STORE" in env:
         raise UsageError(
-            "a job that uses TrainingContext must set spec.recovery.inProcess to true and start the script directly, "
-            "as in `command: [python, train.py]`. The agent takes the place of torchrun"
+            "a job that uses TrainingContext cannot use torchrun, whose place the agent takes. Start the script "
+            "directly, as in `command: [python, train.py]`, and set spec.recovery.inProcess to true"
         )
-    return config
+    return from_env(env)
 
 
 def _build_local_identity(entrypoint: str, arguments: tuple[str, ...], env: Mapping[str, str]) -> JobIdentity:

@@ -69,3 +69,11 @@ def test_the_digits_ship_with_a_package() -> None:
     assert package is not None
     assert package.origin is not None
     assert (Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz").is_file()
+
+
+def test_ddp_example_adds_at_most_ten_lines() -> None:
+    lines = (EXAMPLES / "ddp" / "train.py").read_text().splitlines()
+    marked = [line for line in lines if line.endswith("# disttrain")]
+    assert marked == [line for line in lines if re.search(r"\bctx\b|TrainingContext|^state = ", line)]
+    assert len(marked) <= 10
+    assert check(yaml.safe_load((EXAMPLES / "ddp" / "job.yaml").read_text())) == []

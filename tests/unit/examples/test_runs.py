@@ -95,3 +95,10 @@ def test_the_plain_script_trains_and_goes_on_from_its_own_state(tmp_path: Path) 
     again = torchrun(script, "--steps", "14", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))
     assert "from step 12" in again
     assert re.search(r"validation loss \d\.\d+ after 14 steps", again)
+
+
+@pytest.mark.more
+def test_ddp_example_learns_under_torchrun(tmp_path: Path) -> None:
+    output = torchrun("examples/ddp/train.py", "--epochs=5", f"--checkpoints={tmp_path}")
+    assert re.search(r"test accuracy 0\.9\d+, weights sha256:", output), output
+    assert (tmp_path / "checkpoints" / "step-00000115" / "model.safetensors").is_file()

@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -30,7 +30,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.config import from_script
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import select_device
-from disttrain_runtime.errors import PeerGoneError, TrainingStopped, UsageError, is_peer_failure
+from disttrain_runtime.errors import PeerGoneError, TrainingStopped, UsageError, WorkerError, is_peer_failure
 from disttrain_runtime.metrics.reporting import configure_logging
 from disttrain_runtime.recovery.data_position import DataIterator, DataPosition
 from disttrain_runtime.recovery.ddp import ReproducibleDDP
@@ -106,8 +106,6 @@ class TrainingContext:
         Raises:
             UsageError: An object cannot be saved or recovered. The message says what to change.
         """
-        if total_steps is not None and total_steps < 1:
-            raise UsageError(f"total_steps must be at least 1, but it is {total_steps}")
         self._owns_runtime = runtime is None
         if runtime is None:
             config = from_script(sys.argv, os.environ, checkpoint_dir, checkpoint_every_steps, resume)
@@ -115,13 +113,18 @@ class TrainingContext:
             heartbeat = Heartbeat.from_env(os.environ if config.report_fd is not None else {})
             runtime = RankRuntime(config, heartbeat)
         self._runtime = runtime
-        self.device = select_device(runtime.config.rank_info)
-        if self.device.type == "cuda":
-            torch.cuda.set_device(self.device)
         self._position = DataPosition(seed=torch.initial_seed())
         self._objects: ObjectState | None = None
-        if not isinstance(state, TrainingState):
-            state = self._objects = ObjectState(state, rank_local or {}, self._position, runtime, snapshot=snapshot)
+        with self._report_setup_errors():
+            if runtime.config.report_fd is not None and not runtime.config.run.recovers_in_process:
+                raise UsageError("a job that uses TrainingContext must set spec.recovery.inProcess to true")
+            if total_steps is not None and total_steps < 1:
+                raise UsageError(f"total_steps must be at least 1, but it is {total_steps}")
+            self.device = select_device(runtime.config.rank_info)
+            if not isinstance(state, TrainingState):
+                state = self._objects = ObjectState(state, rank_local or {}, self._position, runtime, snapshot=snapshot)
+        if self.device.type == "cuda":
+            torch.cuda.set_device(self.device)
         self._metrics: dict[str, float | Tensor] = {}
         hooks = hooks or _ScriptHooks(self._objects, self._position, self._metrics)
         self.engine = RecoveryEngine(runtime, state, hooks, total_steps)
@@ -163,14 +166,16 @@ class TrainingContext:
         if self._has_run:
             raise UsageError("ctx.run() can be called only once. Put all phases of training into one train function")
         self._has_run = True
-        if dist.is_initialized():
-            raise UsageError(
-                "a process group already exists, but TrainingContext must create it so that it can replace it. "
-                "Remove the call of init_process_group, and create what needs the group inside the train function"
-            )
-        with ExitStack() as cleanup:
+        with self._report_setup_errors():
+            if dist.is_initialized():
+                raise UsageError(
+                    "a process group already exists, but TrainingContext must create it so that it can replace it. "
+                    "Remove the call of init_process_group, and create what needs the group inside the train function"
+                )
             if self._owns_runtime:
                 self._claim_checkpoint_directory()
+        with ExitStack() as cleanup:
+            if self._owns_runtime:
                 disable_reverse_lookups()
                 cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
                 cleanup.callback(self._runtime.heartbeat.enter, Phase.BETWEEN_STEPS)
@@ -236,6 +241,16 @@ class TrainingContext:
             self.engine.progress.add_loss(loss.detach().reshape(()) if isinstance(loss, Tensor) else loss, 1)
         for name, value in metrics.items():
             self._metrics[name] = value.detach() if isinstance(value, Tensor) else value
+
+    @contextmanager
+    def _report_setup_errors(self) -> Iterator[None]:
+        """Tell the agent about a mistake in the script, so that the job fails once instead of restarting."""
+        try:
+            yield
+        except WorkerError as error:
+            if self._runtime.config.report_fd is not None:
+                self._runtime.report_failure(error)
+            raise
 
     def _call_train(self, train: Callable[[TrainingContext], object]) -> None:
         self._step_scope.reset()

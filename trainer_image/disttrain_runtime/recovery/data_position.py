@@ -45,6 +45,7 @@ class DataPosition:
         batch_size: The size of those batches on one rank, or 0 if it is not known.
         world_size: The number of ranks that consumed them.
         is_observed: Whether the current call of the train function has used the restored position. Not saved.
+        awaits_batches: Whether `epochs` has started an epoch for which `batches` was not called yet. Not saved.
         last_batch_epoch: The epoch of the latest batch, for progress reports. Not saved.
     """
 
@@ -54,6 +55,7 @@ class DataPosition:
     batch_size: int = 0
     world_size: int = 0
     is_observed: bool = False
+    awaits_batches: bool = False
     last_batch_epoch: int | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -77,22 +79,22 @@ class DataIterator:
         self._position, self._engine = position, engine
         self._before_fetch, self._after_epoch = before_fetch, after_epoch
         self._rank, self._world_size = engine.group.rank, engine.group.world_size
-        self._can_iterate_batches = False
+        position.awaits_batches = False
         self._resumable: _ResumableLoader | None = None
 
     def iterate_epochs(self, count: int) -> Iterator[int]:
         """Yield the remaining epochs below `count`."""
         position = self._position
         while position.epoch < count and not self._engine.is_complete:
-            self._can_iterate_batches = True
+            self._position.awaits_batches = True
             yield position.epoch
-            self._can_iterate_batches = False
+            self._position.awaits_batches = False
             if not self._engine.is_complete:
                 position.epoch, position.batches = position.epoch + 1, 0
 
     def iterate_batches(self, loader: Iterable[T]) -> Iterator[T]:
         """Return an iterator over the remaining batches of the current epoch."""
-        if not self._can_iterate_batches:
+        if not self._position.awaits_batches:
             raise UsageError(
                 "ctx.batches() must be called exactly once in each iteration of `for epoch in ctx.epochs(n):`. "
                 "Iterate over evaluation data directly"
@@ -102,7 +104,7 @@ class DataIterator:
                 "ctx.batches() needs an iterable that yields the same batches when it is iterated again, so it cannot "
                 "take an iterator or a DataLoader with in_order=False. Pass the DataLoader itself, with in_order=True"
             )
-        self._can_iterate_batches, self._position.is_observed = False, True
+        self._position.awaits_batches, self._position.is_observed = False, True
         sampler = _find_sampler(loader)
         self._adapt_to_group(loader, sampler)
         return self._generate_batches(loader, sampler)

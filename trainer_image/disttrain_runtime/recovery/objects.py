@@ -166,6 +166,10 @@ class ObjectState(TrainingState):
             for name, obj in self._others.items()
             if not _is_data_loader(obj) and not _is_equal(obj.state_dict(), self._snapshot[name])
         ]
+        for name, optimizer in self._optimizers.items():
+            saved_groups = self._snapshot[name]["param_groups"]
+            if not _is_equal(_get_hyperparameters(optimizer.param_groups), _get_hyperparameters(saved_groups)):
+                changed.append(f"state[{name!r}]")
         if self._have_parameters_changed():
             changed.append("the model's parameters")
         if changed:
@@ -176,12 +180,14 @@ class ObjectState(TrainingState):
             )
         self._parameter_versions, self._parameter_digest = self._get_parameter_versions(), None
 
-    def _check_first_step(self) -> None:
-        if not (self._position.is_observed or self._has_data_loader):
+    def _check_position_is_used(self) -> None:
+        if not self._has_data_loader and (self._position.awaits_batches or not self._position.is_observed):
             raise UsageError(
                 "the train function ignores the restored position, so it would start from the first batch after every "
                 "recovery. Iterate with ctx.epochs() and ctx.batches(), or over range(ctx.completed_steps, total)"
             )
+
+    def _check_first_step(self) -> None:
         if self.fingerprint() != self._initial_fingerprint:
             raise UsageError(
                 "a parameter or buffer has changed its name, shape or dtype since the TrainingContext was created, so "
@@ -254,6 +260,7 @@ class ObjectState(TrainingState):
     def end_step(self, completed_steps: int) -> None:
         self._is_in_step = False
         self._group.wait_for_device()
+        self._check_position_is_used()
         if self._is_first_sync_point:
             self._check_first_step()
         # Gradients are not part of the state, so a step that only accumulates them cannot be resumed from.
@@ -290,7 +297,7 @@ class ObjectState(TrainingState):
         for name, saved_state in self._snapshot.items():
             obj = self._replicated[name]
             if isinstance(obj, Optimizer) and not self._copies_everything:
-                for group, hyperparameters in zip(obj.param_groups, saved_state, strict=False):
+                for group, hyperparameters in zip(obj.param_groups, saved_state["param_groups"], strict=False):
                     group.update(_copy_value(hyperparameters, group))
             else:
                 obj.load_state_dict(_copy_value(saved_state, None))  # The object may keep what it is given.
@@ -302,7 +309,7 @@ class ObjectState(TrainingState):
             if self._copies_everything or not isinstance(obj, nn.Module | Optimizer):
                 self._snapshot[name] = _copy_value(obj.state_dict(), self._snapshot.get(name))
             elif isinstance(obj, Optimizer):
-                groups = [{key: value for key, value in group.items() if key != "params"} for group in obj.param_groups]
+                groups = {"param_groups": _get_hyperparameters(obj.param_groups)}
                 self._snapshot[name] = _copy_value(groups, self._snapshot.get(name))
         if not self._copies_everything:
             buffers = [module._buffers[name] for module, name in self._buffer_slots]
@@ -486,6 +493,10 @@ def _load(obj: Stateful, state: Any) -> None:
 
 def _get_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _get_hyperparameters(param_groups: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    return [{key: value for key, value in group.items() if key != "params"} for group in param_groups]
 
 
 def _is_data_loader(obj: object) -> bool:

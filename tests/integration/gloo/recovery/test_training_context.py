@@ -60,7 +60,7 @@ def make_run(*args: str, ranks: int = 3, every_steps: int | None = 10_000) -> Ru
         args=args,
         processes_per_worker=ranks,
         in_process_recovery=True,
-        checkpoint=CheckpointConfig(every_steps=every_steps),
+        checkpoint=CheckpointConfig(every_steps=every_steps, asynchronous=False),
         hang_timeout_seconds=60,
     )
 
@@ -163,9 +163,11 @@ async def test_failure_after_update_falls_back(operator: Operator, every_steps: 
 
 
 @pytest.mark.more
-async def test_rank_local_state_is_restored_from_checkpoint(operator: Operator) -> None:
-    agent = await operator.run(make_run("--rank-local", "--fault=SIGKILL:1:backward:13", every_steps=10))
-    assert [step for _, step in parse_starts(agent.output, 0)] == [0, 10]
+@pytest.mark.parametrize(("every_steps", "restart"), [(10, 10), (10_000, 0)])
+async def test_rank_local_state_is_restored_from_checkpoint(operator: Operator, every_steps: int, restart: int) -> None:
+    agent = await operator.run(make_run("--rank-local", "--fault=SIGKILL:1:backward:13", every_steps=every_steps))
+    (pid, _), (later_pid, step) = parse_starts(agent.output, 0)
+    assert step == restart and (later_pid == pid) == (restart > 0), "without a checkpoint, the processes restart"
     assert sorted(map(int, re.findall(r"counter (\d+)", agent.output))) == [STEPS, 2 * STEPS, 3 * STEPS]
     assert parse_weights(agent.output) == train_undisturbed()
 
@@ -187,6 +189,7 @@ async def test_smaller_group_continues_the_epoch(operator: Operator) -> None:
     assert progress is not None and progress.step == 10 + 9 + 12
 
 
+@pytest.mark.more
 async def test_sigterm_saves_and_next_agent_resumes(tmp_path: Path) -> None:
     run, volume = make_run("--fault=SIGSTOP:1:backward:11"), tmp_path / "volume"
     agent = AgentProcess(tmp_path, run, volume=volume).start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode
+from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import TrainingContext
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import ForeignCheckpointError, PeerGoneError, RunChangedError, UsageError
@@ -242,10 +244,16 @@ def test_objects_tied_to_a_process_group_are_refused() -> None:
 
 
 def ignore_position(ctx: TrainingContext, script: Script) -> None:
+    print("resuming at", ctx.completed_steps)
     for _ in ctx.epochs(1):
         for inputs in DataLoader(NoisyData(), 3):
             with ctx.step():
                 script.update(inputs)
+
+
+def ignore_step(ctx: TrainingContext, script: Script) -> None:
+    with ctx.step():
+        script.update()
 
 
 def ignore_epoch(ctx: TrainingContext, script: Script) -> None:
@@ -296,10 +304,12 @@ def nest_steps(ctx: TrainingContext, script: Script) -> None:
     ("train", "message"),
     [
         (ignore_position, "ignores the restored position"),
+        (ignore_step, "ignores the restored position"),
+        (repeat(after=lambda s: s.optimizer.param_groups[0].update(lr=0.5)), r"state\['optimizer'\] changed outside"),
         (ignore_epoch, "exactly once in each iteration"),
         (use_foreign_sampler, "is for rank 0 of 2"),
         (pass_iterator, "cannot take an iterator"),
-        (repeat(after=lambda s: s.scheduler.step()), r"state\['scheduler'\] changed outside"),
+        (repeat(after=lambda s: s.scheduler.step()), r"state\['scheduler'\] .* changed outside"),
         (repeat(after=lambda s: s.model[0].weight.data.mul_(0.5)), "parameters changed outside"),
         (repeat(before=lambda s: s.model[0].reset_parameters()), "parameters changed outside"),
         (repeat(before=lambda s: s.model.register_buffer("new", torch.ones(1))), "changed its name, shape or dtype"),
@@ -338,7 +348,16 @@ def test_context_is_usable_only_inside_one_run() -> None:
 
 def test_job_must_enable_in_process_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(contract.RUN, json.dumps({"command": ["python", "train.py"]}))
-    with pytest.raises(UsageError, match="spec.recovery.inProcess"):
+    reader, writer = os.pipe()
+    monkeypatch.setenv(contract.REPORT_FD, str(writer))
+    with pytest.raises(UsageError, match="must set spec.recovery.inProcess"):
+        TrainingContext(Script().state)
+    os.close(writer)
+    with os.fdopen(reader, "rb") as lines:
+        ((_, failure),) = map(decode_rank_message, lines)
+    assert failure.failure_class == "EntrypointError", "the job is not retried"
+    monkeypatch.setenv("TORCHELASTIC_USE_AGENT_STORE", "True")
+    with pytest.raises(UsageError, match="cannot use torchrun"):
         TrainingContext(Script().state)
 
 
