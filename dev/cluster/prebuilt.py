@@ -35,7 +35,7 @@ def install(paths: Paths, bundle: Bundle) -> dict[str, Path]:
     """Install the bundle unless it is installed, and return the path of each program by name.
 
     Raises:
-        Trouble: If a package cannot be downloaded or does not match its checksum.
+        ClusterError: If a package cannot be downloaded or does not match its checksum.
     """
     prefix = get_prefix(paths, bundle)
     if not is_installed(paths, bundle):

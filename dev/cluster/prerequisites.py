@@ -102,7 +102,7 @@ def list_missing_packages(needed: Iterable[Prerequisite]) -> list[str]:
 
 
 def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mapping[str, str]) -> None:
-    """Raise Trouble if the disk is too small for the missing tools and images."""
+    """Raise ClusterError if the disk is too small for the missing tools and images."""
     images_built = (paths.images / "trainer.json").exists()
     variant = build.arguments(env)["TORCH_VARIANT"]
     needed = budget.needed_megabytes(missing_tools, images_built=images_built, variant=variant)

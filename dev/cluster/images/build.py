@@ -49,7 +49,7 @@ def arguments(env: Mapping[str, str]) -> dict[str, str]:
     """Return the build arguments for development images, which use the small CPU variant where possible.
 
     Raises:
-        Trouble: If TORCH_VARIANT is unknown, or is `cpu` together with an option of the `cuda` variant.
+        ClusterError: If TORCH_VARIANT is unknown, or is `cpu` together with an option of the `cuda` variant.
     """
     wheel_options = [name for name in ("TORCH_INDEX", "TORCH_VERSION") if env.get(name)]
     variant = env.get("TORCH_VARIANT") or ("cpu" if prebuilt.is_supported() and not wheel_options else "cuda")
