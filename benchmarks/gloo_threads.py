@@ -1,4 +1,4 @@
-"""What it is worth that gloo's threads wait for their turn (docs/decisions/0029): steps of bare torch code, with either policy in turns.
+"""What it is worth that gloo's threads wait for their turn (docs/design/0029): steps of bare torch code, with either policy in turns.
 
 python -m benchmarks.gloo_threads      prints a table; writes it, JSON and a plot
 """

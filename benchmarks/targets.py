@@ -1,4 +1,4 @@
-"""Record results in `results/targets.json` and regenerate the table of targets in `docs/measured.md`."""
+"""Record results in `results/targets.json` and regenerate the table of targets in `docs/benchmarks/README.md`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
-PAGE = Path(__file__).parents[1] / "docs" / "measured.md"
+PAGE = Path(__file__).parents[1] / "docs" / "benchmarks" / "README.md"
 BEGIN, END = "<!-- targets: generated from benchmarks/results/targets.json -->\n", "<!-- end of targets -->\n"
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}
 

@@ -114,7 +114,7 @@ def raced(name: str, blocks: int, batch: int = BATCH) -> dict[str, list[float]]:
 
 @contextmanager
 def default_threads() -> Iterator[None]:
-    """Inside, the threads of a group that our runtime has made are scheduled as those of bare torch code are (docs/decisions/0029)."""
+    """Inside, the threads of a group that our runtime has made are scheduled as those of bare torch code are (docs/design/0029)."""
     threads = [int(task.name) for task in Path("/proc/self/task").iterdir()]
     patient = []
     for thread in threads:

@@ -1,4 +1,4 @@
-"""The sentence of docs/measured.md about the results, made from them: a test compares the two. Pure."""
+"""The sentence of docs/benchmarks/README.md about the results, made from them: a test compares the two. Pure."""
 
 from __future__ import annotations
 

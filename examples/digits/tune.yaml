@@ -1,4 +1,4 @@
-# A search for the digits: `disttrain tune -f tune.yaml` (docs/tune.md).
+# A search for the digits: `disttrain tune -f tune.yaml` (docs/guides/tune.md).
 name: digits
 metric: accuracy
 mode: max

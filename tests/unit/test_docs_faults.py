@@ -1,4 +1,4 @@
-"""docs/faults.md names tests that exist, says nothing twice, and counts right."""
+"""docs/benchmarks/faults.md names tests that exist, says nothing twice, and counts right."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "faults.md").read_text()
+TEXT = (ROOT / "docs" / "benchmarks" / "faults.md").read_text()
 NAME = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 REASONS = ("Not tested yet: ", "Cannot be made here because ")
 

@@ -1,4 +1,4 @@
-"""docs/measured.md says what the results say."""
+"""docs/benchmarks/README.md says what the results say."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ FOUND = json.loads((ROOT / "benchmarks" / "results" / "strategies.json").read_te
 
 
 def test_the_row_is_that_of_the_newest_results() -> None:
-    rows = (ROOT / "docs" / "measured.md").read_text().splitlines()
+    rows = (ROOT / "docs" / "benchmarks" / "README.md").read_text().splitlines()
     (row,) = [row for row in rows if row.startswith("| every strategy beside its formula and bare torch code")]
     said = row.strip("| ").split(" | ")[1]
-    assert said == sentence(FOUND), "the results have changed: put the new sentence into docs/measured.md"
+    assert said == sentence(FOUND), "the results have changed: put the new sentence into docs/benchmarks/README.md"
 
 
 def test_a_slower_row_changes_the_sentence() -> None:

@@ -1,4 +1,4 @@
-"""Tests that docs/cli.md matches the commands, options, exit codes and output of the CLI."""
+"""Tests that docs/reference/cli.md matches the commands, options, exit codes and output of the CLI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from disttrain.cli.exits import CliExitCode
 from support.cli import COMMANDS, Cli
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "docs" / "cli.md").read_text()
+TEXT = (ROOT / "docs" / "reference" / "cli.md").read_text()
 
 
 def test_every_command_is_documented() -> None:
@@ -34,4 +34,4 @@ def test_documented_exit_codes() -> None:
 def test_documented_explain_output(cli: Cli, tmp_path: Path) -> None:
     job, shown = re.findall(r"```yaml\n(.*?)```\n```\n\$ disttrain explain -f job.yaml\n(.*?)```", TEXT, flags=re.S)[0]
     (tmp_path / "job.yaml").write_text(job)
-    assert cli("explain", "-f", str(tmp_path / "job.yaml")).out == shown, "update docs/cli.md"
+    assert cli("explain", "-f", str(tmp_path / "job.yaml")).out == shown, "update docs/reference/cli.md"

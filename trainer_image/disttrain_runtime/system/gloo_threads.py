@@ -1,4 +1,4 @@
-"""Keeps gloo's threads from preempting the training thread when they wake up (docs/decisions/0029).
+"""Keeps gloo's threads from preempting the training thread when they wake up (docs/design/0029).
 
 gloo's event loop spins on a connection's lock. When a reply wakes it, it can take the core from the thread that sent
 the request and still holds that lock, and then it spins for its whole time slice of several milliseconds. Process

@@ -231,7 +231,7 @@ def _describe_outcome(job: Job, outcome: preview.Outcome, *, survivors: int) -> 
 
 
 def _describe_state_source(job: Job, survivors: int) -> str:
-    """Describe where the state comes from. Only the ranks of a task outlive their group (decision 0009)."""
+    """Describe where the state comes from. Only the ranks of a task outlive their group (docs/design/0009)."""
     if not _is_task(job):
         return "all ranks restart, and the command resumes from its own checkpoints"
     if survivors < 1:
