@@ -14,7 +14,7 @@ ARG TORCH_VARIANT=cuda
 
 # ---------------------------------------------------------------- installer: Python, uv, a user and an empty environment
 # A .pth file puts /opt/disttrain on the import path, so a code change only rebuilds the layers that copy code.
-# uv (45 MB) stays in the image for users who add packages (docs/install.md).
+# uv (45 MB) stays in the image for users who add packages (docs/guides/install.md).
 FROM ${BASE_IMAGE} AS installer
 ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \

@@ -154,6 +154,10 @@ install: cluster-up image-load ## install the operator into the cluster with Hel
 bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older commit, and `make test` (over an hour)
 	@$(PY) -m benchmarks.first_run $(OPTIONS)
 
+.PHONY: bench-compare
+bench-compare: setup ## compare step time, final weights and recovery time with an older commit (BASELINE=647bbbd)
+	@$(PY) -m benchmarks.compare_commits $(or $(BASELINE),647bbbd)
+
 .PHONY: bench-scale
 bench-scale: setup cluster-up ## measure the operator's time, memory and API writes for 1,000 jobs of 4 pods on KWOK
 	@$(PY) -m benchmarks.scale
@@ -180,7 +184,7 @@ bench-soak: setup ## check for leaks over 1,000 consecutive recoveries
 
 .PHONY: bench-stall
 bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
-	@$(PY) -m benchmarks.checkpoint_stall
+	@$(PY) -m benchmarks.checkpoint.stall
 
 .PHONY: bench-strategies
 bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
@@ -188,16 +192,16 @@ bench-strategies: setup ## compare each strategy's traffic, time, memory and acc
 
 .PHONY: bench-storm
 bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
-	@$(PY) -m benchmarks.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
+	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
 
 .PHONY: bench-partition
 bench-partition: setup ## partition and heal a node of the local two-node cluster (ROUNDS=5)
 	@$(MAKE) --no-print-directory install NODES=2
-	@$(PY) -m benchmarks.partition --rounds $(or $(ROUNDS),5)
+	@$(PY) -m benchmarks.recovery.partition --rounds $(or $(ROUNDS),5)
 
 .PHONY: bench-corruption
 bench-corruption: setup ## check that none of 100,000 randomly damaged checkpoints is accepted
-	@PYTHONPATH=trainer_image $(PY) -m benchmarks.corruption
+	@PYTHONPATH=trainer_image $(PY) -m benchmarks.checkpoint.corruption
 
 .PHONY: crd
 crd: setup ## regenerate crds/, which links to the chart

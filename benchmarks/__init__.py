@@ -1,1 +1,1 @@
-"""Measurements, one command each. A package, so that no installed one of that name hides it."""
+"""Benchmarks of disttrain; see README.md. This is a regular package so that an installed one cannot shadow it."""

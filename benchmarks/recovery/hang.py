@@ -1,10 +1,10 @@
-"""How soon a hang is noticed, and how often one is seen where there is none: `python -m benchmarks.recovery.hang`.
+"""Measure how fast disttrain detects a hang, and how often it raises a false alarm: `make bench-hang`.
 
-Rank 1 hangs a drawn time into a step, again and again, in four ways in turn: it is stopped (SIGSTOP), computes for ever, waits while it
-holds the interpreter, sleeps. A process that hangs is not dead: nobody gets an end of file, and its peers wait. `noticed` is when its agent
-ends it, which is seen through a pidfd, counted from the signal: all but the stopped one hang in their next forward pass, up to a step later.
-`first new step` is the recovery behind it. Then the same group trains undisturbed, and every recovery or failure that its status tells of
-would be a false alarm. Only disttrain. Writes hang.json, hang.md and hang.png.
+Rank 1 repeatedly hangs at a random point of a step, in four ways: SIGSTOP, a busy loop, a wait that holds the GIL, and
+a sleep. Its connections stay open, so its peers only wait. The detection time runs from the signal until the agent
+kills the rank, observed through a pidfd. Except with SIGSTOP, the hang starts in the next forward pass, up to one step
+after the signal. The job then trains undisturbed, and any recovery in its status counts as a false alarm. The results
+go to hang.json, .md and .png.
 """
 
 from __future__ import annotations
@@ -22,120 +22,124 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.__main__ import OUT
-from benchmarks.recovery.arms.arm import Group, Run
-from benchmarks.recovery.arms.disttrain import Disttrain
-from benchmarks.recovery.hanging import SIGNALS
-from benchmarks.recovery.marks import Marks, finished
-from benchmarks.recovery.session import RECOVERY_SECONDS, SETTLE_SECONDS, START_SECONDS, reach, strike
 from dev.cluster.progress import print_line, step
 
 from benchmarks import report
+from benchmarks.recovery.__main__ import OUT
+from benchmarks.recovery.hang_workload import SIGNALS
+from benchmarks.recovery.session import RECOVERY_SECONDS, SETTLE_SECONDS, START_SECONDS, inject_and_wait, wait_for_step
+from benchmarks.recovery.step_log import StepLog, complete_steps
+from benchmarks.recovery.systems.base import Run, RunningJob
+from benchmarks.recovery.systems.disttrain import Disttrain
 
 FLOOR_SECONDS, FACTOR = 2.0, 5.0
-"""The target: within the larger of two seconds and five times the 99th percentile of the steps."""
+"""The target is detection within max(2 s, 5 × the 99th percentile of the step time)."""
 RANK = 1
 MEGABYTES = 1
-"""Of state: for many steps in little time."""
+"""A small state, so that steps are short."""
 EVERY_STEPS = 100
-WAYS = {"stop": int(signal.SIGSTOP)} | SIGNALS
+HANG_SIGNALS = {"stop": int(signal.SIGSTOP)} | SIGNALS
 STEPS_BEFORE = 2 * EVERY_STEPS
-"""Between two hangs: a checkpoint, so that the operator sees that training moves, and steps enough for the limit to rest on."""
+"""Steps between hangs: enough to commit a checkpoint, which shows progress, and to estimate the step time."""
 
 
-def hang_and_see(pid: int, number: int, pool: ThreadPoolExecutor) -> Future[float]:
-    """Send the signal; when the process ends, seconds later."""
+def signal_and_time_exit(pid: int, number: int, pool: ThreadPoolExecutor) -> Future[float]:
+    """Send a signal and return a future for the seconds until the process exits."""
     fd = os.pidfd_open(pid)
-    began = time.monotonic()
+    start = time.monotonic()
     os.kill(pid, number)
 
-    def ended() -> float:
+    def wait_for_exit() -> float:
         try:
-            gone, _, _ = select.select([fd], [], [], RECOVERY_SECONDS)
-            return time.monotonic() - began if gone else RECOVERY_SECONDS
+            exited, _, _ = select.select([fd], [], [], RECOVERY_SECONDS)
+            return time.monotonic() - start if exited else RECOVERY_SECONDS
         finally:
             os.close(fd)
 
-    return pool.submit(ended)
+    return pool.submit(wait_for_exit)
 
 
-def hangs(group: Group, run: Run, marks: Marks, trials: int) -> list[dict[str, Any]]:
-    """One row for each: so many of each way."""
-    dice, rows = random.Random(1), []
+def inject_hangs(job: RunningJob, run: Run, step_log: StepLog, trials: int) -> list[dict[str, Any]]:
+    """Inject `trials` hangs of each kind and return one result per hang."""
+    rng, rows = random.Random(1), []
     with ThreadPoolExecutor(1) as pool:
-        for way, number in list(WAYS.items()) * trials:
-            reach(marks.refresh().newest + STEPS_BEFORE, RECOVERY_SECONDS, group, run, marks)
-            time.sleep(dice.uniform(0, 0.05))
-            usual = p99(marks, 500)
-            noticed: list[Future[float]] = []
-            found = strike(group, run, marks, RANK, lambda _, pid: noticed.append(hang_and_see(pid, number, pool)))  # noqa: B023 - called at once
+        for kind, number in list(HANG_SIGNALS.items()) * trials:
+            wait_for_step(step_log.refresh().latest_step + STEPS_BEFORE, RECOVERY_SECONDS, job, run, step_log)
+            time.sleep(rng.uniform(0, 0.05))
+            p99_step = p99_step_seconds(step_log, 500)
+            detections: list[Future[float]] = []
+
+            def inject(_: int, pid: int, number: int = number, detections: list[Future[float]] = detections) -> None:
+                detections.append(signal_and_time_exit(pid, number, pool))
+
+            result = inject_and_wait(job, run, step_log, RANK, inject)
             time.sleep(SETTLE_SECONDS)
             rows.append(
-                {"way": way, "noticed": noticed[0].result(), "new_at": found.new_at, "p99_step": usual,
-                 "class": group.facts().get("class")}
+                {"way": kind, "noticed": detections[0].result(), "new_at": result.new_at, "p99_step": p99_step,
+                 "class": job.last_recovery().get("class")}
             )  # fmt: skip
     return rows
 
 
-def p99(marks: Marks, last: int) -> float:
-    """Of the last so many steps, in seconds."""
-    times = [at for at, _, _ in finished(marks.all[-3 * last :])]
+def p99_step_seconds(step_log: StepLog, last: int) -> float:
+    """Return the 99th percentile of the step time in seconds, over the `last` steps."""
+    times = [at for at, _, _ in complete_steps(step_log.records[-3 * last :])]
     gaps = sorted((b - a) / 1e9 for a, b in zip(times, times[1:], strict=False))
     return gaps[min(len(gaps) - 1, int(0.99 * len(gaps)))]
 
 
-def noticed(rows: list[dict[str, Any]]) -> dict[str, list[float]]:
-    """Seconds, by the way in which the rank hung. The first results knew only one."""
-    times = {way: [r["noticed"] for r in rows if r.get("way", "stop") == way] for way in WAYS}
-    return {way: found for way, found in times.items() if found}
+def detection_times(rows: list[dict[str, Any]]) -> dict[str, list[float]]:
+    """Return the detection times by kind of hang. Older result files have no kind and used SIGSTOP only."""
+    times = {kind: [r["noticed"] for r in rows if r.get("way", "stop") == kind] for kind in HANG_SIGNALS}
+    return {kind: result for kind, result in times.items() if result}
 
 
-def shown(found: dict[str, Any]) -> report.Shown:
-    """The times, their bound, and the false alarms."""
-    groups = {f"{way}: noticed": times for way, times in noticed(found["hangs"]).items()}
-    groups["first new step"] = [r["new_at"] for r in found["hangs"]]
+def build_report(result: dict[str, Any]) -> report.Report:
+    """Tabulate the detection times, their target and the false alarms."""
+    groups = {f"{kind}: detected": times for kind, times in detection_times(result["hangs"]).items()}
+    groups["first new step"] = [r["new_at"] for r in result["hangs"]]
     rows = [(name, len(v), f"{statistics.median(v):.2f} s", f"{max(v):.2f} s") for name, v in groups.items()]
-    rows += [("bound", "", "", f"{found['bound']:.2f} s")]
-    rows += [(f"false alarms in {found['undisturbed_steps']} steps", found["false_alarms"], "", "")]
-    return report.Shown(
+    rows += [("bound", "", "", f"{result['bound']:.2f} s")]
+    rows += [(f"false alarms in {result['undisturbed_steps']} steps", result["false_alarms"], "", "")]
+    return report.Report(
         columns=("", "n", "median", "longest"), rows=rows, groups=groups, label="seconds since the signal"
     )
 
 
 def main() -> None:
-    """Stop, watch, write down."""
-    options = argparse.ArgumentParser(prog="python -m benchmarks.recovery.hang", description=__doc__)
-    options.add_argument("--trials", type=int, default=20, help="of each way to hang")
-    options.add_argument("--steps", type=int, default=100_000, help="undisturbed ones, in which no alarm may be raised")
-    options.add_argument("--out", type=Path, default=OUT)
-    chosen = options.parse_args()
+    """Run the benchmark and write the results."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.recovery.hang", description=__doc__)
+    parser.add_argument("--trials", type=int, default=20, help="hangs of each kind")
+    parser.add_argument("--steps", type=int, default=100_000, help="undisturbed steps in which to count false alarms")
+    parser.add_argument("--out", type=Path, default=OUT)
+    args = parser.parse_args()
     scratch = Path(tempfile.mkdtemp(prefix="hang-"))
     run = Run(folder=scratch / "run", megabytes=MEGABYTES, every_steps=EVERY_STEPS)
     run.folder.mkdir()
-    marks = Marks(run.marks)
-    with Disttrain(entrypoint="benchmarks.recovery.hanging:build").train(run) as group:
-        reach(run.every_steps + 1, START_SECONDS, group, run, marks)
-        with step(f"{chosen.trials * len(WAYS)} hangs"):
-            rows = hangs(group, run, marks, chosen.trials)
-        before = group.recoveries()
-        first = marks.newest
-        with step(f"{chosen.steps} steps without one") as current:
-            while (done := marks.refresh().newest - first) < chosen.steps:
+    step_log = StepLog(run.step_log)
+    with Disttrain(entrypoint="benchmarks.recovery.hang_workload:build").train(run) as job:
+        wait_for_step(run.every_steps + 1, START_SECONDS, job, run, step_log)
+        with step(f"{args.trials * len(HANG_SIGNALS)} hangs"):
+            rows = inject_hangs(job, run, step_log, args.trials)
+        before = job.recoveries()
+        first = step_log.latest_step
+        with step(f"{args.steps} steps without a hang") as current:
+            while (done := step_log.refresh().latest_step - first) < args.steps:
                 current.note = f"{done}"
-                del marks.all[:-2000]
-                reach(first + min(chosen.steps, done + 500), RECOVERY_SECONDS, group, run, marks)
-        false_alarms = group.recoveries() - before
+                del step_log.records[:-2000]
+                wait_for_step(first + min(args.steps, done + 500), RECOVERY_SECONDS, job, run, step_log)
+        false_alarms = job.recoveries() - before
     bound = max(FLOOR_SECONDS, FACTOR * max(r["p99_step"] for r in rows))
-    found = {
-        "hangs": rows, "bound": bound, "undisturbed_steps": chosen.steps, "false_alarms": false_alarms,
+    result = {
+        "hangs": rows, "bound": bound, "undisturbed_steps": args.steps, "false_alarms": false_alarms,
         "load": os.getloadavg()[0],
     }  # fmt: skip
-    report.write("hang", found, shown(found), chosen.out)
-    for way, times in noticed(rows).items():
+    report.write("hang", result, build_report(result), args.out)
+    for kind, times in detection_times(rows).items():
         print_line(
-            f"{way}: noticed after {statistics.median(times):.2f} s, at worst {max(times):.2f} s; bound {bound:.2f} s"
+            f"{kind}: detected after {statistics.median(times):.2f} s, at worst {max(times):.2f} s; bound {bound:.2f} s"
         )
-    print_line(f"{false_alarms} false alarms in {chosen.steps} steps")
+    print_line(f"{false_alarms} false alarms in {args.steps} steps")
     shutil.rmtree(scratch, ignore_errors=True)
 
 

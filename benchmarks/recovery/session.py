@@ -1,4 +1,4 @@
-"""One group and the faults that it lives through."""
+"""Run one training job, inject faults into it and measure each recovery from the step log."""
 
 from __future__ import annotations
 
@@ -10,118 +10,140 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from benchmarks.recovery.arms.arm import RANKS, Arm, Group, Run
-from benchmarks.recovery.marks import Marks, Recovery, finished, recovery
+from benchmarks.recovery.step_log import Recovery, StepLog, complete_steps, find_recovery
+from benchmarks.recovery.systems.base import RANKS, Run, RunningJob, System
 
 START_SECONDS, RECOVERY_SECONDS = 180.0, 180.0
-LOOK_SECONDS = 0.002
-"""Between looks while the moment of a fault is awaited; after it the marks carry their own times."""
-RELAXED_SECONDS = 0.05
+FAST_POLL_SECONDS = 0.002
+"""Poll interval while waiting for the step at which to inject. Recovery times come from the log, not from polling."""
+POLL_SECONDS = 0.05
 SETTLE_SECONDS = 2.0
-"""After a recovery, for spares to be made anew and reports to be written, before the next fault may come."""
-RECENT = 60
-"""Marks before a fault that matter: the last twenty steps of three ranks. The whole list, looked through again and again,
-would take the processor from whom we measure."""
+"""Pause after a recovery, so that spares are replaced and reports are written before the next fault."""
+RECENT_RECORDS = 60
+"""Records before a fault to consider (20 steps of 3 ranks). Scanning more would take CPU time from the job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """SIGKILL to a rank, or the deletion of its pod, so many steps after a checkpoint and so far into the step after it."""
+    """A SIGKILL or pod deletion, `offset` steps after a checkpoint and `delay` seconds into the following step."""
 
-    what: Literal["rank", "pod"]
+    target: Literal["rank", "pod"]
     rank: int
     offset: int
     delay: float
 
     @property
     def kind(self) -> str:
-        """For tables."""
-        return f"kill rank {self.rank}" if self.what == "rank" else "delete a pod"
+        """The label of this fault in the results."""
+        return f"kill rank {self.rank}" if self.target == "rank" else "delete a pod"
 
 
-def draw(seed: int, ranks: Sequence[int], every_steps: int, what: Literal["rank", "pod"] = "rank") -> list[Fault]:
-    """The same for all arms. Not within two steps before the next checkpoint, for its digest would count as recovery."""
-    dice = random.Random(seed)
-    return [Fault(what, r, dice.randrange(1, every_steps - 2), dice.uniform(0, 0.02)) for r in ranks]
+def draw_faults(
+    seed: int, ranks: Sequence[int], every_steps: int, target: Literal["rank", "pod"] = "rank"
+) -> list[Fault]:
+    """Draw one fault per entry of `ranks`.
+
+    Faults avoid the two steps before a checkpoint, because the time for its digest would count as recovery.
+    """
+    rng = random.Random(seed)
+    return [Fault(target, r, rng.randrange(1, every_steps - 2), rng.uniform(0, 0.02)) for r in ranks]
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """Everything that was measured in one session."""
+class SessionResult:
+    """The measurements of one session."""
 
     samples: list[dict[str, Any]]
     step_seconds: float
-    marks: Marks
+    step_log: StepLog
 
 
-def run_session(arm: Arm, run: Run, faults: Sequence[Fault], least: int = 0, settle: float = SETTLE_SECONDS) -> Outcome:
-    """Start, warm up, then fault by fault with `settle` seconds behind each, and on to step `least` and the digest after it.
-    Raises SystemExit when the group does not come back."""
+def run_session(
+    system: System, run: Run, faults: Sequence[Fault], min_steps: int = 0, settle: float = SETTLE_SECONDS
+) -> SessionResult:
+    """Start a job, inject the faults and train on to the next checkpoint step.
+
+    Args:
+        system: The system that runs the job.
+        run: The workload and its directory.
+        faults: The faults, in order.
+        min_steps: Train at least this far, so that there are digests to compare.
+        settle: Seconds to wait after each recovery.
+
+    Raises:
+        SystemExit: The job did not recover.
+    """
     run.folder.mkdir(parents=True)
-    marks = Marks(run.marks)
-    with arm.train(run) as group:
-        began = time.monotonic()
-        reach(run.every_steps + 1, START_SECONDS, group, run, marks)
-        ready = time.monotonic() - began
-        usual = _step_seconds(marks)
+    step_log = StepLog(run.step_log)
+    with system.train(run) as job:
+        start = time.monotonic()
+        wait_for_step(run.every_steps + 1, START_SECONDS, job, run, step_log)
+        ready = time.monotonic() - start
+        step_seconds = _step_seconds(step_log)
         samples = []
         for fault in faults:
-            found = _one(group, run, marks, fault, settle)
-            samples.append({"arm": arm.name, "megabytes": run.megabytes, "start": ready, **found})
-        target = max(least, marks.newest) // run.every_steps * run.every_steps + run.every_steps
-        reach(target + 1, RECOVERY_SECONDS + target * usual, group, run, marks)
-    return Outcome(samples, usual, marks.refresh())
+            result = _measure_fault(job, run, step_log, fault, settle)
+            samples.append({"arm": system.name, "megabytes": run.megabytes, "start": ready, **result})
+        last_step = max(min_steps, step_log.latest_step) // run.every_steps * run.every_steps + run.every_steps
+        wait_for_step(last_step + 1, RECOVERY_SECONDS + last_step * step_seconds, job, run, step_log)
+    return SessionResult(samples, step_seconds, step_log.refresh())
 
 
-def _one(group: Group, run: Run, marks: Marks, fault: Fault, settle: float) -> dict[str, Any]:
-    settled = marks.refresh().newest + run.every_steps
+def _measure_fault(job: RunningJob, run: Run, step_log: StepLog, fault: Fault, settle: float) -> dict[str, Any]:
+    settled = step_log.refresh().latest_step + run.every_steps
 
-    def moment() -> bool:
-        step = marks.refresh().newest
-        return step > settled and step % run.every_steps == fault.offset and len(marks.present) == RANKS
+    def is_due() -> bool:
+        step = step_log.refresh().latest_step
+        return step > settled and step % run.every_steps == fault.offset and len(step_log.active_ranks) == RANKS
 
-    until(moment, RECOVERY_SECONDS, group, run, LOOK_SECONDS)
+    wait_until(is_due, RECOVERY_SECONDS, job, run, FAST_POLL_SECONDS)
     time.sleep(fault.delay)
-    found = strike(group, run, marks, fault.rank, None if fault.what == "rank" else group.delete_pod)
+    result = inject_and_wait(job, run, step_log, fault.rank, None if fault.target == "rank" else job.delete_pod)
     time.sleep(settle)
-    whole = {**asdict(found), "recomputed": found.recomputed, "load": os.getloadavg()[0]}
-    return {"fault": fault.kind, "offset": fault.offset, **whole, "facts": dict(group.facts())}
+    timeline = {**asdict(result), "recomputed": result.recomputed, "load": os.getloadavg()[0]}
+    return {"fault": fault.kind, "offset": fault.offset, **timeline, "facts": dict(job.last_recovery())}
 
 
-def strike(group: Group, run: Run, marks: Marks, rank: int, hit: Callable[[int, int], None] | None = None) -> Recovery:
-    """SIGKILL to a rank, or what `hit` does to it (and to its process), and wait until that is over."""
-    pid = marks.refresh().pid(rank)
-    recent = max(0, len(marks.all) - RECENT)
+def inject_and_wait(
+    job: RunningJob, run: Run, step_log: StepLog, rank: int, inject: Callable[[int, int], None] | None = None
+) -> Recovery:
+    """Kill a rank, or call `inject(rank, pid)` if given, and wait for the recovery."""
+    pid = step_log.refresh().pid(rank)
+    recent = max(0, len(step_log.records) - RECENT_RECORDS)
     at = time.monotonic_ns()
-    if hit is not None:
-        hit(rank, pid)
+    if inject is not None:
+        inject(rank, pid)
     else:
         os.kill(pid, signal.SIGKILL)
-    until(lambda: recovery(marks.refresh().all[recent:], at, rank) is not None, RECOVERY_SECONDS, group, run)
-    found = recovery(marks.all[recent:], at, rank)
-    if found is None:
-        raise AssertionError("marks do not change")
-    return found
+    wait_until(
+        lambda: find_recovery(step_log.refresh().records[recent:], at, rank) is not None, RECOVERY_SECONDS, job, run
+    )
+    result = find_recovery(step_log.records[recent:], at, rank)
+    if result is None:
+        raise AssertionError("the recovery disappeared from the step log")
+    return result
 
 
-def until(true: Callable[[], bool], seconds: float, group: Group, run: Run, every: float = RELAXED_SECONDS) -> None:
-    """Wait. Raises SystemExit when it takes too long, or when the group has given up."""
-    end, looked = time.monotonic() + seconds, time.monotonic()
-    while not true():
+def wait_until(
+    condition: Callable[[], bool], seconds: float, job: RunningJob, run: Run, every: float = POLL_SECONDS
+) -> None:
+    """Poll `condition`, and exit if it times out or the job has failed."""
+    end, last_check = time.monotonic() + seconds, time.monotonic()
+    while not condition():
         now = time.monotonic()
-        if now > end or (now - looked > 10 and not group.alive()):
-            raise SystemExit(f"the group stopped training; its logs are in {run.folder}")
-        looked = now if now - looked > 10 else looked
+        if now > end or (now - last_check > 10 and not job.is_alive()):
+            raise SystemExit(f"the job stopped training; its logs are in {run.folder}")
+        last_check = now if now - last_check > 10 else last_check
         time.sleep(every)
 
 
-def reach(goal: int, seconds: float, group: Group, run: Run, marks: Marks) -> None:
-    """Wait until a rank has finished this step."""
-    until(lambda: marks.refresh().newest >= goal, seconds, group, run)
+def wait_for_step(goal: int, seconds: float, job: RunningJob, run: Run, step_log: StepLog) -> None:
+    """Wait until a rank has finished step `goal`."""
+    wait_until(lambda: step_log.refresh().latest_step >= goal, seconds, job, run)
 
 
-def _step_seconds(marks: Marks) -> float:
-    """The median time of a step without a fault."""
-    times = [at for at, _, _ in finished(marks.all)]
+def _step_seconds(step_log: StepLog) -> float:
+    """Return the median step time in seconds."""
+    times = [at for at, _, _ in complete_steps(step_log.records)]
     gaps = sorted(b - a for a, b in zip(times, times[1:], strict=False))
     return gaps[len(gaps) // 2] / 1e9

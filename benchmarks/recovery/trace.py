@@ -1,8 +1,8 @@
-"""Goodput under a storm: `python -m benchmarks.recovery.trace`. Faults come as a Poisson process, the same ones to every arm.
+"""Measure goodput under Poisson-distributed faults, with the same trace for every system: `make bench-trace`.
 
-Goodput is the share of the window's steps that were new: new steps finished in the window, over what the same group made
-in the same time just before without faults. A fault that finds its rank not running (the arm is still recovering from the
-one before) hits nothing, which favours the slow. Writes goodput.json, goodput.md and goodput.png.
+Goodput is the number of new steps in the window, divided by the number that the same job would finish at the fault-free
+rate measured just before. A fault has no effect if its rank is still down from the previous one, which favors slow
+systems. The results go to goodput.json, .md and .png.
 """
 
 from __future__ import annotations
@@ -19,75 +19,76 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.__main__ import ARMS, EVERY_STEPS, OUT, chosen_arms
-from benchmarks.recovery.arms.arm import RANKS, Arm, Run
-from benchmarks.recovery.marks import Marks, finished
-from benchmarks.recovery.session import RECOVERY_SECONDS, START_SECONDS, reach, until
 from dev.cluster.progress import step
 
 from benchmarks import report
+from benchmarks.recovery.__main__ import EVERY_STEPS, OUT, SYSTEM_NAMES, available_systems
+from benchmarks.recovery.session import RECOVERY_SECONDS, START_SECONDS, wait_for_step, wait_until
+from benchmarks.recovery.step_log import StepLog, complete_steps
+from benchmarks.recovery.systems.base import RANKS, Run, System
 
-QUIET_SECONDS = 20.0
-"""Without faults, for the arm's own pace."""
+CALIBRATION_SECONDS = 20.0
+"""Time over which the fault-free step rate is measured."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
-    """A rank dies so many seconds after the window has begun."""
+class Kill:
+    """A SIGKILL of `rank`, `after` seconds into the window."""
 
     after: float
     rank: int
 
 
-def strikes(seed: int, mtbf: float, seconds: float) -> list[Strike]:
-    """One trace."""
-    dice, at, found = random.Random(seed), 0.0, []
-    while (at := at + dice.expovariate(1 / mtbf)) < seconds:
-        found.append(Strike(at, dice.randrange(RANKS)))
-    return found
+def draw_trace(seed: int, mtbf: float, seconds: float) -> list[Kill]:
+    """Draw a trace with a mean time between failures of `mtbf` seconds."""
+    rng, at, results = random.Random(seed), 0.0, []
+    while (at := at + rng.expovariate(1 / mtbf)) < seconds:
+        results.append(Kill(at, rng.randrange(RANKS)))
+    return results
 
 
-def ride(arm: Arm, run: Run, trace: list[Strike], seconds: float) -> dict[str, Any]:
-    """One arm through one trace."""
+def run_trace(system: System, run: Run, trace: list[Kill], seconds: float) -> dict[str, Any]:
+    """Run one system through a trace and return its goodput."""
     run.folder.mkdir(parents=True)
-    marks, hits = Marks(run.marks), 0
-    with arm.train(run) as group:
-        reach(run.every_steps + 1, START_SECONDS, group, run, marks)
-        quiet = time.monotonic_ns()
-        time.sleep(QUIET_SECONDS)
+    step_log, hits = StepLog(run.step_log), 0
+    with system.train(run) as job:
+        wait_for_step(run.every_steps + 1, START_SECONDS, job, run, step_log)
+        calibration_start = time.monotonic_ns()
+        time.sleep(CALIBRATION_SECONDS)
         began = time.monotonic_ns()
-        for strike in trace:
-            time.sleep(max(0.0, strike.after - (time.monotonic_ns() - began) / 1e9))
+        for kill in trace:
+            time.sleep(max(0.0, kill.after - (time.monotonic_ns() - began) / 1e9))
             with suppress(ProcessLookupError):
-                os.kill(marks.refresh().pid(strike.rank), signal.SIGKILL)
+                os.kill(step_log.refresh().pid(kill.rank), signal.SIGKILL)
                 hits += 1
         time.sleep(max(0.0, seconds - (time.monotonic_ns() - began) / 1e9))
         ended = time.monotonic_ns()
-        until(lambda: marks.refresh().all[-1].at > ended, RECOVERY_SECONDS, group, run)  # it lives
-    pace = new_steps(marks, quiet, began) / ((began - quiet) / 1e9)
-    new = new_steps(marks, began, ended)
+        # Check that the job is still training.
+        wait_until(lambda: step_log.refresh().records[-1].at > ended, RECOVERY_SECONDS, job, run)
+    step_rate = new_steps(step_log, calibration_start, began) / ((began - calibration_start) / 1e9)
+    new = new_steps(step_log, began, ended)
     return {
-        "arm": arm.name, "hits": hits, "strikes": len(trace), "new_steps": new, "steps_per_second_quiet": pace,
-        "goodput": new / (pace * (ended - began) / 1e9),
+        "arm": system.name, "hits": hits, "strikes": len(trace), "new_steps": new, "steps_per_second_quiet": step_rate,
+        "goodput": new / (step_rate * (ended - began) / 1e9),
     }  # fmt: skip
 
 
-def new_steps(marks: Marks, begin: int, end: int) -> int:
-    """Steps that were finished for the first time between two moments."""
+def new_steps(step_log: StepLog, begin: int, end: int) -> int:
+    """Count the steps that first completed between two times, given in nanoseconds."""
     first: dict[int, int] = {}
-    for at, number, _ in finished(marks.all):
+    for at, number, _ in complete_steps(step_log.records):
         first.setdefault(number, at)
     return sum(begin < at <= end for at in first.values())
 
 
-def shown(found: list[dict[str, Any]]) -> report.Shown:
-    """By MTBF and arm."""
-    ordered = sorted(found, key=lambda f: (-f["mtbf"], f["arm"]))
+def build_report(results: list[dict[str, Any]]) -> report.Report:
+    """Tabulate the goodput by MTBF and system."""
+    ordered = sorted(results, key=lambda f: (-f["mtbf"], f["arm"]))
     groups: dict[str, list[float]] = {}
     for f in ordered:
         groups.setdefault(f"{f['arm']}\nMTBF {f['mtbf']:.0f} s", []).append(f["goodput"])
-    return report.Shown(
-        columns=("MTBF", "arm", "faults that hit", "new steps", "goodput"),
+    return report.Report(
+        columns=("MTBF", "system", "faults that hit", "new steps", "goodput"),
         rows=[
             (f"{f['mtbf']:.0f} s", f["arm"], f"{f['hits']} of {f['strikes']}", f["new_steps"], f"{f['goodput']:.1%}")
             for f in ordered
@@ -98,33 +99,33 @@ def shown(found: list[dict[str, Any]]) -> report.Shown:
 
 
 def main() -> None:
-    """Every arm through the same traces, in turns."""
-    options = argparse.ArgumentParser(prog="python -m benchmarks.recovery.trace", description=__doc__)
-    options.add_argument("--mtbf", type=float, nargs="+", default=[60.0, 15.0])
-    options.add_argument("--seconds", type=float, default=300.0)
-    options.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
-    options.add_argument("--megabytes", type=int, default=4, choices=sorted(EVERY_STEPS))
-    options.add_argument("--arms", nargs="+", default=list(ARMS), choices=ARMS)
-    options.add_argument("--out", type=Path, default=OUT)
-    chosen = options.parse_args()
-    found: list[dict[str, Any]] = []
+    """Run every system through the same traces and write the results."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.recovery.trace", description=__doc__)
+    parser.add_argument("--mtbf", type=float, nargs="+", default=[60.0, 15.0])
+    parser.add_argument("--seconds", type=float, default=300.0)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
+    parser.add_argument("--megabytes", type=int, default=4, choices=sorted(EVERY_STEPS))
+    parser.add_argument("--systems", "--arms", nargs="+", default=list(SYSTEM_NAMES), choices=SYSTEM_NAMES)
+    parser.add_argument("--out", type=Path, default=OUT)
+    args = parser.parse_args()
+    results: list[dict[str, Any]] = []
     scratch = Path(tempfile.mkdtemp(prefix="goodput-"))
-    for seed in chosen.seeds:
-        for mtbf in chosen.mtbf:
-            trace = strikes(seed, mtbf, chosen.seconds)
-            for arm in chosen_arms(chosen.arms):
-                folder = scratch / f"{seed}-{mtbf}-{arm.name}"
-                run = Run(folder=folder, megabytes=chosen.megabytes, every_steps=EVERY_STEPS[chosen.megabytes])
-                with step(f"MTBF {mtbf:.0f} s, seed {seed}, {arm.name}: {len(trace)} faults") as current:
-                    one = ride(arm, run, trace, chosen.seconds)
-                    current.note = f"goodput {one['goodput']:.1%}"
-                found.append(
-                    {"mtbf": mtbf, "seed": seed, "megabytes": chosen.megabytes, "seconds": chosen.seconds, **one}
+    for seed in args.seeds:
+        for mtbf in args.mtbf:
+            trace = draw_trace(seed, mtbf, args.seconds)
+            for system in available_systems(args.systems):
+                folder = scratch / f"{seed}-{mtbf}-{system.name}"
+                run = Run(folder=folder, megabytes=args.megabytes, every_steps=EVERY_STEPS[args.megabytes])
+                with step(f"MTBF {mtbf:.0f} s, seed {seed}, {system.name}: {len(trace)} faults") as current:
+                    result = run_trace(system, run, trace, args.seconds)
+                    current.note = f"goodput {result['goodput']:.1%}"
+                results.append(
+                    {"mtbf": mtbf, "seed": seed, "megabytes": args.megabytes, "seconds": args.seconds, **result}
                 )
                 shutil.rmtree(folder, ignore_errors=True)
-                report.write("goodput", found, shown(found), chosen.out)
+                report.write("goodput", results, build_report(results), args.out)
     scratch.rmdir()
-    print(report.table(shown(found)))
+    print(report.table(build_report(results)))
 
 
 if __name__ == "__main__":

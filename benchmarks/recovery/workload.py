@@ -1,4 +1,7 @@
-"""What every arm trains: the same model, data, optimizer and marks. Imports torch and nothing of ours but the marks."""
+"""The model, data and optimizer that every system trains, instrumented to write the step log.
+
+The module does not import disttrain at the top level, so that it also works in torchft's environment.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +12,25 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from benchmarks.recovery.marks import Writer
 from torch import Tensor, nn
 from torch.optim import SGD
 from typing_extensions import override
 
+from benchmarks.recovery.step_log import StepLogWriter
+
 SAMPLES, BATCH = 960, 24
-"""Over all ranks together; an epoch has 40 steps, so that every run sees the end of one."""
+"""Dataset size and global batch size. An epoch has 40 steps, so every run crosses an epoch boundary."""
 STEPS_PER_EPOCH = SAMPLES // BATCH
 FEATURES, CLASSES = 64, 10
 LAYERS = 4
 LEARNING_RATE = 1e-3
 
-Place = Callable[[], tuple[int, int]]
-"""This rank and how many take part."""
+RankGetter = Callable[[], tuple[int, int]]
+"""Returns the rank and the world size."""
 
 
 def model(megabytes: int) -> nn.Module:
-    """So large that parameters and momentum together have about so many megabytes."""
+    """Build an MLP whose parameters and momentum total about `megabytes`."""
     width = int((megabytes * 1e6 / 2 / 4 / LAYERS) ** 0.5)
     torch.manual_seed(0)
     inner = [m for _ in range(LAYERS) for m in (nn.Linear(width, width), nn.ReLU())]
@@ -34,7 +38,7 @@ def model(megabytes: int) -> nn.Module:
 
 
 class Samples(torch.utils.data.Dataset[tuple[Tensor, tuple[int, int]]]):
-    """Made of their number; each says which it is."""
+    """Random samples whose target is (label, sample index)."""
 
     def __init__(self) -> None:
         generator = torch.Generator().manual_seed(1)
@@ -49,76 +53,76 @@ class Samples(torch.utils.data.Dataset[tuple[Tensor, tuple[int, int]]]):
         return self.inputs[i], (self.labels[i], i)
 
 
-class Witness:
-    """Knows which samples the present step is about, and says when it is finished."""
+class StepRecorder:
+    """Captures the sample indices of each step through the loss function and writes them to the step log."""
 
-    def __init__(self, marks: str, digest_every: int, place: Place | None = None) -> None:
-        self._writer = Writer(marks)
+    def __init__(self, step_log: str, digest_every: int, get_rank: RankGetter | None = None) -> None:
+        self._writer = StepLogWriter(step_log)
         self._every = digest_every
-        self._place = place or (lambda: (dist.get_rank(), dist.get_world_size()))
+        self._get_rank = get_rank or (lambda: (dist.get_rank(), dist.get_world_size()))
         self._samples: list[int] = []
 
     def loss(self, outputs: Tensor, targets: Any) -> Tensor:
-        """Mean cross entropy."""
+        """Return the mean cross-entropy and remember the sample indices."""
         labels, ids = targets
         self._samples = ids.tolist()
         return nn.functional.cross_entropy(outputs, labels)
 
-    def finished(self, step: int, parameters: Iterable[Tensor]) -> None:
-        """The parameters have been updated."""
-        rank, world = self._place()
+    def log_step(self, step: int, parameters: Iterable[Tensor]) -> None:
+        """Log a finished step, with a parameter digest every `digest_every` steps."""
+        rank, world_size = self._get_rank()
         digest = _digest(parameters) if step % self._every == 0 else ""
-        self._writer.write(step, rank, world, digest, self._samples)
+        self._writer.write(step, rank, world_size, digest, self._samples)
 
 
-class WitnessedSGD(SGD):
-    """SGD with momentum whose state also holds how many steps it has made."""
+class RecordingSGD(SGD):
+    """SGD with momentum that counts its steps in its state and logs each one."""
 
-    def __init__(self, parameters: Iterable[nn.Parameter], witness: Witness) -> None:
+    def __init__(self, parameters: Iterable[nn.Parameter], recorder: StepRecorder) -> None:
         super().__init__(parameters, lr=LEARNING_RATE, momentum=0.9)
         self.param_groups[0]["finished"] = 0
-        self._witness = witness
+        self._recorder = recorder
 
     @property
     def finished(self) -> int:
-        """Steps in the state, restored ones included."""
+        """The number of steps in the state, including restored ones."""
         return int(self.param_groups[0]["finished"])
 
     @override
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Update, count, say so."""
+        """Update the parameters and log the step."""
         super().step(closure)
         self.param_groups[0]["finished"] += 1
-        self._witness.finished(self.finished, self.param_groups[0]["params"])
+        self._recorder.log_step(self.finished, self.param_groups[0]["params"])
 
 
-def batch(data: Samples, step: int, rank: int, world: int) -> tuple[Tensor, tuple[Tensor, Tensor]]:
-    """This rank's part of a step (counted from 0), for the arms that bring no order of their own."""
-    epoch, place = divmod(step, STEPS_PER_EPOCH)
+def batch(data: Samples, step: int, rank: int, world_size: int) -> tuple[Tensor, tuple[Tensor, Tensor]]:
+    """Return a rank's slice of the batch for a zero-based step, for the systems that have no sampler."""
+    epoch, index = divmod(step, STEPS_PER_EPOCH)
     order = torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(epoch))
-    ids = order[place * BATCH : (place + 1) * BATCH].chunk(world)[rank]
+    ids = order[index * BATCH : (index + 1) * BATCH].chunk(world_size)[rank]
     labels = torch.tensor([data.labels[i] for i in ids.tolist()])
     return data.inputs[ids], (labels, ids)
 
 
-def build(megabytes: int, steps: int, marks: str, digest_every: int) -> Any:
-    """The entry point of a DistTrainJob."""
+def build(megabytes: int, steps: int, step_log: str, digest_every: int) -> Any:
+    """Build the task. This is the entrypoint of the DistTrainJob."""
     from disttrain_runtime.task import Task
 
-    witness = Witness(marks, digest_every)
+    recorder = StepRecorder(step_log, digest_every)
     return Task(
-        model=model(megabytes), train_data=Samples(), loss=witness.loss, batch_size=BATCH, steps=steps,
-        optimizer=lambda parameters: WitnessedSGD(parameters, witness),
+        model=model(megabytes), train_data=Samples(), loss=recorder.loss, batch_size=BATCH, steps=steps,
+        optimizer=lambda parameters: RecordingSGD(parameters, recorder),
     )  # fmt: skip
 
 
 def settings() -> dict[str, str]:
-    """What the scripts of the other arms are told, without the prefix."""
+    """Return the BENCH_* environment variables, with lowercase names and without the prefix."""
     return {k.removeprefix("BENCH_").lower(): v for k, v in os.environ.items() if k.startswith("BENCH_")}
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:
-    whole = hashlib.sha256()
+    digest = hashlib.sha256()
     for tensor in tensors:
-        whole.update(tensor.detach().numpy())  # type: ignore[arg-type]  # arrays have the buffer interface
-    return whole.hexdigest()[:16]
+        digest.update(tensor.detach().numpy())  # type: ignore[arg-type]  # arrays have the buffer interface
+    return digest.hexdigest()[:16]

@@ -1,1 +1,1 @@
-"""Every strategy beside its formula and beside bare torch code: `make bench-strategies`. See README.md beside this file."""
+"""Compares each strategy with its traffic formula and a plain PyTorch baseline. See README.md."""

@@ -1,7 +1,8 @@
-"""`make bench-strategies`: bytes, time, memory and accuracy of every strategy, idle time of pipelines, and a slow link.
+"""Measure the traffic, step time, memory and accuracy of every strategy: `make bench-strategies`.
 
-Writes benchmarks/results/strategies.{json,md,png} and strategies-link.png; asserts nothing about time. See README.md beside this
-file. What is already in the JSON and is not measured now, stays: parts can be measured one by one.
+It also measures pipeline idle time and time to accuracy on a slow link. The results go to strategies.json, .md, .png
+and strategies-link.png in benchmarks/results. Earlier results that are not measured again are kept, so the parts can
+run separately. README.md in this directory describes the method.
 """
 
 from __future__ import annotations
@@ -18,94 +19,94 @@ from dev.access import REPOSITORY
 from dev.cluster.progress import step
 
 from benchmarks.strategies import bubble, link, measure, plot, report, workload
-from benchmarks.strategies.report import BARE
-from benchmarks.strategies.rows import ROWS, Row, chosen_rows
+from benchmarks.strategies.report import BASELINE_DDP
+from benchmarks.strategies.rows import ROWS, Row, select_rows
 
 OUT = REPOSITORY / "benchmarks" / "results"
 PARTS = ("counts", "race", "long", "accuracy", "bubble", "link")
-LIMIT = 150
-"""Seconds: twice what bare DDP needs."""
+LINK_TIME_LIMIT = 150
+"""Default training time limit on the slow link, twice what the DDP baseline needs."""
 SEEDS = [1, 2, 3]
-"""Of the first row, for the spread; the others have one."""
+"""The first row runs with all of these seeds to show the spread. The others use the first."""
 
 
 def main() -> None:
-    """Measure and write down."""
-    chosen = _options()
-    found = _before(chosen.out)
-    found |= {
+    """Run the selected parts and write the results after each measurement."""
+    args = _parse_args()
+    results = _load_results(args.out)
+    results |= {
         "platform": platform.platform(), "cores": os.cpu_count(),
-        "options": {name: getattr(chosen, name) for name in ("blocks", "patience", "steps", "seconds", "seeds")},
+        "options": {name: getattr(args, name) for name in ("blocks", "patience", "steps", "seconds", "seeds")},
     }  # fmt: skip
 
-    def keep() -> None:
-        _write(found, chosen.out)
+    def save() -> None:
+        _write(results, args.out)
 
-    for part, what in _row_parts(chosen).items():
-        if part in chosen.parts:
-            for row in chosen_rows(chosen.only, BARE):
+    for part, measure_row in _row_parts(args).items():
+        if part in args.parts:
+            for row in select_rows(args.only, BASELINE_DDP):
                 with step(f"{part}: {row.name}"):
-                    found["rows"].setdefault(row.name, {})[part] = what(row)
-                keep()
-    if "bubble" in chosen.parts:
+                    results["rows"].setdefault(row.name, {})[part] = measure_row(row)
+                save()
+    if "bubble" in args.parts:
         with step("idle time of pipelines"):
-            found["bubble"] = bubble.measure(chosen.quick)
-        keep()
-    if "link" in chosen.parts:
-        found.setdefault("link", {})
-        for told in link.measure(chosen.seconds, chosen.seeds, chosen.only, found["link"]):
-            print(f"  {told}", flush=True)
-            keep()
-    keep()
-    print(report.table(found))
+            results["bubble"] = bubble.measure(args.quick)
+        save()
+    if "link" in args.parts:
+        results.setdefault("link", {})
+        for message in link.measure(args.seconds, args.seeds, args.only, results["link"]):
+            print(f"  {message}", flush=True)
+            save()
+    save()
+    print(report.table(results))
 
 
-def _row_parts(chosen: argparse.Namespace) -> dict[str, Callable[[Row], Any]]:
+def _row_parts(args: argparse.Namespace) -> dict[str, Callable[[Row], Any]]:
     def accuracy(row: Row) -> list[float]:
-        seeds = SEEDS if row is ROWS[0] and not chosen.quick else SEEDS[:1]
-        return measure.accuracy(row, chosen.steps, seeds)
+        seeds = SEEDS if row is ROWS[0] and not args.quick else SEEDS[:1]
+        return measure.accuracy(row, args.steps, seeds)
 
-    def race(row: Row) -> dict[str, Any]:
-        return measure.race(row, chosen.blocks, chosen.patience)
+    def step_time(row: Row) -> dict[str, Any]:
+        return measure.step_times(row, args.blocks, args.patience)
 
-    def long(row: Row) -> dict[str, Any]:
-        return measure.race(row, chosen.blocks, chosen.patience, measure.LONG * workload.BATCH)
+    def long_step_time(row: Row) -> dict[str, Any]:
+        return measure.step_times(row, args.blocks, args.patience, measure.LONG * workload.BATCH)
 
-    return {"counts": measure.counts, "race": race, "long": long, "accuracy": accuracy}
+    return {"counts": measure.counts, "race": step_time, "long": long_step_time, "accuracy": accuracy}
 
 
-def _options() -> argparse.Namespace:
-    options = argparse.ArgumentParser(prog="python -m benchmarks.strategies", description=__doc__)
-    options.add_argument("--only", nargs="+", metavar="NAME", help="rows and arms of these names")
-    options.add_argument("--parts", nargs="+", default=list(PARTS), choices=PARTS)
-    options.add_argument("--blocks", type=int, default=15, help="of 16 steps, ours and bare in turns, at least")
-    options.add_argument("--patience", type=float, default=180, help="seconds for a row whose ratio stays in doubt")
-    options.add_argument("--steps", type=int, default=450, help="of the digits example")
-    options.add_argument(
-        "--seconds", type=float, default=LIMIT, help="of training on the slow link, at most, for each arm"
+def _parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.strategies", description=__doc__)
+    parser.add_argument("--only", nargs="+", metavar="NAME", help="measure only these strategies")
+    parser.add_argument("--parts", nargs="+", default=list(PARTS), choices=PARTS)
+    parser.add_argument("--blocks", type=int, default=15, help="minimum number of timed blocks of 16 steps")
+    parser.add_argument("--patience", type=float, default=180, help="seconds to spend on an inconclusive ratio")
+    parser.add_argument("--steps", type=int, default=450, help="training steps of the accuracy part")
+    parser.add_argument(
+        "--seconds", type=float, default=LINK_TIME_LIMIT, help="training time limit per run on the slow link"
     )
-    options.add_argument("--seeds", type=int, default=3, help="on the slow link: the median counts")
-    options.add_argument("--quick", action="store_true", help="does it work at all?")
-    options.add_argument("--out", type=Path, default=OUT)
-    chosen = options.parse_args()
-    if chosen.quick:
-        chosen.blocks, chosen.patience, chosen.steps, chosen.seconds, chosen.seeds = 3, 0, 100, 10, 1
-    return chosen
+    parser.add_argument("--seeds", type=int, default=3, help="seeds on the slow link; the median is reported")
+    parser.add_argument("--quick", action="store_true", help="smoke test with few steps")
+    parser.add_argument("--out", type=Path, default=OUT)
+    args = parser.parse_args()
+    if args.quick:
+        args.blocks, args.patience, args.steps, args.seconds, args.seeds = 3, 0, 100, 10, 1
+    return args
 
 
-def _before(out: Path) -> dict[str, Any]:
+def _load_results(out: Path) -> dict[str, Any]:
     file = out / "strategies.json"
-    found: dict[str, Any] = json.loads(file.read_text()) if file.exists() else {"rows": {}}
-    return found
+    results: dict[str, Any] = json.loads(file.read_text()) if file.exists() else {"rows": {}}
+    return results
 
 
-def _write(found: dict[str, Any], out: Path) -> None:
+def _write(results: dict[str, Any], out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     order = [row.name for row in ROWS]
-    found["rows"] = dict(sorted(found["rows"].items(), key=lambda item: order.index(item[0])))
-    (out / "strategies.json").write_text(json.dumps(found, indent=1) + "\n")
-    (out / "strategies.md").write_text(report.table(found))
-    plot.draw(found, out)
+    results["rows"] = dict(sorted(results["rows"].items(), key=lambda item: order.index(item[0])))
+    (out / "strategies.json").write_text(json.dumps(results, indent=1) + "\n")
+    (out / "strategies.md").write_text(report.table(results))
+    plot.draw(results, out)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How long the ranks of a pipeline idle, with layers that only wait: cores do not matter, the order of microbatches does.
+"""Measure the idle time of pipeline schedules with layers that only sleep, so that core count does not matter.
 
-Each layer takes `PASS` seconds forward, `PASS` backward for its inputs, `PASS` backward for its weights: what the formula of each schedule
-assumes. A rank is busy while its layers wait.
+Each layer takes `PASS_SECONDS` for each of its forward, input-gradient and weight-gradient passes, as the schedules'
+formulas assume. A rank counts as busy while one of its layers sleeps.
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ from torch.utils.data import TensorDataset
 from typing_extensions import override
 
 from benchmarks.strategies import formulas
-from benchmarks.strategies.crew import together
-from benchmarks.strategies.loop import Enough, Loop
+from benchmarks.strategies.launcher import run_on_ranks
+from benchmarks.strategies.loop import InstrumentedLoop, StopTraining
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.task import Task
 
-PASS = 0.150
-"""Seconds: long against what the schedule itself computes and sends."""
+PASS_SECONDS = 0.150
+"""Long compared with the schedule's own computation and communication."""
 STAGES, MICROBATCHES, STEPS = 4, 8, 2
 CHUNKS = {"gpipe": 1, "1f1b": 1, "interleaved1f1b": 2, "zeroBubble": 2}
-"""Runs of layers on a rank."""
+"""Virtual stages per rank."""
 _busy = 0.0
 
 
 def _work() -> None:
     global _busy
-    began = time.perf_counter()
-    time.sleep(PASS)
-    _busy += time.perf_counter() - began
+    start = time.perf_counter()
+    time.sleep(PASS_SECONDS)
+    _busy += time.perf_counter() - start
 
 
-class _There(torch.autograd.Function):
-    """Forward, and backward for the inputs."""
+class _SleepOnInput(torch.autograd.Function):
+    """Sleeps in the forward pass and in the input-gradient pass."""
 
     @staticmethod
     @override
@@ -54,8 +54,8 @@ class _There(torch.autograd.Function):
         return gradients[0]
 
 
-class _Weight(torch.autograd.Function):
-    """Backward for the weights."""
+class _SleepOnWeight(torch.autograd.Function):
+    """Sleeps in the weight-gradient pass."""
 
     @staticmethod
     @override
@@ -69,8 +69,8 @@ class _Weight(torch.autograd.Function):
         return gradients[0]
 
 
-class Waits(nn.Module):
-    """A layer that takes time and next to nothing else."""
+class SleepingLayer(nn.Module):
+    """A layer that takes time but computes almost nothing."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,14 +78,14 @@ class Waits(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        found: Tensor = _There.apply(inputs + _Weight.apply(self.weight))
-        return found
+        result: Tensor = _SleepOnInput.apply(inputs + _SleepOnWeight.apply(self.weight))
+        return result
 
 
-def waiting(layers: int) -> Task:
-    """So many of them."""
+def build_task(layers: int) -> Task:
+    """Build a task with this many sleeping layers."""
     return Task(
-        model=nn.Sequential(*(Waits() for _ in range(layers))),
+        model=nn.Sequential(*(SleepingLayer() for _ in range(layers))),
         train_data=TensorDataset(torch.zeros(64, 4), torch.zeros(64, dtype=torch.int64)),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.SGD, lr=0.1),
@@ -95,38 +95,38 @@ def waiting(layers: int) -> Task:
 
 
 def measure(quick: bool) -> list[dict[str, Any]]:
-    """Every schedule beside its formula."""
-    found = []
+    """Return the measured and the predicted idle fraction of every schedule."""
+    result = []
     for schedule, chunks in CHUNKS.items():
-        told = together(STAGES, story, schedule, 1 if quick else STEPS)
-        of = formulas.bubble_v if schedule == "zeroBubble" else partial(formulas.bubble, chunks=chunks)
-        formula = of(STAGES, MICROBATCHES)
-        found.append({
+        idle_fractions = run_on_ranks(STAGES, measure_idle_fraction, schedule, 1 if quick else STEPS)
+        predict = formulas.bubble_v if schedule == "zeroBubble" else partial(formulas.bubble, chunks=chunks)
+        formula = predict(STAGES, MICROBATCHES)
+        result.append({
             "schedule": schedule, "stages": STAGES, "microbatches": MICROBATCHES, "formula": formula,
-            "measured": statistics.fmean(told),
+            "measured": statistics.fmean(idle_fractions),
         })  # fmt: skip
-    return found
+    return result
 
 
-def story(schedule: str, steps: int) -> float:
-    """The share of a step's time in which this rank idled: a median over steps. The first step does not count."""
+def measure_idle_fraction(schedule: str, steps: int) -> float:
+    """Return the median fraction of a step that this rank is idle, excluding the first step."""
     layers = CHUNKS[schedule] * STAGES
     split = tuple(str(number) for number in range(1, layers))
-    cut = Parallelism(stages=STAGES, schedule=schedule, microbatches=MICROBATCHES, split=split)
-    loop = Loop(partial(waiting, layers), StrategyConfig(parallelism=cut))
+    parallelism = Parallelism(stages=STAGES, schedule=schedule, microbatches=MICROBATCHES, split=split)
+    loop = InstrumentedLoop(partial(build_task, layers), StrategyConfig(parallelism=parallelism))
     loop.join()
     idle: list[float] = []
-    begun = 0.0
+    step_start = 0.0
 
-    def look(step: int) -> None:
-        nonlocal begun
+    def before_step(step: int) -> None:
+        nonlocal step_start
         global _busy
         dist.barrier()
         if step > 1:
-            idle.append(1 - _busy / (time.perf_counter() - begun))
+            idle.append(1 - _busy / (time.perf_counter() - step_start))
         if step > steps:
-            raise Enough
-        begun, _busy = time.perf_counter(), 0.0
+            raise StopTraining
+        step_start, _busy = time.perf_counter(), 0.0
 
-    loop.run(look)
+    loop.run(before_step)
     return statistics.median(idle)

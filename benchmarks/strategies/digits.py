@@ -1,4 +1,4 @@
-"""The digits example (examples/digits) with a number of steps instead of epochs, and its images for a larger model that computes less."""
+"""Tasks on the images of examples/digits, for measuring accuracy after a fixed number of steps."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from disttrain_runtime.task import Task
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 HIDDEN = 1024
-"""1,126,410 parameters, 4.5 MB, of which most are one matrix; a share of 24 images takes milliseconds."""
-RATE = 1e-3
-"""AdamW's usual learning rate: the example's own is that of a smaller network."""
+"""Gives 1,126,410 parameters (4.5 MB), mostly in one matrix. A rank's 24 images take milliseconds."""
+LEARNING_RATE = 1e-3
+"""AdamW's default. The example's learning rate is tuned for a smaller network."""
 
 
 def build(steps: int) -> Task:
-    """Its network, data and optimizer; the learning rate falls to zero over these steps."""
+    """Build the example's task with a learning rate that decays to zero over `steps`."""
     sys.path.insert(0, str(EXAMPLES))
     from digits import task as digits  # type: ignore[import-not-found, unused-ignore]
 
@@ -32,14 +32,15 @@ def build(steps: int) -> Task:
     return replace(task, schedule=_schedule(steps), steps=steps, epochs=None)
 
 
-def perceptron(steps: int) -> Task:
-    """Its images, unshifted, for a network that is all large matrices: it learns them in some thirty steps.
+def build_mlp_task(steps: int) -> Task:
+    """Build an MLP task on the images without augmentation. It learns them in about 30 steps.
 
-    As many as fill whole batches: bare DDP takes all ranks' gradients for equal, and they should be, so that it trains what ours trains.
+    The dataset is truncated to full batches. Plain DDP weights all ranks equally, so it matches disttrain only when
+    their batches have the same size.
     """
     task = build(steps)
-    whole = len(task.train_data) // task.batch_size * task.batch_size
-    images = type(task.train_data)(task.train_data.images[:whole], task.train_data.labels[:whole], shift=False)
+    count = len(task.train_data) // task.batch_size * task.batch_size
+    images = type(task.train_data)(task.train_data.images[:count], task.train_data.labels[:count], shift=False)
     return replace(
         task,
         train_data=images,
@@ -49,35 +50,39 @@ def perceptron(steps: int) -> Task:
             nn.Linear(HIDDEN, HIDDEN), nn.ReLU(),
             nn.Linear(HIDDEN, 10),
         ),
-        optimizer=partial(torch.optim.AdamW, lr=RATE),
+        optimizer=partial(torch.optim.AdamW, lr=LEARNING_RATE),
         tensor_plan={"1": "column", "3": "row"},
     )  # fmt: skip
 
 
-class Lines(nn.Module):
-    """(images, 1, 8, 8) → (images, 8, NARROW): each line of an image at its place in a sequence."""
+class RowEmbedding(nn.Module):
+    """Embeds each image row as one sequence position: (batch, 1, 8, 8) to (batch, 8, NARROW)."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.spread, self.place = nn.Linear(8, NARROW), nn.Parameter(torch.randn(8, NARROW))
+        self.projection, self.position = nn.Linear(8, NARROW), nn.Parameter(torch.randn(8, NARROW))
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        spread: Tensor = self.spread(inputs.squeeze(1))
-        return spread + self.place
+        projected: Tensor = self.projection(inputs.squeeze(1))
+        return projected + self.position
 
 
-def lines(steps: int) -> Task:
-    """Its images as sequences, for the blocks of `workload.sequences`."""
+def build_sequence_task(steps: int) -> Task:
+    """Build a task that treats the images as sequences, with the blocks of `workload.build_sequence_task`."""
     return replace(
         build(steps),
-        model=nn.Sequential(Lines(), Block(HIDDEN), Block(HIDDEN), Mean(), nn.Linear(NARROW, 10)),
-        optimizer=partial(torch.optim.AdamW, lr=RATE),
+        model=nn.Sequential(RowEmbedding(), Block(HIDDEN), Block(HIDDEN), Mean(), nn.Linear(NARROW, 10)),
+        optimizer=partial(torch.optim.AdamW, lr=LEARNING_RATE),
         tensor_plan={"[12].up": "column", "[12].down": "row"},
     )
 
 
-LESSONS: Mapping[str, Callable[[int], Task]] = {EXAMPLE: build, MATRICES: perceptron, SEQUENCES: lines}
+ACCURACY_TASKS: Mapping[str, Callable[[int], Task]] = {
+    EXAMPLE: build,
+    MATRICES: build_mlp_task,
+    SEQUENCES: build_sequence_task,
+}
 
 
 def _schedule(steps: int) -> partial[torch.optim.lr_scheduler.CosineAnnealingLR]:

@@ -1,6 +1,6 @@
-"""What the docs pages say, as functions: bytes that a rank sends in a step, and the share of time in which a pipeline idles. Pure.
+"""The formulas of docs/strategies as functions: bytes sent per rank and step, and pipeline idle time.
 
-W ranks, n bytes of parameters in fp32, H steps between exchanges. Bytes are the mean over the ranks.
+`n` is the size of the parameters in fp32 bytes. Byte counts are the mean over the ranks.
 """
 
 from __future__ import annotations
@@ -10,36 +10,36 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 WORD = 4
-"""Bytes of a number in fp32."""
+"""Bytes per fp32 value."""
 MOMENTS = 2
-"""Of AdamW, for each parameter."""
+"""AdamW moments per parameter."""
 SCALE_BYTES = 4
-"""`sign` sends one scale a parameter."""
+"""Sign compression sends one scale per parameter tensor."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """What travels, and among how many."""
+    """The model, group and batch sizes that the formulas depend on."""
 
     shapes: tuple[tuple[int, ...], ...]
-    """Of the parameters."""
+    """Shapes of the parameters."""
     ranks: int
     batch: int
-    """Samples of a step, over all ranks."""
+    """Global batch size."""
 
     @property
     def count(self) -> int:
-        """Of parameters."""
+        """The number of parameter values."""
         return sum(math.prod(shape) for shape in self.shapes)
 
     @property
     def n(self) -> int:
-        """Bytes of all parameters."""
+        """The size of all parameters in bytes."""
         return WORD * self.count
 
     @property
     def ring(self) -> float:
-        """How many times its message a rank sends in an all-reduce."""
+        """The multiple of its message that each rank sends in a ring all-reduce."""
         return 2 * (self.ranks - 1) / self.ranks
 
 
@@ -47,103 +47,110 @@ Formula = Callable[[Sizes], float]
 
 
 def all_reduce(s: Sizes) -> float:
-    """A ring."""
+    """Return the bytes of a ring all-reduce."""
     return s.ring * s.n
 
 
 def half(s: Sizes) -> float:
-    """fp16 and bf16."""
+    """Return the bytes of an all-reduce in fp16 or bf16."""
     return s.ring * s.n / 2
 
 
 def top_k(ratio: float) -> Formula:
-    """Values and their places, to everybody."""
+    """Return the formula for all-gathering values and their indices."""
     return lambda s: (s.ranks - 1) * 2 * WORD * math.ceil(ratio * s.count)
 
 
 def sign(s: Sizes) -> float:
-    """A bit for each value and a scale for each parameter, to everybody."""
+    """Return the bytes for all-gathering one bit per value and one scale per parameter."""
     return (s.ranks - 1) * sum(math.ceil(math.prod(shape) / 8) + SCALE_BYTES for shape in s.shapes)
 
 
 def power_sgd(rank: int, min_rate: int = 2) -> Formula:
-    """P and Q of matrices that get smaller by it, and the rest as it is."""
+    """Return the formula for all-reducing P and Q of compressible matrices, and other tensors in full."""
 
     def sent(shape: Sequence[int]) -> int:
         rows, columns = shape[0], math.prod(shape[1:])
         r = min(rank, rows, columns)
-        return min_rate_pays(rows, columns, r, min_rate)
+        return power_sgd_values(rows, columns, r, min_rate)
 
     return lambda s: s.ring * WORD * sum(sent(shape) for shape in s.shapes)
 
 
-def min_rate_pays(rows: int, columns: int, rank: int, min_rate: int) -> int:
-    """Values that travel for one matrix."""
+def power_sgd_values(rows: int, columns: int, rank: int, min_rate: int) -> int:
+    """Return the number of values that PowerSGD sends for one matrix."""
     low = rank * (rows + columns)
     return low if low * min_rate < rows * columns else rows * columns
 
 
-def parameter_server(meeting: int) -> Formula:
-    """Gradients there, parameters back, and the optimizer's state to all at each meeting."""
-    return lambda s: (s.ranks - 1) * s.n * (2 + MOMENTS / meeting) / s.ranks
+def parameter_server(sync_every: int) -> Formula:
+    """Return the formula for pushing gradients, pulling parameters and sharing optimizer state at sync points."""
+    return lambda s: (s.ranks - 1) * s.n * (2 + MOMENTS / sync_every) / s.ranks
 
 
 def averaging(every: int, moments: int = MOMENTS) -> Formula:
-    """Parameters and moments, now and then. `moments` 0: DiLoCo, the asynchronous ring."""
+    """Return the formula for averaging parameters and moments. DiLoCo and the asynchronous ring have no moments."""
     return lambda s: s.ring * s.n * (1 + moments) / every
 
 
 def round_robin(every: int) -> Formula:
-    """One rank's parameters go to all others."""
+    """Return the formula for one rank broadcasting its parameters."""
     return lambda s: s.n * (s.ranks - 1) / s.ranks / every
 
 
-def gossip(every: int, meet_every: int) -> Formula:
-    """To one other, and a mean at each meeting."""
-    return lambda s: s.n / every + s.ring * s.n / meet_every
+def gossip(every: int, sync_every: int) -> Formula:
+    """Return the formula for sending to one peer, plus an all-reduce at each sync point."""
+    return lambda s: s.n / every + s.ring * s.n / sync_every
 
 
 GATHERS, SCATTERS = 2, 1
-"""Of FSDP, each (N - 1) / N of the parameters: gathered forward and backward; gradients are scattered once."""
+"""FSDP all-gathers in forward and backward and reduce-scatters once. Each sends (N - 1) / N of the parameters."""
 
 
 def fsdp(s: Sizes) -> float:
-    """On NCCL, and on gloo with our reduce-scatter; gloo's own would count twice."""
+    """Return FSDP's bytes on NCCL, or on gloo with disttrain's reduce-scatter. Gloo's own sends twice as much."""
     return (GATHERS + SCATTERS) * (s.ranks - 1) / s.ranks * s.n
 
 
 def fsdp_half(s: Sizes) -> float:
-    """With bf16 or fp16 parameters are gathered in that width; gradients stay whole."""
+    """Return FSDP's bytes when parameters are gathered in 16 bits and gradients stay in fp32."""
     return (GATHERS / 2 + SCATTERS) * (s.ranks - 1) / s.ranks * s.n
 
 
-def hybrid(inside: int) -> Formula:
-    """Sharded over the ranks of a worker, and the parts averaged over the workers."""
+def hybrid(ranks_per_worker: int) -> Formula:
+    """Return the formula for sharding within a worker and all-reducing the shards across workers."""
 
     def sent(s: Sizes) -> float:
-        workers = s.ranks // inside
-        return (GATHERS + SCATTERS) * (inside - 1) / inside * s.n + 2 * (workers - 1) / workers * s.n / inside
+        workers = s.ranks // ranks_per_worker
+        return (GATHERS + SCATTERS) * (ranks_per_worker - 1) / ranks_per_worker * s.n + 2 * (
+            workers - 1
+        ) / workers * s.n / ranks_per_worker
 
     return sent
 
 
 def tensor(pairs: Sequence[int]) -> Formula:
-    """For each pair of layers the outputs are summed over the ranks, and so are the gradients of the inputs, where any are wanted.
+    """Return the formula for all-reducing the outputs and input gradients of column/row-parallel pairs.
 
-    `pairs`: values for each sample that are summed: outputs of a pair, and inputs of all but the first.
+    Args:
+        pairs: Values per sample in each all-reduce: the outputs of every pair and the inputs of all but the first.
     """
     return lambda s: s.ring * WORD * s.batch * sum(pairs)
 
 
 GLOO_SCATTER = 2
-"""What gloo makes of a reduce-scatter is an all-reduce: twice the bytes."""
+"""Gloo implements reduce-scatter as an all-reduce, which sends twice the bytes."""
 
 
 def sequence(blocks: Sequence[int], norms: int) -> Formula:
-    """Places are gathered before each pair of layers and its outputs scattered behind it; backward the other way round. At the end they are
-    put together once, and the gradients of norms are summed.
+    """Return the formula for sequence parallelism.
 
-    `blocks`: values for each sample that enter each pair; the last one's are what is put together. `norms`: parameters of each block's.
+    Positions are all-gathered before each pair of layers and reduce-scattered after it, and the reverse in backward.
+    The last block's output is gathered once, and the gradients of the norms are all-reduced.
+
+    Args:
+        blocks: Values per sample that enter each pair.
+        norms: Norm parameters per block.
     """
 
     def sent(s: Sizes) -> float:
@@ -154,23 +161,24 @@ def sequence(blocks: Sequence[int], norms: int) -> Formula:
 
 
 def pipeline(boundaries: Sequence[int]) -> Formula:
-    """Activations forward and their gradients back. `boundaries`: values for each sample between runs on different ranks."""
+    """Return the formula for activations and their gradients, given the values per sample at each rank boundary."""
     return lambda s: 2 * WORD * s.batch * sum(boundaries) / s.ranks
 
 
 def bubble(stages: int, microbatches: int, chunks: int = 1) -> float:
-    """The share of time in which a rank idles: GPipe and 1F1B; with several runs of layers a rank: interleaved 1F1B."""
+    """Return the idle fraction of GPipe and 1F1B, or of interleaved 1F1B with `chunks` virtual stages per rank."""
     return (stages - 1) / (chunks * microbatches + stages - 1)
 
 
 def bubble_v(stages: int, microbatches: int) -> float:
-    """ZB-V, two runs of layers a rank and three equal passes through each: nobody waits once begun, but the last rank begins late.
+    """Return the idle fraction of ZB-V, with two virtual stages per rank and three equal passes through each.
 
-    The schedule itself has no bubble: a rank that begins late could end late. A step that all ranks begin and end together has this one.
+    No rank waits once it has started. The idle time comes only from the late start of the last rank, because all ranks
+    begin and end a step together.
     """
     return (stages - 1) / (6 * microbatches + stages - 1)
 
 
-def off(measured: float, formula: float) -> float:
-    """By which share the measurement differs from the formula."""
+def relative_error(measured: float, formula: float) -> float:
+    """Return the signed relative deviation of a measurement from its formula."""
     return measured / formula - 1

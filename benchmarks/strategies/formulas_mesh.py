@@ -1,4 +1,4 @@
-"""Bytes on a grid of ranks, D replicas × S stages × T shards: those of the three axes, each over its own ranks. Pure."""
+"""The traffic formula for D replicas × S stages × T tensor shards, which is the sum over the three axes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.strategies.formulas import WORD, Formula, Sizes
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """Degrees of the axes."""
+    """The size of each mesh axis."""
 
     replicas: int
     stages: int
@@ -18,22 +18,24 @@ class Grid:
 
     @property
     def ranks(self) -> int:
-        """In all."""
+        """The world size."""
         return self.replicas * self.stages * self.shards
 
 
 def mesh(grid: Grid, pairs: Sequence[int], boundaries: Sequence[int]) -> Formula:
-    """The mean over the ranks.
+    """Return the formula for the mean bytes per rank. Unsharded biases of row-parallel layers count as sharded.
 
-    `pairs`: see `formulas.tensor`; each stage has its own of them. `boundaries`: see `formulas.pipeline`; every shard sends all of it,
-    as activations between pairs are whole. Parameters that are not cut, the biases of `row` layers, count as if they were.
+    Args:
+        grid: The mesh.
+        pairs: As in `formulas.tensor`, over all stages together.
+        boundaries: As in `formulas.pipeline`. Every tensor rank sends the full activations.
     """
 
     def sent(s: Sizes) -> float:
         batch = s.batch / grid.replicas
         layers = 2 * (grid.shards - 1) / grid.shards * WORD * batch * sum(pairs) / grid.stages
-        cuts = 2 * WORD * batch * sum(boundaries) / grid.stages
+        activations = 2 * WORD * batch * sum(boundaries) / grid.stages
         replicas = 2 * (grid.replicas - 1) / grid.replicas * s.n / (grid.stages * grid.shards)
-        return layers + cuts + replicas
+        return layers + activations + replicas
 
     return sent

@@ -1,4 +1,4 @@
-"""disttrain's own training loop on one rank, with something to do before certain steps: what is measured is what users get."""
+"""Runs disttrain's real training loop on one rank, with a callback before each step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from benchmarks.strategies.crew import SCRATCH
+from benchmarks.strategies.launcher import SCRATCH
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
@@ -28,26 +28,26 @@ from disttrain_runtime.worker import make_deterministic
 _numbers = count()
 
 
-class Enough(Exception):
-    """Everything is measured; raised on all ranks before the same step."""
+class StopTraining(Exception):
+    """Ends a measurement. Every rank must raise it before the same step."""
 
 
-class Loop:
-    """One rank's training, from nothing to the end of the task or `Enough`."""
+class InstrumentedLoop:
+    """One rank's training loop, which runs until the task ends or the callback raises `StopTraining`."""
 
     def __init__(
         self, build: Callable[[], Task], config: StrategyConfig, seed: int = 1, buddy_every: int | None = None
     ) -> None:
         make_deterministic()
-        self.place = RankInfo.from_env(os.environ)
+        self.rank_info = RankInfo.from_env(os.environ)
         run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, buddy_every_steps=buddy_every)
         volume = _folder() if config.privacy is not None else None
-        self.config = WorkerConfig(rank_info=self.place, identity=JobIdentity(), run=run, job_dir=volume)
+        self.config = WorkerConfig(rank_info=self.rank_info, identity=JobIdentity(), run=run, job_dir=volume)
         reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
-        self.strategy = make_strategy(config, self.task, select_device(self.place))
-        self.elsewhere = 0.0
-        """Seconds that were not this loop's: reports and checks, which go by its clock, do not fall due in them."""
+        self.strategy = make_strategy(config, self.task, select_device(self.rank_info))
+        self.paused_seconds = 0.0
+        """Seconds spent outside this loop. They are hidden from its clock, which triggers reports and checks."""
         reporter = Reporter(None, lambda text: None, self._now)
         self.training = Training(
             self.config, self.task, self.strategy, reporter, self._now, Heartbeat.from_env(os.environ)
@@ -56,38 +56,38 @@ class Loop:
         self.connections = GroupSockets()
 
     def _now(self) -> float:
-        return time.monotonic() - self.elsewhere
+        return time.monotonic() - self.paused_seconds
 
     def join(self) -> Group:
-        """Meet the others."""
-        self.group = form_group(self.place, lambda: False)
+        """Form the process group. Collective."""
+        self.group = form_group(self.rank_info, lambda: False)
         return self.group
 
     def run(self, before: Callable[[int], None]) -> None:
-        """Train. `before` hears of each step (counted from 0) just before it is made, when all of the one before is done."""
+        """Train, calling `before` with the zero-based step number between steps."""
         inner = self.training._batches
 
-        def batches(luck: int) -> Iterator[Batch]:
-            for batch in inner(luck):
-                before(batch.share.step)  # outside the step: how long that takes is what the loop goes by
+        def batches(rng_rank: int) -> Iterator[Batch]:
+            for batch in inner(rng_rank):
+                before(batch.share.step)  # This runs outside the section that the loop times.
                 yield batch
 
         self.training._batches = batches  # type: ignore[method-assign]
         try:
             self.training.run(self.group, self.config.identity)
-        except Enough:
+        except StopTraining:
             pass
         finally:
             self.training._batches = inner  # type: ignore[method-assign]
 
     @property
     def metrics(self) -> dict[str, Any]:
-        """Of the newest evaluation."""
+        """The metrics of the latest evaluation."""
         return self.training.metrics
 
 
 def _folder() -> Path:
-    """What was spent on privacy has to be written down; for each training anew. Ranks train the same, in the same order."""
+    """Return a new directory for the privacy ledger. All ranks create loops in the same order, so they agree on it."""
     folder = Path(os.environ[SCRATCH]) / str(next(_numbers))
     folder.mkdir(exist_ok=True)
     return folder

@@ -1,4 +1,4 @@
-"""The parts of the benchmark: each gives plain values for the JSON."""
+"""The per-strategy measurements. Each launches ranks and returns plain values for strategies.json."""
 
 from __future__ import annotations
 
@@ -7,65 +7,71 @@ import statistics
 import time
 from typing import Any
 
-from benchmarks.strategies import stories, workload
-from benchmarks.strategies.crew import together
-from benchmarks.strategies.ratio import sure_ratio
+from benchmarks.strategies import rank_functions, workload
+from benchmarks.strategies.launcher import run_on_ranks
+from benchmarks.strategies.ratio import ratio_with_confidence
 from benchmarks.strategies.report import RATIO
 from benchmarks.strategies.rows import Row
 
 
 def counts(row: Row) -> dict[str, Any]:
-    """Bytes beside the formula, memory beside the bare loop's."""
+    """Measure bytes per step and peak memory of disttrain and of the baseline."""
     formula = row.bytes(workload.sizes(row))
-    ours, bare = (
-        together(row.ranks, stories.counted, row.name, mine, per_worker=row.per_worker) for mine in (True, False)
-    )
-    return {
-        "ranks": row.ranks, "formula_bytes": formula,
-        **{f"{arm}_{what}": fold([one[what] for one in found])
-           for arm, found in (("ours", ours), ("bare", bare)) for what, fold in (("bytes", statistics.fmean), ("megabytes", max))},
-    }  # fmt: skip
+    result: dict[str, Any] = {"ranks": row.ranks, "formula_bytes": formula}
+    for side in ("ours", "bare"):
+        by_rank = run_on_ranks(
+            row.ranks, rank_functions.count_bytes_and_memory, row.name, side == "ours", per_worker=row.per_worker
+        )
+        result[f"{side}_bytes"] = statistics.fmean(rank["bytes"] for rank in by_rank)
+        result[f"{side}_megabytes"] = max(rank["megabytes"] for rank in by_rank)
+    return result
 
 
 LONG = 4
-"""As many samples in a batch make steps that are nearer to those of real models; what we add to a step does not grow with it."""
-RACES = 5
-"""Where a process has its memory makes one loop or the other a few percent faster, for as long as the process lives."""
+"""Batch multiplier of the "long" part. Its steps are closer to real models', and disttrain's overhead is constant."""
+MIN_GROUPS = 5
+"""Process groups per measurement. A process's memory layout favors one loop by a few percent for its lifetime."""
 MORE_BLOCKS = 10
-"""In each further group: its start takes as long as some of them."""
+"""Blocks in each additional group, enough to amortize its start."""
 
 
-def race(row: Row, blocks: int, patience: float, batch: int = workload.BATCH) -> dict[str, Any]:
-    """Seconds a step, by medians; the ratio is that of two blocks that came one after the other. In several groups of processes.
+def step_times(row: Row, blocks: int, timeout: float, batch: int = workload.BATCH) -> dict[str, Any]:
+    """Measure the median step times, and the ratio between consecutive blocks of the baseline and disttrain.
 
-    More groups follow as long as it is in doubt on which side of the aim the ratio lies, and `patience` seconds are not over.
+    Process groups are added for up to `timeout` seconds while the ratio's confidence interval contains the target.
     """
-    found: dict[str, list[float]] = {}
-    end = time.monotonic() + patience
+    samples: dict[str, list[float]] = {}
+    deadline = time.monotonic() + timeout
 
-    def group(some: int) -> None:
-        one = together(row.race_ranks, stories.raced, row.name, some, batch, per_worker=row.per_worker)[0]
-        for arm, times in one.items():
-            found.setdefault(arm, []).extend(times)
+    def run_group(num_blocks: int) -> None:
+        timings = run_on_ranks(
+            row.timing_ranks, rank_functions.time_blocks, row.name, num_blocks, batch, per_worker=row.per_worker
+        )[0]
+        for side, times in timings.items():
+            samples.setdefault(side, []).extend(times)
 
-    def in_doubt() -> bool:
-        ratio = sure_ratio(found["bare"], found["ours"])
+    def is_inconclusive() -> bool:
+        ratio = ratio_with_confidence(samples["bare"], samples["ours"])
         return ratio["low"] < RATIO <= ratio["high"]
 
-    for _ in range(RACES):
-        group(-(-blocks // RACES))
-    while in_doubt() and time.monotonic() < end:
-        group(MORE_BLOCKS)
+    for _ in range(MIN_GROUPS):
+        run_group(-(-blocks // MIN_GROUPS))
+    while is_inconclusive() and time.monotonic() < deadline:
+        run_group(MORE_BLOCKS)
     return {
-        "ranks": row.race_ranks, "batch": batch, "blocks": len(found["ours"]), "load": os.getloadavg()[0],
-        **{f"{arm}_seconds": statistics.median(times) for arm, times in found.items()},
-        "ratio": sure_ratio(found["bare"], found["ours"]), "cpu_ratio": sure_ratio(found["bare_cpu"], found["ours_cpu"]),
-        "samples": found,
+        "ranks": row.timing_ranks, "batch": batch, "blocks": len(samples["ours"]), "load": os.getloadavg()[0],
+        **{f"{side}_seconds": statistics.median(times) for side, times in samples.items()},
+        "ratio": ratio_with_confidence(samples["bare"], samples["ours"]),
+        "cpu_ratio": ratio_with_confidence(samples["bare_cpu"], samples["ours_cpu"]),
+        "samples": samples,
     }  # fmt: skip
 
 
 def accuracy(row: Row, steps: int, seeds: list[int]) -> list[float]:
-    """On test images, by seed."""
+    """Return the test accuracy for each seed."""
     return [
-        together(row.race_ranks, stories.learnt, row.name, steps, seed, per_worker=row.per_worker)[0] for seed in seeds
+        run_on_ranks(
+            row.timing_ranks, rank_functions.train_and_evaluate, row.name, steps, seed, per_worker=row.per_worker
+        )[0]
+        for seed in seeds
     ]

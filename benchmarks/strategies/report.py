@@ -1,4 +1,4 @@
-"""From what was found to a table, and whether it is what was promised. Pure."""
+"""Format the results as Markdown tables and check them against their targets."""
 
 from __future__ import annotations
 
@@ -6,87 +6,92 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from benchmarks.strategies.formulas import off
-from benchmarks.strategies.rows import EXAMPLE, named
+from benchmarks.strategies.formulas import relative_error
+from benchmarks.strategies.rows import EXAMPLE, get_row
 
-Found = Mapping[str, Any]
-BYTES_OFF = 0.02
-"""Bytes may differ from the formula by this share: gloo's frames are up to 1 kB for each collective."""
+Results = Mapping[str, Any]
+BYTES_TOLERANCE = 0.02
+"""Allowed relative deviation from the byte formula. Gloo adds up to 1 kB of framing per collective."""
 IDLE_POINTS = 5.0
-"""Idle time of a pipeline may differ from the formula by so many points."""
+"""Allowed deviation of a pipeline's idle time from its formula, in percentage points."""
 RATIO = 0.98
-"""Our step may take so much longer than the bare one's: the median of bare / ours."""
+"""Minimum median of baseline time divided by disttrain time."""
 MARGIN = 1.1
-"""A win is at least so many times sooner: theory leaves out more than a tenth, and so do measurements."""
-BARE = "bare DDP"
-"""The arm of the link that all others stand beside."""
+"""Minimum speedup that counts as a win. Both prediction and measurement are uncertain by more than 10%."""
+BASELINE_DDP = "bare DDP"
+"""Name of the reference case on the slow link."""
 
 
-def table(found: Found) -> str:
-    """Strategies, pipelines, the slow link: as far as they were measured."""
-    parts = [strategies(found["rows"])] if found.get("rows") else []
-    parts += [bubbles(found["bubble"])] if found.get("bubble") else []
-    parts += [link(found["link"])] if found.get("link", {}).get("runs") else []
+def table(results: Results) -> str:
+    """Return all tables for which there are results."""
+    parts = [strategies(results["rows"])] if results.get("rows") else []
+    parts += [bubbles(results["bubble"])] if results.get("bubble") else []
+    parts += [link(results["link"])] if results.get("link", {}).get("runs") else []
     return "\n\n".join(parts) + "\n"
 
 
-def strategies(rows: Mapping[str, Found]) -> str:
-    """One line each."""
+def strategies(rows: Mapping[str, Results]) -> str:
+    """Return the table with one line per strategy."""
     lines = [
-        f"| strategy | ranks | bytes / step | formula | off | ≤ {BYTES_OFF:.0%} | ms / step | bare | ratio | ≥ {RATIO} "
-        f"| ratio of processor time | ms / long step | bare | ratio | ≥ {RATIO} | peak MB | bare | accuracy |",
+        f"| strategy | ranks | bytes / step | formula | deviation | ≤ {BYTES_TOLERANCE:.0%} "
+        f"| ms / step | bare | ratio | ≥ {RATIO} | ratio of CPU time "
+        f"| ms / long step | bare | ratio | ≥ {RATIO} | peak MB | bare | accuracy |",
         f"|{'---|' * 18}",
     ]
     for name, row in rows.items():
-        cells = [*_counted(row.get("counts")), *_raced(row.get("race")), *_raced(row.get("long"))[:-1]]
+        cells = [
+            *_traffic_cells(row.get("counts")),
+            *_timing_cells(row.get("race")),
+            *_timing_cells(row.get("long"))[:-1],
+        ]
         memory = _memory(row.get("counts"))
         lines.append(f"| {' | '.join([name, *cells, *memory, _accuracy(name, row.get('accuracy'))])} |")
     return "\n".join(lines)
 
 
-def verdict(holds: bool) -> str:
-    """For a cell."""
-    return "pass" if holds else "**miss**"
+def verdict(passed: bool) -> str:
+    """Return the table cell for a check."""
+    return "pass" if passed else "**miss**"
 
 
-def _counted(counts: Found | None) -> list[str]:
+def _traffic_cells(counts: Results | None) -> list[str]:
     if counts is None:
         return [""] * 5
     measured, formula = counts["ours_bytes"], counts["formula_bytes"]
-    distance = off(measured, formula)
-    holds = verdict(abs(distance) <= BYTES_OFF)
-    return [str(counts["ranks"]), f"{measured:,.0f}", f"{formula:,.0f}", f"{distance:+.1%}", holds]
+    distance = relative_error(measured, formula)
+    passed = verdict(abs(distance) <= BYTES_TOLERANCE)
+    return [str(counts["ranks"]), f"{measured:,.0f}", f"{formula:,.0f}", f"{distance:+.1%}", passed]
 
 
-def _raced(race: Found | None) -> list[str]:
-    if race is None:
+def _timing_cells(timing: Results | None) -> list[str]:
+    if timing is None:
         return [""] * 5
-    times = [f"{1000 * race[f'{arm}_seconds']:.1f}" for arm in ("ours", "bare")]
+    times = [f"{1000 * timing[key]:.1f}" for key in ("ours_seconds", "bare_seconds")]
     wall, processor = (
-        f"{r['median']:.2f} ({r['low']:.2f}–{r['high']:.2f})" for r in (race["ratio"], race["cpu_ratio"])
+        f"{r['median']:.2f} ({r['low']:.2f}–{r['high']:.2f})" for r in (timing["ratio"], timing["cpu_ratio"])
     )
-    return [*times, wall, verdict(race["ratio"]["median"] >= RATIO), processor]
+    return [*times, wall, verdict(timing["ratio"]["median"] >= RATIO), processor]
 
 
-def _memory(counts: Found | None) -> list[str]:
-    return ["", ""] if counts is None else [f"{counts[f'{arm}_megabytes']:.0f}" for arm in ("ours", "bare")]
+def _memory(counts: Results | None) -> list[str]:
+    return ["", ""] if counts is None else [f"{counts[f'{side}_megabytes']:.0f}" for side in ("ours", "bare")]
 
 
 def _accuracy(name: str, seeds: list[float] | None) -> str:
     if not seeds:
         return ""
-    lesson = named(name).lesson
-    told = f"{seeds[0]:.3f}" if len(seeds) == 1 else f"{min(seeds):.3f}–{max(seeds):.3f}"
-    return told if lesson == EXAMPLE else f"{told} ({lesson})"
+    accuracy_task = get_row(name).accuracy_task
+    text = f"{seeds[0]:.3f}" if len(seeds) == 1 else f"{min(seeds):.3f}–{max(seeds):.3f}"
+    return text if accuracy_task == EXAMPLE else f"{text} ({accuracy_task})"
 
 
-def bubbles(found: list[Found]) -> str:
-    """Idle time of pipelines, in points beside the formula."""
+def bubbles(results: list[Results]) -> str:
+    """Return the table of measured and predicted pipeline idle time."""
     lines = [
-        f"| schedule | stages | microbatches | idle | formula | off, points | within {IDLE_POINTS:.0f} |",
+        f"| schedule | stages | microbatches | idle | formula | deviation, points | within {IDLE_POINTS:.0f} |",
         "|---|---|---|---|---|---|---|",
     ]
-    for b in found:
+    for b in results:
         points = 100 * (b["measured"] - b["formula"])
         lines.append(
             f"| {b['schedule']} | {b['stages']} | {b['microbatches']} | {b['measured']:.1%} | {b['formula']:.1%} "
@@ -95,86 +100,99 @@ def bubbles(found: list[Found]) -> str:
     return "\n".join(lines)
 
 
-def link(found: Found) -> str:
-    """What theory said of each arm on the slow link, and how far it came."""
-    where = f"{found['megabits']} Mbit/s, {found['rtt_ms']:.0f} ms there and back, {found['ranks']} ranks, {found['compute_ms']:.0f} ms of computing"
+def link(results: Results) -> str:
+    """Return the table of predicted and measured results on the slow link."""
+    setup = (
+        f"{results['megabits']} Mbit/s, {results['rtt_ms']:.0f} ms round trip, {results['ranks']} ranks, "
+        f"{results['compute_ms']:.0f} ms of computation"
+    )
     lines = [
-        f"| {where} | MB / step | ms / step by theory | ms / step | a step by theory beside {BARE} | seconds to {found['target']:.0%} | steps "
-        f"| times the steps of {BARE} | times as soon | ≥ {MARGIN} | best accuracy | load |",
+        f"| {setup} | MB / step | predicted ms / step | ms / step | predicted speedup over {BASELINE_DDP} "
+        f"| seconds to {results['target']:.0%} | steps | steps relative to {BASELINE_DDP} | speedup | ≥ {MARGIN} "
+        "| best accuracy | load |",
         f"|{'---|' * 12}",
     ]
-    first = found["runs"].get(BARE)
-    for name, run in found["runs"].items():
-        last, reached = run["points"][-1], arrival(run["points"], found["target"])
+    reference = results["runs"].get(BASELINE_DDP)
+    for name, run in results["runs"].items():
+        last, reached = run["points"][-1], first_point_at_target(run["points"], results["target"])
         lines.append(
-            f"| {name} | {run['bytes'] / 1e6:.2f} | {1000 * run['theory_seconds']:.0f} | {1000 * pace(run):.0f} | "
-            f"{_promise(run, first)} | "
+            f"| {name} | {run['bytes'] / 1e6:.2f} | {1000 * run['theory_seconds']:.0f} "
+            f"| {1000 * seconds_per_step(run):.0f} | "
+            f"{_format_prediction(run, reference)} | "
             + (f"{_spread(run)} | {reached['step']:.0f}" if reached else f"not in {last['seconds']:.0f} | ")
-            + f" | {_outcome(run, first, found['target'])} | {max(p['accuracy'] for p in run['points']):.3f} | {run['load']:.1f} |"
+            + f" | {_outcome(run, reference, results['target'])} | {max(p['accuracy'] for p in run['points']):.3f} "
+            f"| {run['load']:.1f} |"
         )
     return "\n".join(lines)
 
 
-def pace(run: Found) -> float:
-    """Seconds of a step, measured."""
+def seconds_per_step(run: Results) -> float:
+    """Return the measured seconds per step."""
     last = run["points"][-1]
     return float(last["seconds"] / last["step"])
 
 
-def promised(run: Found, first: Found) -> float:
-    """How many times faster a step should be than the first arm's."""
-    return float(first["theory_seconds"] / run["theory_seconds"])
+def predicted_speedup(run: Results, reference: Results) -> float:
+    """Return the predicted step speedup over the reference."""
+    return float(reference["theory_seconds"] / run["theory_seconds"])
 
 
-def beside(run: Found, first: Found, target: float) -> tuple[float, float] | None:
-    """(times the first arm's steps, times as soon) to the target; None if either never reached it."""
-    here, there = arrival(run["points"], target), arrival(first["points"], target)
-    if here is None or there is None:
+def compare_to_reference(run: Results, reference: Results, target: float) -> tuple[float, float] | None:
+    """Return the step ratio and the speedup to the target, or None if either run never reached it."""
+    point, reference_point = (
+        first_point_at_target(run["points"], target),
+        first_point_at_target(reference["points"], target),
+    )
+    if point is None or reference_point is None:
         return None
-    return here["step"] / there["step"], there["seconds"] / here["seconds"]
+    return point["step"] / reference_point["step"], reference_point["seconds"] / point["seconds"]
 
 
-def _promise(run: Found, first: Found | None) -> str:
-    if first is None or run is first:
+def _format_prediction(run: Results, reference: Results | None) -> str:
+    if reference is None or run is reference:
         return ""
-    times = promised(run, first)
-    return f"win, {times:.1f} ×" if wins(times) else f"no win, {times:.1f} ×"
+    times = predicted_speedup(run, reference)
+    return f"win, {times:.1f} ×" if is_win(times) else f"no win, {times:.1f} ×"
 
 
-def _spread(run: Found) -> str:
-    """Seconds to the target: of the middle seed, and of the quickest and the slowest."""
+def _spread(run: Results) -> str:
+    """Format the median time to the target, with the range over the seeds."""
     times = sorted(seconds or math.inf for seconds in run["arrivals"])
-    middle = f"{times[len(times) // 2]:.1f}"
-    return middle if len(times) == 1 else f"{middle} ({times[0]:.1f}–{times[-1]:.1f})".replace("inf", "never")
+    median = f"{times[len(times) // 2]:.1f}"
+    return median if len(times) == 1 else f"{median} ({times[0]:.1f}–{times[-1]:.1f})".replace("inf", "never")
 
 
-def wins(times: float) -> bool:
-    """By enough."""
+def is_win(times: float) -> bool:
+    """Return whether a speedup exceeds the margin."""
     return times >= MARGIN
 
 
-def _outcome(run: Found, first: Found | None, target: float) -> str:
-    """Steps and time to the target beside the first arm's; where theory promises a win, whether it came."""
-    if first is None or run is first:
+def _outcome(run: Results, reference: Results | None, target: float) -> str:
+    """Format the comparison with the reference, with a verdict if a win was predicted."""
+    if reference is None or run is reference:
         return " |  | "
-    found = beside(run, first, target)
-    judged = verdict(found is not None and wins(found[1])) if wins(promised(run, first)) else "no win promised"
-    steps, sooner = (f"{times:.1f} ×" for times in found) if found else ("", "")
-    return f"{steps} | {sooner} | {judged}"
+    ratios = compare_to_reference(run, reference, target)
+    cell = (
+        verdict(ratios is not None and is_win(ratios[1]))
+        if is_win(predicted_speedup(run, reference))
+        else "no win predicted"
+    )
+    steps, speedup = (f"{times:.1f} ×" for times in ratios) if ratios else ("", "")
+    return f"{steps} | {speedup} | {cell}"
 
 
-def arrived(points: Sequence[Found], target: float) -> float | None:
-    """Seconds to the target; None: never."""
-    found = arrival(points, target)
-    return None if found is None else float(found["seconds"])
+def seconds_to_target(points: Sequence[Results], target: float) -> float | None:
+    """Return the seconds to the target, or None if it was never reached."""
+    results = first_point_at_target(points, target)
+    return None if results is None else float(results["seconds"])
 
 
-def middle(tries: Sequence[Sequence[Found]], target: float) -> Any:
-    """The one with the median time to the target. Never is later than all others."""
-    return sorted(tries, key=lambda points: arrived(points, target) or math.inf)[len(tries) // 2]
+def median_run(runs: Sequence[Sequence[Results]], target: float) -> Any:
+    """Return the run with the median time to the target. Runs that never reach it sort last."""
+    return sorted(runs, key=lambda points: seconds_to_target(points, target) or math.inf)[len(runs) // 2]
 
 
-def arrival(points: Sequence[Found], target: float) -> Found | None:
-    """The first of two measurements in a row that reach the target: one alone may be luck."""
-    pairs: Iterator[tuple[Found, Found]] = zip(points, points[1:], strict=False)
+def first_point_at_target(points: Sequence[Results], target: float) -> Results | None:
+    """Return the first of two consecutive points that reach the target. A single one could be noise."""
+    pairs: Iterator[tuple[Results, Results]] = zip(points, points[1:], strict=False)
     return next((a for a, b in pairs if min(a["accuracy"], b["accuracy"]) >= target), None)

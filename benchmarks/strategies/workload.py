@@ -1,4 +1,4 @@
-"""What is trained to count bytes, time and memory: large matrices, so that messages stand out from frames and calls."""
+"""The tasks for measuring traffic, time and memory. Their large matrices make framing overhead negligible."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from torch.utils.data import TensorDataset
 from typing_extensions import override
 
 from benchmarks.strategies.formulas import Sizes
-from benchmarks.strategies.rows import MATRICES, NARROW, PLACES, SEQUENCES, WIDTH, Row
+from benchmarks.strategies.rows import MATRICES, NARROW, SEQUENCE_LENGTH, SEQUENCES, WIDTH, Row
 from disttrain_runtime.task import Task
 
 CLASSES = 10
 BATCH = 192
 BATCHES = 10
-"""In an epoch."""
+"""Batches per epoch."""
 
 
-def wide(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
-    """1.1 million parameters, 4.3 MB in fp32, AdamW. The data are noise: nothing here is about what is learnt."""
-    made = torch.Generator().manual_seed(0)
+def build_mlp_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
+    """Build an MLP with 1.1 million parameters (4.3 MB in fp32) that trains on random data with AdamW."""
+    generator = torch.Generator().manual_seed(0)
     return Task(
         model=nn.Sequential(
             nn.Linear(NARROW, width), nn.ReLU(),
@@ -32,8 +32,8 @@ def wide(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
             nn.Linear(NARROW, CLASSES),
         ),
         train_data=TensorDataset(
-            torch.randn(BATCHES * batch, NARROW, generator=made),
-            torch.randint(CLASSES, (BATCHES * batch,), generator=made),
+            torch.randn(BATCHES * batch, NARROW, generator=generator),
+            torch.randint(CLASSES, (BATCHES * batch,), generator=generator),
         ),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=1e-4),
@@ -43,7 +43,7 @@ def wide(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
 
 
 class Block(nn.Module):
-    """The second half of a transformer's: the one in which a pair of matrices is."""
+    """The feed-forward half of a transformer block."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -56,35 +56,35 @@ class Block(nn.Module):
 
 
 class Mean(nn.Module):
-    """Over the places of a sequence."""
+    """Averages over the sequence dimension."""
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
         return inputs.mean(1)
 
 
-def sequences(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
-    """The same matrices for every place of a sequence, in blocks with a norm and a residual sum."""
-    made = torch.Generator().manual_seed(0)
-    samples = BATCHES * batch // PLACES
+def build_sequence_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
+    """Build a task that applies matrices of the same size to every position of a sequence, in residual blocks."""
+    generator = torch.Generator().manual_seed(0)
+    samples = BATCHES * batch // SEQUENCE_LENGTH
     return Task(
         model=nn.Sequential(Block(width), Block(width), Mean(), nn.Linear(NARROW, CLASSES)),
         train_data=TensorDataset(
-            torch.randn(samples, PLACES, NARROW, generator=made),
-            torch.randint(CLASSES, (samples,), generator=made),
+            torch.randn(samples, SEQUENCE_LENGTH, NARROW, generator=generator),
+            torch.randint(CLASSES, (samples,), generator=generator),
         ),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=1e-4),
-        batch_size=batch // PLACES,
+        batch_size=batch // SEQUENCE_LENGTH,
         steps=steps,
         tensor_plan={"[01].up": "column", "[01].down": "row"},
     )  # fmt: skip
 
 
-MODELS: Mapping[str, Callable[..., Task]] = {MATRICES: wide, SEQUENCES: sequences}
+MODELS: Mapping[str, Callable[..., Task]] = {MATRICES: build_mlp_task, SEQUENCES: build_sequence_task}
 
 
 def sizes(row: Row) -> Sizes:
-    """What its formula is about."""
+    """Return the sizes that a row's formula needs."""
     task = MODELS[row.model](1, row.width)
     return Sizes(tuple(tuple(p.shape) for p in task.model.parameters()), row.ranks, task.batch_size)

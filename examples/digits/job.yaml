@@ -1,4 +1,5 @@
-# An image classifier on three workers. `kubectl apply -f job.yaml`, then `kubectl get dtj digits -w`.
+# Trains an image classifier on three workers.
+# Run `kubectl apply -f job.yaml`, then watch it with `kubectl get dtj digits -w`.
 apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata:

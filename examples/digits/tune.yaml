@@ -1,4 +1,4 @@
-# A search for the digits: `disttrain tune -f tune.yaml` (docs/guides/tune.md).
+# Searches for the best learning rate. Run `disttrain tune -f tune.yaml`; see docs/tune.md.
 name: digits
 metric: accuracy
 mode: max

@@ -1,4 +1,5 @@
-# A character language model on four workers: two stages, and two replicas of each. `kubectl apply -f job.yaml`, then `kubectl get dtj language -w`.
+# Trains a character-level language model on four workers: two pipeline stages with two replicas each.
+# Run `kubectl apply -f job.yaml`, then watch it with `kubectl get dtj language -w`.
 apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata:
@@ -10,7 +11,7 @@ spec:
   workers: 4
   strategy:
     parallelism:
-      pipeline: {stages: 2}            # 1f1b, 8 microbatches; four ranks / two stages = two replicas
+      pipeline: {stages: 2}            # Defaults to the 1f1b schedule with 8 microbatches.
     maxGradNorm: 1.0
   checkpoint:
     volume: {size: 1Gi}

@@ -1,4 +1,5 @@
-# A spectrogram classifier on synthetic speech, two workers. `kubectl apply -f job.yaml`, then `kubectl get dtj speech -w`.
+# Trains a spectrogram classifier on synthetic speech with two workers.
+# Run `kubectl apply -f job.yaml`, then watch it with `kubectl get dtj speech -w`.
 apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata:

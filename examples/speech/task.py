@@ -1,7 +1,12 @@
-"""Which of ten words was said: a spectrogram classifier on SYNTHETIC speech (see voices.py). Nothing to download."""
+"""Classify ten spoken words from their log-mel spectrograms.
+
+This example shows preprocessing and random augmentation inside a `Dataset`. The audio is synthetic: `voices.py`
+generates it when the task is built, so nothing is downloaded.
+"""
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import numpy as np
@@ -13,14 +18,12 @@ from torch.utils.data import Dataset
 from disttrain_runtime.task import Task
 from speech.voices import RATE, WORDS, speak
 
-WINDOW, HOP, BANDS = 256, 80, 40
-"""32 ms of sound, every 10 ms, in 40 bands: what speech recognisers have long used."""
-TEST_VOICES = 30
-"""Voices that training never hears."""
+WINDOW, HOP, BANDS = 256, 80, 40  # 32 ms windows every 10 ms in 40 mel bands, as is usual in speech recognition.
+TEST_VOICES = 30  # The test set has speakers that are not in the training set.
 
 
 def mel_filters() -> Tensor:
-    """Triangles, evenly spaced in mel(f) = 2595·log10(1 + f/700): the ear is finer at low frequencies."""
+    """Return triangular filters of shape (frequency, band), evenly spaced in mel(f) = 2595 log10(1 + f / 700)."""
     highest = 2595 * np.log10(1 + RATE / 2 / 700)
     corners = 700 * (10 ** (np.linspace(0, highest, BANDS + 2) / 2595) - 1)
     frequencies = np.linspace(0, RATE / 2, WINDOW // 2 + 1)[:, None]
@@ -29,75 +32,76 @@ def mel_filters() -> Tensor:
     return torch.tensor(np.maximum(0, np.minimum(rising, falling)), dtype=torch.float32)
 
 
-FILTERS = mel_filters()
+MEL_FILTERS = mel_filters()
 
 
-def spectrogram(sound: Tensor) -> Tensor:
-    """Sound → (1, time, band): the logarithm of the energy in each band."""
-    spectrum = torch.stft(sound, WINDOW, HOP, window=torch.hann_window(WINDOW), return_complex=True)
-    return torch.log(spectrum.abs().square().T @ FILTERS + 1e-3).unsqueeze(0)
+def spectrogram(audio: Tensor) -> Tensor:
+    """Convert a waveform to a log-mel spectrogram of shape (1, time, band)."""
+    spectrum = torch.stft(audio, WINDOW, HOP, window=torch.hann_window(WINDOW), return_complex=True)
+    return torch.log(spectrum.abs().square().T @ MEL_FILTERS + 1e-3).unsqueeze(0)
 
 
 class Utterances(Dataset[tuple[Tensor, Tensor]]):
-    """Spectrograms with the number of the word; when training, the sound is shifted and gets noise, differently in every epoch."""
+    """Spectrograms and their word labels. With `augment`, each waveform gets a random time shift and noise."""
 
-    def __init__(self, sound: Tensor, words: Tensor, *, disturb: bool) -> None:
-        self.sound, self.words, self.disturb = sound, words, disturb
+    def __init__(self, audio: Tensor, labels: Tensor, *, augment: bool) -> None:
+        self.audio, self.labels, self.augment = audio, labels, augment
 
     def __len__(self) -> int:
-        return len(self.words)
+        return len(self.labels)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        sound = self.sound[index]
-        if self.disturb:
-            sound = sound.roll(int(torch.randint(-200, 201, ())))
-            sound = sound + 0.03 * torch.rand(()) * torch.randn(len(sound))
-        return spectrogram(sound), self.words[index]
+        audio = self.audio[index]
+        if self.augment:
+            audio = audio.roll(int(torch.randint(-200, 201, ())))
+            audio = audio + 0.03 * torch.rand(()) * torch.randn(len(audio))
+        return spectrogram(audio), self.labels[index]
 
 
-def load(voices: int) -> tuple[Utterances, Utterances]:
-    """Training data of so many voices, and test data of others; the latter with noise that is always the same."""
-    sound = torch.from_numpy(np.concatenate([speak(voice, seed=0) for voice in range(voices + TEST_VOICES)]))
-    words = torch.arange(len(WORDS)).repeat(voices + TEST_VOICES)
-    cut = voices * len(WORDS)
-    noise = 0.015 * torch.randn(sound[cut:].shape, generator=torch.Generator().manual_seed(1))
-    train = Utterances(sound[:cut], words[:cut], disturb=True)
-    return train, Utterances(sound[cut:] + noise, words[cut:], disturb=False)
+def load_data(voices: int) -> tuple[Utterances, Utterances]:
+    """Return a training set with `voices` speakers and a test set with other speakers and fixed noise."""
+    audio = torch.from_numpy(np.concatenate([speak(voice, seed=0) for voice in range(voices + TEST_VOICES)]))
+    labels = torch.arange(len(WORDS)).repeat(voices + TEST_VOICES)
+    split = voices * len(WORDS)
+    noise = 0.015 * torch.randn(audio[split:].shape, generator=torch.Generator().manual_seed(1))
+    train_data = Utterances(audio[:split], labels[:split], augment=True)
+    return train_data, Utterances(audio[split:] + noise, labels[split:], augment=False)
 
 
-def network(width: int) -> nn.Module:
-    """Convolutions over time and frequency, their mean over time, one linear layer."""
+def build_model(width: int) -> nn.Module:
+    """Build a network that maps spectrograms of shape (batch, 1, time, band) to logits of shape (batch, 10)."""
     return nn.Sequential(
         nn.Conv2d(1, width, 5, stride=2, padding=2), nn.GroupNorm(4, width), nn.ReLU(),
         nn.Conv2d(width, 2 * width, 3, stride=2, padding=1), nn.GroupNorm(4, 2 * width), nn.ReLU(),
         nn.Conv2d(2 * width, 2 * width, 3, padding=1), nn.GroupNorm(4, 2 * width), nn.ReLU(),
-        nn.AdaptiveAvgPool2d((1, BANDS // 4)), nn.Flatten(), nn.Dropout(0.2), nn.Linear(2 * width * (BANDS // 4), len(WORDS)),
+        nn.AdaptiveAvgPool2d((1, BANDS // 4)), nn.Flatten(),  # Average over time.
+        nn.Dropout(0.2), nn.Linear(2 * width * (BANDS // 4), len(WORDS)),
     )  # fmt: skip
 
 
-def correct(outputs: Tensor, targets: Tensor) -> Tensor:
-    """1 for each word that is recognised: the runtime adds them up over all workers."""
+def is_correct(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return whether each prediction is correct. The runtime averages this over the samples of all workers."""
     return outputs.argmax(dim=1) == targets
 
 
 def build(epochs: int = 20, batch_size: int = 64, lr: float = 0.003, width: int = 16, voices: int = 90) -> Task:
-    """What to train.
+    """Build the task. Each parameter can be set in the job's `spec.args`, for example `--epochs 10`.
 
     Args:
-        epochs: how often each utterance is heard
-        batch_size: utterances per step, over all workers together
-        lr: the highest learning rate; it falls to zero along a cosine
-        width: channels of the first convolution; divisible by 4
-        voices: how many voices to train on, a third each of men, women and children; each says ten words
+        epochs: Number of passes over the training set.
+        batch_size: Global batch size, summed over all workers.
+        lr: Initial learning rate. It decays to zero on a cosine schedule.
+        width: Number of channels of the first convolution. It must be a multiple of 4.
+        voices: Number of training speakers, a third each of men, women and children. Each says all ten words.
     """
-    train, test = load(voices)
-    steps = epochs * -(-len(train) // batch_size)
+    train_data, test_data = load_data(voices)
+    steps = epochs * math.ceil(len(train_data) / batch_size)
     return Task(
-        model=network(width),
-        train_data=train,
-        eval_data=test,
+        model=build_model(width),
+        train_data=train_data,
+        eval_data=test_data,
         loss=functional.cross_entropy,
-        metrics={"accuracy": correct},
+        metrics={"accuracy": is_correct},
         optimizer=partial(torch.optim.AdamW, lr=lr),
         schedule=partial(torch.optim.lr_scheduler.CosineAnnealingLR, T_max=steps),
         batch_size=batch_size,

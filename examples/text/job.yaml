@@ -1,4 +1,5 @@
-# A plain torchrun-style script, unchanged: the runtime sets RANK, WORLD_SIZE, MASTER_ADDR… and restarts it after a failure.
+# Runs an unmodified torchrun script. The agent sets RANK, WORLD_SIZE, MASTER_ADDR and the other torchrun
+# variables, and restarts the script after a failure.
 apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata:
@@ -9,4 +10,4 @@ spec:
   args: [--steps, "400"]
   workers: 2
   checkpoint:
-    volume: {size: 1Gi}                # the script finds it as $DISTTRAIN_JOB_DIR
+    volume: {size: 1Gi}                # The script finds its directory in $DISTTRAIN_JOB_DIR.

@@ -10,7 +10,7 @@ import signal
 import socket
 import sys
 
-from disttrain_operator.kube import cluster, logs
+from disttrain_operator.kube import client, logs
 from disttrain_operator.kube.clock import SteadyClock
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.process import Operator
@@ -62,10 +62,10 @@ async def serve(settings: Settings) -> None:
     def count(verb: str, resource: str, code: int) -> None:
         metrics.count("api_requests", verb, resource, str(code))
 
-    configuration = await cluster.load_configuration()
+    configuration = await client.load_configuration()
     async with (
-        cluster.KubeClient(configuration, count) as api,
-        cluster.KubeClient(configuration, count) as priority_api,
+        client.KubeClient(configuration, count) as api,
+        client.KubeClient(configuration, count) as priority_api,
     ):
         operator = Operator(settings, api, priority_api, metrics, now=SteadyClock())
         reinstall = asyncio.create_task(_reinstall_signal_handlers(started, stop))

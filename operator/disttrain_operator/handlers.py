@@ -14,7 +14,7 @@ import kopf
 
 from disttrain_contract import labels
 from disttrain_operator.kube.cache import Cache, Key
-from disttrain_operator.kube.cluster import Credentials
+from disttrain_operator.kube.client import Credentials
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind
 
 logger = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from disttrain_operator.core import node_health
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache, Key
-from disttrain_operator.kube.cluster import KubeClient
+from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
@@ -173,7 +173,7 @@ class Operator:
             await _cancel(*leading)
 
     async def _process_queue(self) -> None:
-        """Process the queue once the cache is current, since the previous leader may have handled what this one missed."""
+        """Process the queue once the cache is current. The previous leader may have handled missed events."""
         await self.resync.wait_until_current()
         for cached in list(self.cache.jobs()):
             self.queue.add((cached.job.namespace, cached.job.name))

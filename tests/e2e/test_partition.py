@@ -20,7 +20,7 @@ from dev.cluster.command import run
 from dev.cluster.paths import current_paths
 from dev.cluster.render import CGROUP_ROOT
 
-from benchmarks import commits as on_volume
+from benchmarks.recovery import commits as on_volume
 from support.harness.cluster import Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]

@@ -1,4 +1,4 @@
-"""Objects as an API server sends them, with only what matters to a story."""
+"""Builds minimal jobs and pods in the JSON form that the API server sends."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ Raw = dict[str, Any]
 _versions = count(1000)
 
 
-def a_raw_job(name: str = "mnist", *, uid: str = "job-uid", version: str | None = None, status: Raw | None = None, **spec: Any) -> Raw:  # fmt: skip
-    """Defaults as the CRD sets them."""
+def make_raw_job(
+    name: str = "mnist", *, uid: str = "job-uid", version: str | None = None, status: Raw | None = None, **spec: Any
+) -> Raw:
+    """Return a DistTrainJob with the CRD's defaults. A spec field that is None is omitted."""
     defaults = {"image": "trainer:1", "command": ["python", "train.py"], "workers": 3, "seed": 0, "suspend": False}
-    found: Raw = {
+    obj: Raw = {
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
         "metadata": {
@@ -30,38 +32,49 @@ def a_raw_job(name: str = "mnist", *, uid: str = "job-uid", version: str | None 
         },
         "spec": {k: v for k, v in (defaults | spec).items() if v is not None},
     }  # fmt: skip
-    return found | ({"status": status} if status is not None else {})
+    return obj | ({"status": status} if status is not None else {})
 
 
-def a_seen_job(name: str = "mnist", **more: Any) -> Job:
-    """As the planner gets it."""
-    return observe.parse_job(a_raw_job(name, **more))
+def make_parsed_job(name: str = "mnist", **more: Any) -> Job:
+    """Return the same job parsed for the planner."""
+    return observe.parse_job(make_raw_job(name, **more))
 
 
-def a_raw_pod(
-    index: int = 0, *, job: str = "mnist", uid: str | None = None, owner: str | None = "job-uid", version: str | None = None, phase: str = "Running",
-    container: Raw | None = None, deleting: bool = False, **status: Any,
-) -> Raw:  # fmt: skip
-    """A worker pod; `container` is the state of its container."""
+def make_raw_pod(
+    index: int = 0,
+    *,
+    job: str = "mnist",
+    uid: str | None = None,
+    owner: str | None = "job-uid",
+    version: str | None = None,
+    phase: str = "Running",
+    container: Raw | None = None,
+    deleting: bool = False,
+    **status: Any,
+) -> Raw:
+    """Return a worker pod. `container` is the state of its trainer container."""
     metadata: Raw = {
-        "name": f"{job}-{index}", "namespace": "team", "uid": uid or f"uid-{index}", "resourceVersion": version or str(next(_versions)),
+        "name": f"{job}-{index}",
+        "namespace": "team",
+        "uid": uid or f"uid-{index}",
+        "resourceVersion": version or str(next(_versions)),
         "labels": {labels.JOB: job, labels.WORKER_INDEX: str(index), labels.INCARNATION: "1"},
-    }  # fmt: skip
+    }
     if owner is not None:
-        metadata["ownerReferences"] = [meta.owner(a_seen_job(job, uid=owner))]
+        metadata["ownerReferences"] = [meta.build_owner_reference(make_parsed_job(job, uid=owner))]
     if deleting:
         metadata["deletionTimestamp"] = CREATED
-    found: Raw = {"phase": phase, "podIP": f"198.18.0.{index + 1}"} | status
+    obj: Raw = {"phase": phase, "podIP": f"198.18.0.{index + 1}"} | status
     if container is not None:
-        found["containerStatuses"] = [{"name": "trainer", "state": container}]
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"nodeName": "node-1"}, "status": found}
+        obj["containerStatuses"] = [{"name": "trainer", "state": container}]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"nodeName": "node-1"}, "status": obj}
 
 
 def ended(code: int, reason: str = "Error", message: str = "") -> Raw:
-    """A terminated container."""
+    """Return the state of a terminated container."""
     return {"terminated": {"exitCode": code, "reason": reason, "message": message}}
 
 
 def waiting(reason: str, message: str = "") -> Raw:
-    """A container that does not start."""
+    """Return the state of a waiting container."""
     return {"waiting": {"reason": reason, "message": message}}

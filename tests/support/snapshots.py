@@ -1,4 +1,4 @@
-"""Builders for the planner's values, so that a story shows only what matters to it."""
+"""Builds the planner's input with defaults and inspects its output, so that a test shows only what it is about."""
 
 from __future__ import annotations
 
@@ -29,17 +29,18 @@ def make_job(
     )  # fmt: skip
 
 
-def running(incarnation: int = 1, **more: Any) -> Status:
-    """A status in which the group of the incarnation has formed."""
+def running(incarnation: int = 1, **fields: Any) -> Status:
+    """Return the status of a job whose group is running."""
     up = Condition(
         type=ConditionType.RUNNING, status="True", reason="Running", message="", since=NOW, observed_generation=1
     )
     admitted = replace(up, type=ConditionType.ADMITTED, reason="Accepted")
-    return Status(incarnation=incarnation, start_time=NOW, conditions=(admitted, up), **more)
+    return Status(incarnation=incarnation, start_time=NOW, conditions=(admitted, up), **fields)
 
 
-def starting(incarnation: int = 1, **more: Any) -> Status:
-    return replace(running(incarnation, **more), conditions=running().conditions[:1])
+def starting(incarnation: int = 1, **fields: Any) -> Status:
+    """Return the status of an admitted job whose group is not running yet."""
+    return replace(running(incarnation, **fields), conditions=running().conditions[:1])
 
 
 def failed(
@@ -60,47 +61,47 @@ def failed(
     )
 
 
-def a_report(
-    incarnation: int = 1, state: AgentState = AgentState.RUNNING, step: int | None = None, **more: Any
+def make_report(
+    incarnation: int = 1, state: AgentState = AgentState.RUNNING, step: int | None = None, **fields: Any
 ) -> Report:
     return Report(
-        incarnation=incarnation, state=state, progress=Progress(step=step) if step is not None else None, **more
+        incarnation=incarnation, state=state, progress=Progress(step=step) if step is not None else None, **fields
     )
 
 
 def make_pod(
-    index: int, report: Report | None = None, *, connected: bool = True, silent: float = 0.0, **more: Any
+    index: int, report: Report | None = None, *, connected: bool = True, silent: float = 0.0, **fields: Any
 ) -> Pod:
     agent = AgentView(report=report, connected=connected, silent_seconds=silent) if report is not None else None
-    known: dict[str, Any] = dict(
+    defaults: dict[str, Any] = dict(
         name=f"mnist-{index}", uid=f"uid-{index}", index=index, incarnation=1, ip=f"198.18.0.{index + 1}", node="node-1"
     )
-    return Pod(**{**known, "agent": agent, **more})
+    return Pod(**{**defaults, "agent": agent, **fields})
 
 
-def idle(index: int, incarnation: int = 0, **more: Any) -> Pod:
-    return make_pod(index, a_report(incarnation, AgentState.IDLE), **more)
+def idle(index: int, incarnation: int = 0, **fields: Any) -> Pod:
+    return make_pod(index, make_report(incarnation, AgentState.IDLE), **fields)
 
 
-def at_work(index: int, incarnation: int = 1, step: int | None = None, **more: Any) -> Pod:
-    waiting = more.pop("waiting", False)
-    return make_pod(index, a_report(incarnation, AgentState.RUNNING, step, waiting=waiting), **more)
+def active(index: int, incarnation: int = 1, step: int | None = None, **fields: Any) -> Pod:
+    waiting = fields.pop("waiting", False)
+    return make_pod(index, make_report(incarnation, AgentState.RUNNING, step, waiting=waiting), **fields)
 
 
-def crashed(index: int, incarnation: int = 1, failure: Failure | None = None, **more: Any) -> Pod:
-    return make_pod(index, a_report(incarnation, AgentState.FAILED, failure=failure or failed(rank=index)), **more)
+def crashed(index: int, incarnation: int = 1, failure: Failure | None = None, **fields: Any) -> Pod:
+    return make_pod(index, make_report(incarnation, AgentState.FAILED, failure=failure or failed(rank=index)), **fields)
 
 
-def done(index: int, incarnation: int = 1, **more: Any) -> Pod:
-    words = a_report(incarnation, AgentState.FINISHED)
-    return make_pod(index, exit=ContainerExit(exit_code=0, reason="Completed", report=words), **more)
+def done(index: int, incarnation: int = 1, **fields: Any) -> Pod:
+    report = make_report(incarnation, AgentState.FINISHED)
+    return make_pod(index, exit=ContainerExit(exit_code=0, reason="Completed", report=report), **fields)
 
 
-def dead(index: int, code: int = 137, reason: str = "Error", report: Report | None = None, **more: Any) -> Pod:
-    return make_pod(index, exit=ContainerExit(exit_code=code, reason=reason, report=report), **more)
+def dead(index: int, code: int = 137, reason: str = "Error", report: Report | None = None, **fields: Any) -> Pod:
+    return make_pod(index, exit=ContainerExit(exit_code=code, reason=reason, report=report), **fields)
 
 
-def a_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:
+def make_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:
     return Checkpoint(
         step=step,
         digest="sha256:ab",
@@ -111,22 +112,23 @@ def a_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:
     )
 
 
-def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **more: Any) -> Plan:
-    more.setdefault("service_exists", True)
-    return plan(JobSnapshot(job=job, pods=pods, **more), now)
+def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **fields: Any) -> Plan:
+    """Plan for a job with these pods. Keyword arguments set other fields of the snapshot."""
+    fields.setdefault("service_exists", True)
+    return plan(JobSnapshot(job=job, pods=pods, **fields), now)
 
 
-def condition(answer: Plan, kind: ConditionType) -> Condition:
-    found = find(answer.status.conditions, kind)
-    assert found is not None, f"no {kind} among {[c.type for c in answer.status.conditions]}"
+def condition(decision: Plan, kind: ConditionType) -> Condition:
+    found = find(decision.status.conditions, kind)
+    assert found is not None, f"no {kind} among {[c.type for c in decision.status.conditions]}"
     return found
 
 
-def told(answer: Plan) -> dict[str, Assignment]:
-    """Pod → what it is told."""
-    return {a.pod_uid: a.assignment for a in answer.actions if isinstance(a, Assign)}
+def get_assignments(decision: Plan) -> dict[str, Assignment]:
+    """Return the plan's assignments by pod UID."""
+    return {a.pod_uid: a.assignment for a in decision.actions if isinstance(a, Assign)}
 
 
-def made(answer: Plan) -> list[int]:
-    """The indices of the pods that are created."""
-    return [a.index for a in answer.actions if isinstance(a, CreatePod)]
+def created_indices(decision: Plan) -> list[int]:
+    """Return the worker indices of the pods that the plan creates."""
+    return [a.index for a in decision.actions if isinstance(a, CreatePod)]

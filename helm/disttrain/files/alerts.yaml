@@ -1,4 +1,4 @@
-# Alerts about the operator, not about individual jobs. docs/install.md, "Alerts", explains how to respond.
+# Alerts about the operator, not about individual jobs. docs/guides/install.md, "Alerts", explains how to respond.
 groups:
   - name: disttrain
     rules:

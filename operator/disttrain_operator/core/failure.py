@@ -42,7 +42,7 @@ _MISSING_RUNTIME = re.compile(
 """What the interpreter or the container runtime prints when the agent's command cannot run in the image."""
 _MISSING_RUNTIME_HINT = (
     "the image lacks the disttrain runtime: build it FROM the disttrain trainer image, or install the "
-    "disttrain_runtime and disttrain_contract packages for the `python` on its PATH (see docs/install.md)"
+    "disttrain_runtime and disttrain_contract packages for the `python` on its PATH (see docs/guides/install.md)"
 )
 
 

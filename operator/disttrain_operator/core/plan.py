@@ -54,7 +54,7 @@ from disttrain_operator.core.status import (
 from disttrain_operator.core.wording import format_count
 
 _KUBELET_REASON_SECONDS = 5.0
-"""How long to wait for the kubelet to report why it ended a pod. It does so about a second after the container exits."""
+"""How long to wait for the kubelet to report why it ended a pod. That takes about a second after the exit."""
 _ROOT_CAUSE_POLL = timedelta(seconds=SECONDARY_FAILURE_DELAY_SECONDS)
 """The requeue interval while the root cause is unknown. The kubelet checks its containers equally often."""
 _WRITE_DELAY = timedelta(seconds=0.1)

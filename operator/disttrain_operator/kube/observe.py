@@ -92,8 +92,8 @@ def _check_spec_size(spec: Raw) -> str | None:
     size = len(json.dumps(spec))
     if size > MAX_SPEC_SIZE:
         return (
-            f"spec is {size // 1024} KiB as JSON, but the limit is {MAX_SPEC_SIZE // 1024} KiB. Move long values into a "
-            "ConfigMap and refer to it with valueFrom in spec.env or in spec.volumes"
+            f"spec is {size // 1024} KiB as JSON, but the limit is {MAX_SPEC_SIZE // 1024} KiB. Move long values "
+            "into a ConfigMap and refer to it with valueFrom in spec.env or in spec.volumes"
         )
     count = _count_values(spec)
     return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None

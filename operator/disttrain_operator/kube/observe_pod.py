@@ -83,7 +83,7 @@ def _list_init_containers(status: Raw) -> Iterator[tuple[str, Raw]]:
 
 
 def _parse_exit(status: Raw) -> ContainerExit | None:
-    """Return the exit of the trainer container, or else of a failed init container, or else one from the pod's phase."""
+    """Return the exit of the trainer container, or of a failed init container, or one derived from the phase."""
     if _exceeded_disk_limit(status):
         return ContainerExit(
             exit_code=1,

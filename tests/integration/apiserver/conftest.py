@@ -1,4 +1,4 @@
-"""One real API server for all stories, and a clean stage for each."""
+"""Provides one real API server for the session and a clean operator harness for each test."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from pathlib import Path
 
 import pytest
 
-from support.harness import apiserver as own_apiserver
+from support.harness import apiserver
 from support.harness.apiserver import ApiServer
-from support.harness.operator_stage import Stage
+from support.harness.operator_harness import OperatorHarness
 
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
-    own_apiserver.require_binaries()
-    with own_apiserver.run_server(tmp_path_factory.mktemp("apiserver")) as made:
-        yield made
+    apiserver.require_binaries()
+    with apiserver.run_server(tmp_path_factory.mktemp("apiserver")) as instance:
+        yield instance
 
 
 @pytest.fixture
-async def stage(server: ApiServer, tmp_path: Path) -> AsyncIterator[Stage]:
-    made = Stage(server, tmp_path)
-    yield made
-    for agent in made.agents:
+async def harness(server: ApiServer, tmp_path: Path) -> AsyncIterator[OperatorHarness]:
+    instance = OperatorHarness(server, tmp_path)
+    yield instance
+    for agent in instance.agents:
         await agent.stop()
-    for operator in made.operators:
+    for operator in instance.operators:
         operator.end()
-    await made.player.api.__aexit__()
+    await instance.driver.api.__aexit__()
     await asyncio.to_thread(server.revive)
     server.kubectl(
         "delete", "dtj,pods,svc,pvc,events", "--all", "-n", "team", "--grace-period=0", "--force", check=False

@@ -1,4 +1,4 @@
-"""An etcd of three members, as clusters have that must not stop: it loses the one that leads."""
+"""Tests the operator when a three-member etcd loses its leader."""
 
 from __future__ import annotations
 
@@ -6,43 +6,46 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.harness import apiserver as own_apiserver
-from support.harness.apiserver import ApiServer, Member
-from support.harness.operator_stage import Stage
+from support.harness import apiserver
+from support.harness.apiserver import ApiServer, EtcdMember
+from support.harness.operator_harness import OperatorHarness
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
-    """In the place of the one that all other stories share."""
-    own_apiserver.require_binaries()
-    with own_apiserver.run_server(tmp_path_factory.mktemp("etcd"), members=3) as made:
-        yield made
+    """Override the shared server with one that has three etcd members."""
+    apiserver.require_binaries()
+    with apiserver.run_server(tmp_path_factory.mktemp("etcd"), members=3) as instance:
+        yield instance
 
 
-async def leader(stage: Stage) -> Member:
-    async def found() -> Member | None:
-        return next((m for m in stage.server.members if m.is_leader()), None)
+async def find_etcd_leader(harness: OperatorHarness) -> EtcdMember:
+    async def find() -> EtcdMember | None:
+        return next((m for m in harness.server.members if m.is_leader()), None)
 
-    return await stage.player.until(found)
+    return await harness.driver.until(find)
 
 
 @pytest.mark.more
-async def test_an_etcd_whose_leader_dies_and_comes_back_costs_a_job_nothing_but_time(stage: Stage) -> None:
-    operator = stage.operator()
-    agents = await stage.running("mnist")
-    first = await leader(stage)
+async def test_etcd_leader_failure_only_delays_recovery(harness: OperatorHarness) -> None:
+    operator = harness.start_operator()
+    agents = await harness.run_job("mnist")
+    first = await find_etcd_leader(harness)
     first.kill()
-    stage.fails(agents[1], incarnation=1)
-    await stage.formed("mnist", agents, incarnation=2)
-    second = await leader(stage)
+    harness.fail_rank(agents[1], incarnation=1)
+    await harness.form_group("mnist", agents, incarnation=2)
+    second = await find_etcd_leader(harness)
     assert second is not first
     first.start()
-    await stage.player.until(first.follows)  # else the operator's lease would have to outlast its start, too
-    second.kill()  # the one that was away must have caught up: two of three are needed
-    stage.fails(agents[0], incarnation=2)
-    await stage.formed("mnist", agents, incarnation=3)
-    status = (await stage.player.job("mnist"))["status"]
-    assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2), "each once"
-    assert operator.process.poll() is None and operator.is_leader, "the same operator"
+    # Otherwise the operator's lease would also have to outlast this member's start.
+    await harness.driver.until(first.is_follower)
+    second.kill()  # A quorum now needs the restarted member.
+    harness.fail_rank(agents[0], incarnation=2)
+    await harness.form_group("mnist", agents, incarnation=3)
+    status = (await harness.driver.job("mnist"))["status"]
+    assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2), (
+        "each failure counts once"
+    )
+    assert operator.process.poll() is None and operator.is_leader, "the operator was not restarted"

@@ -1,6 +1,6 @@
-"""An API server in memory with resource versions, preconditions, garbage collection, a watch that can lag, and faults.
+"""An in-memory `kinds.Api` with resource versions, preconditions, garbage collection and injectable write faults.
 
-It implements `kinds.Api`, so that the reconciler runs on it unchanged.
+Watch events are queued until a test delivers them, so that the cache can lag.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import Any
 
 from disttrain_contract import labels
 from disttrain_operator.kube.cache import Cache, Key
-from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, NoResponse
+from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NoResponse, NotFound
 from disttrain_operator.kube.kinds import CLAIMS, EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
 
-Place = tuple[str, str, str]
+ObjectKey = tuple[str, str, str]
 CREATED = "2030-01-01T00:00:00Z"
 
 
 class Crash(BaseException):
-    """The operator's process is gone at this very point."""
+    """Simulates the death of the operator process at this point."""
 
 
 @dataclass(frozen=True)
 class Write:
-    """One write that reached the API server."""
+    """A write request that the operator has sent."""
 
     verb: str
     kind: str
@@ -33,7 +33,10 @@ class Write:
 
 
 Fault = Callable[[int, Write, Callable[[], Raw | None]], Raw | None]
-"""(number of the write, the write, do it) → the reply; may raise before or after doing it."""
+"""Intercepts a write.
+
+It gets the write's number, the write and a function that applies it, and may raise at any point.
+"""
 
 
 def no_fault(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
@@ -55,7 +58,7 @@ def reply_lost(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw |
 
 
 def done_but_failed(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw | None:
-    """etcd has it; what came behind that in the API server has not gone well."""
+    """Apply the write but respond with an error, as when the API server fails after etcd has stored it."""
     do()
     raise ClusterError(f"{write}: internal error", code=500)
 
@@ -66,16 +69,16 @@ def not_arrived(number: int, write: Write, do: Callable[[], Raw | None]) -> Raw 
 
 @dataclass
 class FakeKube:
-    """`fault` sees every write. `told` is what a watch would deliver, in order."""
+    """The fake API server. `fault` intercepts every write, and `watch_events` has the undelivered events in order."""
 
     fault: Fault = no_fault
-    objects: dict[Place, Raw] = field(default_factory=dict)
-    told: list[tuple[str, Raw]] = field(default_factory=list)
+    objects: dict[ObjectKey, Raw] = field(default_factory=dict)
+    watch_events: list[tuple[str, Raw]] = field(default_factory=list)
     writes: list[Write] = field(default_factory=list)
     version: int = 100
     uids: int = 0
 
-    # -- the Api -------------------------------------------------------------------------------------------------
+    # The Api protocol
     async def get(self, kind: Kind, namespace: str, name: str) -> Raw:
         return copied(self._find(kind, namespace, name))
 
@@ -88,49 +91,55 @@ class FakeKube:
     async def delete(self, kind: Kind, namespace: str, name: str, uid: str, grace: int | None = None) -> Raw | None:
         return self._write("delete", kind, name, lambda: self._delete(kind, namespace, name, uid, grace))
 
-    async def list_metadata(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[ObjectVersion]:
-        for (plural, where, name), found in list(self.objects.items()):
-            marks = found["metadata"].get("labels", {})
-            if plural == kind.plural and namespace in (None, where) and (not selector or selector in marks):
-                yield ObjectVersion(where, name, found["metadata"]["uid"], found["metadata"]["resourceVersion"])
+    async def list_metadata(
+        self, kind: Kind, namespace: str | None, selector: str = ""
+    ) -> AsyncIterator[ObjectVersion]:
+        for (plural, object_namespace, name), obj in list(self.objects.items()):
+            object_labels = obj["metadata"].get("labels", {})
+            if (
+                plural == kind.plural
+                and namespace in (None, object_namespace)
+                and (not selector or selector in object_labels)
+            ):
+                yield ObjectVersion(object_namespace, name, obj["metadata"]["uid"], obj["metadata"]["resourceVersion"])
 
-    # -- for stories ---------------------------------------------------------------------------------------------
+    # Helpers for tests
     def put(self, kind: Kind, body: Raw) -> Raw:
-        """As a user or another controller does it: no fault, no count."""
+        """Create an object as another client would. The write is neither intercepted nor recorded."""
         return self._create(kind, body)
 
     def change(self, kind: Kind, namespace: str, name: str, edit: Callable[[Raw], None]) -> Raw:
-        """The same, for an object that exists."""
-        found = self._find(kind, namespace, name)
-        edit(found)
-        return self._stored(kind, found, "MODIFIED")
+        """Modify an object as another client would."""
+        obj = self._find(kind, namespace, name)
+        edit(obj)
+        return self._store(kind, obj, "MODIFIED")
 
     def remove(self, kind: Kind, namespace: str, name: str) -> None:
-        """Gone at once, and what it owns with it."""
-        found = self.objects.pop((kind.plural, namespace, name))
-        self.told.append(("DELETED", self._stamped(found)))
-        for (plural, where, child), other in list(self.objects.items()):
+        """Delete an object and its dependents immediately."""
+        obj = self.objects.pop((kind.plural, namespace, name))
+        self.watch_events.append(("DELETED", self._bump_version(obj)))
+        for (plural, object_namespace, child), other in list(self.objects.items()):
             owners = [o["uid"] for o in other["metadata"].get("ownerReferences", [])]
-            if found["metadata"]["uid"] in owners:
-                self.remove(Kind("", plural), where, child)
+            if obj["metadata"]["uid"] in owners:
+                self.remove(Kind("", plural), object_namespace, child)
 
     def named(self, kind: Kind, namespace: str = "team") -> dict[str, Raw]:
-        """By name."""
+        """Return the objects of a kind by name."""
         return {
-            n: found
-            for (plural, where, n), found in self.objects.items()
-            if (plural, where) == (kind.plural, namespace)
+            n: obj
+            for (plural, object_namespace, n), obj in self.objects.items()
+            if (plural, object_namespace) == (kind.plural, namespace)
         }
 
     def deliver(self, cache: Cache, count: int | None = None) -> set[Key]:
-        """What the watch has to say, to the cache; returns the keys it woke."""
-        woken: set[Key] = set()
-        for kind, found in self.told[:count]:
-            woken |= tell(cache, kind, found)
-        del self.told[:count]
-        return woken
+        """Apply the first `count` watch events, or all, to the cache. Return the keys that would be queued."""
+        queued: set[Key] = set()
+        for kind, obj in self.watch_events[:count]:
+            queued |= apply_watch_event(cache, kind, obj)
+        del self.watch_events[:count]
+        return queued
 
-    # -- within ---------------------------------------------------------------------------------------------------
+    # Internals
     def _write(self, verb: str, kind: Kind, name: str, do: Callable[[], Raw | None]) -> Raw | None:
         write = Write(verb, kind.plural, name)
         number = len(self.writes)
@@ -145,78 +154,78 @@ class FakeKube:
             raise NotFound(f"{kind.plural} {name} not found", code=404) from None
 
     def _create(self, kind: Kind, body: Raw) -> Raw:
-        made: Raw = copied(body)
-        meta = made["metadata"]
-        place = (kind.plural, meta.get("namespace", ""), meta["name"])
-        if place in self.objects:
+        created: Raw = copied(body)
+        meta = created["metadata"]
+        key = (kind.plural, meta.get("namespace", ""), meta["name"])
+        if key in self.objects:
             raise AlreadyExists(f"{kind.plural} {meta['name']} already exists", code=409)
         self.uids += 1
         meta.setdefault("uid", f"{kind.plural}-{self.uids}")
         meta.setdefault("creationTimestamp", CREATED)
         if kind == PODS:
-            made.setdefault("status", {"phase": "Pending"})
+            created.setdefault("status", {"phase": "Pending"})
         if kind == CLAIMS:
-            made["status"] = {"phase": "Bound", "capacity": made["spec"]["resources"]["requests"]}
-        return self._stored(kind, made, "ADDED")
+            created["status"] = {"phase": "Bound", "capacity": created["spec"]["resources"]["requests"]}
+        return self._store(kind, created, "ADDED")
 
     def _replace(self, kind: Kind, body: Raw, sub: str | None) -> Raw:
         meta = body["metadata"]
-        found = self._find(kind, meta["namespace"], meta["name"])
-        if meta.get("resourceVersion") not in (None, found["metadata"]["resourceVersion"]):
+        obj = self._find(kind, meta["namespace"], meta["name"])
+        if meta.get("resourceVersion") not in (None, obj["metadata"]["resourceVersion"]):
             raise Conflict(f"{meta['name']}: the object has been modified", code=409)
-        if meta.get("uid") not in (None, found["metadata"]["uid"]):
+        if meta.get("uid") not in (None, obj["metadata"]["uid"]):
             raise Conflict(f"{meta['name']}: another UID", code=409)
-        part = "status" if sub == "status" else "spec"
-        if found.get(part) == body.get(part):
-            return found
-        found[part] = copied(body.get(part))
-        return self._stored(kind, found, "MODIFIED")
+        section = "status" if sub == "status" else "spec"
+        if obj.get(section) == body.get(section):
+            return obj
+        obj[section] = copied(body.get(section))
+        return self._store(kind, obj, "MODIFIED")
 
     def _delete(self, kind: Kind, namespace: str, name: str, uid: str, grace: int | None) -> Raw | None:
-        found = self._find(kind, namespace, name)
-        if found["metadata"]["uid"] != uid:
+        obj = self._find(kind, namespace, name)
+        if obj["metadata"]["uid"] != uid:
             raise Conflict(f"{name}: another UID", code=409)
         if kind == PODS and grace != 0:
-            if "deletionTimestamp" in found["metadata"]:
-                return found
-            found["metadata"]["deletionTimestamp"] = CREATED
-            return self._stored(kind, found, "MODIFIED")
+            if "deletionTimestamp" in obj["metadata"]:
+                return obj
+            obj["metadata"]["deletionTimestamp"] = CREATED
+            return self._store(kind, obj, "MODIFIED")
         self.remove(kind, namespace, name)
         return None
 
-    def _stored(self, kind: Kind, found: Raw, told: str) -> Raw:
-        meta = found["metadata"]
-        self.objects[kind.plural, meta.get("namespace", ""), meta["name"]] = self._stamped(found)
+    def _store(self, kind: Kind, obj: Raw, event_type: str) -> Raw:
+        meta = obj["metadata"]
+        self.objects[kind.plural, meta.get("namespace", ""), meta["name"]] = self._bump_version(obj)
         if kind in (JOBS, PODS) and (kind == JOBS or labels.JOB in meta.get("labels", {})):
-            self.told.append((told, copied(found)))
-        return found
+            self.watch_events.append((event_type, copied(obj)))
+        return obj
 
-    def _stamped(self, found: Raw) -> Raw:
+    def _bump_version(self, obj: Raw) -> Raw:
         self.version += 1
-        found["metadata"]["resourceVersion"] = str(self.version)
-        return found
+        obj["metadata"]["resourceVersion"] = str(self.version)
+        return obj
 
     @property
     def events(self) -> list[Raw]:
         return list(self.named(EVENTS).values())
 
 
-def copied(found: Any) -> Any:
-    """As it crosses the wire; ten times faster than a deep copy."""
-    return json.loads(json.dumps(found))
+def copied(obj: Any) -> Any:
+    """Return a copy through JSON, which is ten times faster than `copy.deepcopy`."""
+    return json.loads(json.dumps(obj))
 
 
-def tell(cache: Cache, kind: str, found: Raw) -> set[Key]:
-    """What the handlers do with one watch event."""
-    meta: dict[str, Any] = found["metadata"]
-    if found["kind"] == labels.KIND:
+def apply_watch_event(cache: Cache, kind: str, obj: Raw) -> set[Key]:
+    """Apply one watch event to the cache as the handlers do, and return the keys that would be queued."""
+    meta: dict[str, Any] = obj["metadata"]
+    if obj["kind"] == labels.KIND:
         key = (meta["namespace"], meta["name"])
         if kind == "DELETED":
             cache.delete_job(meta["uid"])
         else:
-            cache.update_job(copied(found))
+            cache.update_job(copied(obj))
         return {key}
-    if found["kind"] != "Pod":
+    if obj["kind"] != "Pod":
         return set()
-    owner = cache.delete_pod(meta["uid"]) if kind == "DELETED" else cache.update_pod(copied(found))
+    owner = cache.delete_pod(meta["uid"]) if kind == "DELETED" else cache.update_pod(copied(obj))
     return {owner} if owner is not None else set()

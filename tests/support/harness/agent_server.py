@@ -1,4 +1,4 @@
-"""A hub on a real TLS socket, with tokens that are looked up in a dict, and a proxy that can freeze."""
+"""Runs an `AgentHub` on a real TLS socket with fake token reviews, and provides a TCP proxy that can freeze."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from cryptography.x509.oid import NameOID
 
 from disttrain_operator.agent_server import AgentHub, AgentServer, AgentStatus, PodIdentity
 
-PATIENCE = 20.0
-"""How long a test waits for something that must happen. Far longer than it takes, so that a busy machine passes."""
+WAIT_SECONDS = 20.0
+"""The timeout in seconds for something that must happen. It is generous, so that tests pass on a busy machine."""
 HOST = "operator.disttrain.test"
-"""A name that only a story about names can look up."""
-_PIECE = 512
-"""Bytes at a time on a slow link: several for a handshake or a report."""
+"""A host name that resolves only in tests that fake the DNS lookup."""
+_CHUNK_BYTES = 512
+"""The read size of a slow proxy, which splits a handshake or a report into several chunks."""
 
 
 @dataclass(frozen=True)
 class Certificates:
-    """An authority, and a server certificate of it for loopback."""
+    """A self-signed certificate for loopback: `ca` in PEM format, and the file `chain` with its private key."""
 
     ca: str
     chain: Path
 
     def server(self) -> ssl.SSLContext:
-        """TLS for the listening end."""
+        """Return a server context."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.chain)
         return context
 
     def client(self) -> ssl.SSLContext:
-        """TLS that trusts only this authority."""
+        """Return a client context that trusts only this certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(cadata=self.ca)
         return context
 
 
 def make_certificates(where: Path, authority: str = "localhost") -> Certificates:
-    """Valid for a day, for 127.0.0.1, localhost and HOST."""
+    """Create a certificate for 127.0.0.1, localhost and `HOST` that is valid for a day."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, authority)])
     now = datetime.datetime.now(datetime.UTC)  # noqa: TID251
@@ -74,13 +74,21 @@ def make_certificates(where: Path, authority: str = "localhost") -> Certificates
 
 
 def pod(name: str) -> PodIdentity:
-    """The pod that the token `token-of-<name>` belongs to."""
+    """Return the identity for the token `token-of-<name>`."""
     return PodIdentity("team", name, f"uid-of-{name}")
 
 
 @dataclass
 class Rig:
-    """A hub that listens. `leader`, `known` and `broken` may be changed at any time."""
+    """A listening hub whose collaborators a test can change at any time.
+
+    Attributes:
+        leader: Whether the hub's replica is the leader.
+        known: Whether the token for a pod name is accepted.
+        broken: Whether token reviews raise an error.
+        reviews: The number of token reviews so far.
+        changes: The argument of each `on_change` call.
+    """
 
     certificates: Certificates
     leader: bool = True
@@ -95,39 +103,39 @@ class Rig:
         self._server: AgentServer | None = None
 
     async def start(self, port: int = 0) -> None:
-        """A new hub, which knows nothing."""
+        """Start a new, empty hub."""
         self.hub = AgentHub(authenticate=self._review, is_leader=lambda: self.leader, on_change=self._on_change)
         self._server = AgentServer(self.hub, self.certificates.server())
         self.port = await self._server.start("127.0.0.1", port)
 
     async def stop(self) -> None:
-        """As when the operator is restarted."""
+        """Stop the server, as an operator shutdown does."""
         if self._server is not None:
             await self._server.stop()
             self._server = None
 
     async def restart(self) -> None:
-        """On the same port."""
+        """Start a new hub on the same port."""
         await self.stop()
         await self.start(self.port)
 
     def view(self, name: str) -> AgentStatus:
-        """What the hub knows of a pod."""
+        """Return the hub's status of the named pod's agent."""
         return self.hub.report_of(pod(name).uid)
 
-    async def until(self, true: Callable[[], object]) -> None:
-        """Wait for changes until this holds."""
-        async with asyncio.timeout(PATIENCE):
-            while not true():
+    async def until(self, predicate: Callable[[], object]) -> None:
+        """Wait until a predicate is true."""
+        async with asyncio.timeout(WAIT_SECONDS):
+            while not predicate():
                 self._changed.clear()
-                with suppress(TimeoutError):  # what depends on time alone changes without a call
+                with suppress(TimeoutError):  # Some conditions become true without an `on_change` call.
                     async with asyncio.timeout(0.1):
                         await self._changed.wait()
 
     async def _review(self, token: str) -> PodIdentity | None:
         self.reviews += 1
         if self.broken:
-            raise ConnectionError("the API server is away")
+            raise ConnectionError("the API server is unavailable")
         name = token.removeprefix("token-of-")
         return pod(name) if token.startswith("token-of-") and self.known(name) else None
 
@@ -137,14 +145,14 @@ class Rig:
 
 
 TO_HUB, TO_AGENT = 0, 1
-"""The two ways through a proxy."""
+"""The two directions of a proxy."""
 
 
 class Proxy:
-    """Forwards bytes between agents and hub, until told to freeze: an end then sees a peer that is just silent."""
+    """A TCP proxy that can stop forwarding, so that each end sees a silent peer."""
 
     def __init__(self, target: int, delay: float = 0.0) -> None:
-        """`delay`: seconds that every piece of a few bytes takes, one after the other."""
+        """Forward to the port `target`. A `delay` makes the link slow: each small chunk takes that many seconds."""
         self._target, self._delay = target, delay
         self._flowing = asyncio.Event(), asyncio.Event()
         self.thaw()
@@ -152,23 +160,23 @@ class Proxy:
         self.connection_count = 0
 
     async def start(self) -> int:
-        """Its port."""
+        """Start listening and return the port."""
         self._server = await asyncio.start_server(self._connect, "127.0.0.1", 0)
         port: int = self._server.sockets[0].getsockname()[1]
         return port
 
-    def freeze(self, *ways: int) -> None:
-        """Nothing passes, or nothing that way; no connection ends, and none is made."""
-        for way in ways or (TO_HUB, TO_AGENT):
-            self._flowing[way].clear()
+    def freeze(self, *directions: int) -> None:
+        """Stop forwarding in the given directions, or both. No connection is opened or closed meanwhile."""
+        for direction in directions or (TO_HUB, TO_AGENT):
+            self._flowing[direction].clear()
 
     def thaw(self) -> None:
-        """Everything held back passes now."""
-        for way in self._flowing:
-            way.set()
+        """Resume forwarding, including the buffered data."""
+        for direction in self._flowing:
+            direction.set()
 
     async def stop(self) -> None:
-        """Cut everything."""
+        """Close the listener and all connections."""
         self._server.close()
         for task in self._tasks:
             task.cancel()
@@ -177,21 +185,23 @@ class Proxy:
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connection_count += 1
         with suppress(OSError):
-            for way in self._flowing:
-                await way.wait()
-            there_reader, there_writer = await asyncio.open_connection("127.0.0.1", self._target)
-            for source, sink, way in zip((reader, there_reader), (there_writer, writer), self._flowing, strict=True):
-                task = asyncio.create_task(self._pump(source, sink, way))
+            for direction in self._flowing:
+                await direction.wait()
+            target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._target)
+            for source, sink, direction in zip(
+                (reader, target_reader), (target_writer, writer), self._flowing, strict=True
+            ):
+                task = asyncio.create_task(self._pump(source, sink, direction))
                 self._tasks.add(task)
             return
         writer.close()
 
-    async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, way: asyncio.Event) -> None:
+    async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: asyncio.Event) -> None:
         with suppress(OSError):
-            while data := await source.read(_PIECE if self._delay else 65536):
+            while data := await source.read(_CHUNK_BYTES if self._delay else 65536):
                 await asyncio.sleep(self._delay)
-                await way.wait()
+                await direction.wait()
                 sink.write(data)
                 await sink.drain()
-        await way.wait()  # an end is news, too
+        await direction.wait()  # A frozen proxy does not forward the close either.
         sink.close()

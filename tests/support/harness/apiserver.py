@@ -1,6 +1,6 @@
-"""A real kube-apiserver with its etcd, on loopback, for one test run: no kubelet, no controllers, nobody else's operator.
+"""Runs a private kube-apiserver and etcd on loopback, without kubelets or controllers.
 
-Tests play the kubelet. The operator under test has exactly the rights of the Helm chart.
+Tests simulate the kubelet. The operator under test has exactly the Helm chart's RBAC permissions.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ BETA_MUTATING_POLICIES = (
     "--feature-gates=MutatingAdmissionPolicy=true",
     "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
 )
-NOBODY = "0"
-"""No member of an etcd."""
+NO_MEMBER = "0"
+"""The member ID with which etcd reports that there is no leader."""
 
 
 def find_missing_binaries() -> str | None:
-    """Why there can be none."""
-    lacking = [t for t in ("etcd", "kube-apiserver", "kubectl", "helm") if not (current_paths().bin / t).exists()]
+    """Return a message if a required binary is not installed."""
+    missing = [t for t in ("etcd", "kube-apiserver", "kubectl", "helm") if not (current_paths().bin / t).exists()]
     folder = current_paths().bin
     return (
-        f"no {', '.join(lacking)} in {folder}: `make cluster-up` installs them for the local cluster"
-        if lacking
+        f"no {', '.join(missing)} in {folder}: `make cluster-up` installs them for the local cluster"
+        if missing
         else None
     )
 
 
 def require_binaries() -> None:
-    """Only with our own cluster its servers are built. Elsewhere the test is skipped; here their absence is a failure."""
+    """Skip the test if the binaries are missing. With the local cluster, which installs them, fail instead."""
     if (reason := find_missing_binaries()) is None:
         return
     if environment()["KUBECONFIG"] != str(current_paths().kubeconfig):
@@ -58,8 +58,8 @@ def require_binaries() -> None:
     pytest.fail(reason, pytrace=False)
 
 
-class Part:
-    """One of its processes, which a story may disturb."""
+class ServerProcess:
+    """An etcd or kube-apiserver process that a test can signal, kill and restart."""
 
     def __init__(self, command: list[str], log: Path) -> None:
         self.command, self.log = command, log
@@ -78,21 +78,21 @@ class Part:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """Nothing of it is kept: no need to be gentle."""
+        """Kill the process. Its data is disposable, so it needs no graceful shutdown."""
         if self._process is not None:
             self._process.kill()
             self._process.wait(20)
 
     def revive(self) -> None:
-        """Whatever was done to it."""
+        """Restart the process if it has exited, or continue it if it is stopped."""
         if self.ended:
             self.start()
         else:
             self.signal(signal.SIGCONT)
 
 
-class Member(Part):
-    """One of the processes that are etcd together: one, or an odd number of which most must live."""
+class EtcdMember(ServerProcess):
+    """A member of the etcd cluster."""
 
     def __init__(self, folder: Path, number: int, client: int, peer: int) -> None:
         self.folder, self.name, self.port = folder, f"etcd-{number}", client
@@ -101,55 +101,62 @@ class Member(Part):
 
     @property
     def data(self) -> Path:
-        """All that it knows."""
+        """The member's data directory."""
         return self.folder / self.name
 
-    def join(self, members: Sequence[Member]) -> None:
-        """Before it is started."""
+    def join(self, members: Sequence[EtcdMember]) -> None:
+        """Set the command line for a cluster of these members. Call it before `start`."""
         cluster = ",".join(f"{m.name}={m.peer_url}" for m in members)
         self.command = [
-            str(current_paths().bin / "etcd"), f"--name={self.name}", f"--data-dir={self.data}", f"--listen-client-urls={self.url}",
-            f"--advertise-client-urls={self.url}", f"--listen-peer-urls={self.peer_url}",
-            f"--initial-advertise-peer-urls={self.peer_url}", f"--initial-cluster={cluster}", "--unsafe-no-fsync", "--log-level=error",
-        ]  # fmt: skip
+            str(current_paths().bin / "etcd"),
+            f"--name={self.name}",
+            f"--data-dir={self.data}",
+            f"--listen-client-urls={self.url}",
+            f"--advertise-client-urls={self.url}",
+            f"--listen-peer-urls={self.peer_url}",
+            f"--initial-advertise-peer-urls={self.peer_url}",
+            f"--initial-cluster={cluster}",
+            "--unsafe-no-fsync",
+            "--log-level=error",
+        ]
 
-    def leads(self) -> bool:
-        """By its own word."""
-        own, leader = self._standing()
-        return leader != NOBODY and own == leader
+    def is_leader(self) -> bool:
+        """Return whether the member reports itself as the leader."""
+        member_id, leader = self._get_member_and_leader()
+        return leader != NO_MEMBER and member_id == leader
 
-    def follows(self) -> bool:
-        """It is there, and knows another one that leads."""
-        own, leader = self._standing()
-        return leader != NOBODY and own != leader
+    def is_follower(self) -> bool:
+        """Return whether the member responds and reports another member as the leader."""
+        member_id, leader = self._get_member_and_leader()
+        return leader != NO_MEMBER and member_id != leader
 
-    def _standing(self) -> tuple[str, str]:
-        """Itself, and who leads as far as it knows."""
+    def _get_member_and_leader(self) -> tuple[str, str]:
+        """Return the member's ID and the ID of the leader that it knows."""
         try:
-            with urllib.request.urlopen(f"{self.url}/v3/maintenance/status", b"{}", timeout=2) as answer:
-                said = json.load(answer)
+            with urllib.request.urlopen(f"{self.url}/v3/maintenance/status", b"{}", timeout=2) as response:
+                status = json.load(response)
         except OSError:
-            return NOBODY, NOBODY
-        return said["header"]["member_id"], said.get("leader", NOBODY)
+            return NO_MEMBER, NO_MEMBER
+        return status["header"]["member_id"], status.get("leader", NO_MEMBER)
 
 
 @dataclass(frozen=True)
 class ApiServer:
-    """Where it is and how to get in."""
+    """A running API server and its etcd members."""
 
     folder: Path
     port: int
-    members: tuple[Member, ...]
-    api: Part
+    members: tuple[EtcdMember, ...]
+    api: ServerProcess
 
     @property
-    def etcd(self) -> Member:
-        """The only one."""
+    def etcd(self) -> EtcdMember:
+        """The only etcd member."""
         (member,) = self.members
         return member
 
-    def ready(self) -> None:
-        """Wait until it answers."""
+    def wait_ready(self) -> None:
+        """Wait until the API server is ready."""
         deadline = time.monotonic() + START_SECONDS
         while "ok" not in self.kubectl("get", "--raw", "/readyz", check=False):
             if all(m.ended for m in self.members) or self.api.ended or time.monotonic() > deadline:
@@ -158,13 +165,13 @@ class ApiServer:
             time.sleep(0.3)
 
     def revive(self) -> None:
-        """All of it, for the next story: the last one may have failed in the middle of an outage."""
-        for part in (*self.members, self.api):
-            part.revive()
-        self.ready()
+        """Bring all processes back, in case the previous test failed during an outage."""
+        for process in (*self.members, self.api):
+            process.revive()
+        self.wait_ready()
 
     def kubeconfig(self, user: str) -> Path:
-        """For `admin`, or for `operator` with the chart's rights."""
+        """Write and return a kubeconfig for `admin`, or for `operator` with the chart's permissions."""
         file = self.folder / f"{user}.kubeconfig"
         cluster = {"server": f"https://127.0.0.1:{self.port}", "insecure-skip-tls-verify": True}
         config = {
@@ -177,7 +184,7 @@ class ApiServer:
         return file
 
     def kubectl(self, *args: str, text: str | None = None, check: bool = True) -> str:
-        """As admin."""
+        """Run kubectl as admin and return its output."""
         command = [str(current_paths().bin / "kubectl"), "--kubeconfig", str(self.kubeconfig("admin")), *args]
         done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=60)
         if check and done.returncode:
@@ -190,7 +197,7 @@ class ApiServer:
 
 @contextmanager
 def run_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
-    """Started, with the CRD and the chart's rights in it; ended afterwards."""
+    """Run a server with the CRD, the namespaces and the chart's RBAC objects installed."""
     with run_empty_server(folder, members) as server:
         _prepare(server)
         yield server
@@ -198,13 +205,16 @@ def run_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
 
 @contextmanager
 def run_empty_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
-    """Started, with nothing of ours in it; ended afterwards."""
+    """Run a server with nothing installed."""
     port, *others = free_ports(1 + 2 * members)
-    etcd = tuple(Member(folder, n, *others[2 * n : 2 * n + 2]) for n in range(members))
+    etcd = tuple(EtcdMember(folder, n, *others[2 * n : 2 * n + 2]) for n in range(members))
     for member in etcd:
         member.join(etcd)
     server = ApiServer(
-        folder, port, etcd, Part(apiserver(folder, [m.url for m in etcd], port), folder / "apiserver.log")
+        folder,
+        port,
+        etcd,
+        ServerProcess(build_apiserver_command(folder, [m.url for m in etcd], port), folder / "apiserver.log"),
     )
     key = ec.generate_private_key(ec.SECP256R1())
     plain = serialization.NoEncryption()
@@ -217,56 +227,55 @@ def run_empty_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
         for member in etcd:
             member.start()
         server.api.start()
-        server.ready()
+        server.wait_ready()
         yield server
     finally:
-        for part in (server.api, *etcd):
-            part.kill()
+        for process in (server.api, *etcd):
+            process.kill()
 
 
-def apiserver(folder: Path, etcd: Sequence[str], port: int) -> list[str]:
-    """The command. In the folder are the keys and tokens that all servers of one etcd share."""
+def build_apiserver_command(folder: Path, etcd: Sequence[str], port: int) -> list[str]:
+    """Return the kube-apiserver command. `folder` has the keys and tokens that all servers of one etcd share."""
     version = read_linked_version(current_paths())
     return [
         str(current_paths().bin / "kube-apiserver"), f"--etcd-servers={','.join(etcd)}", f"--secure-port={port}",
-        "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1",  # nobody asks for it; without a route it finds none
+        "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1",  # Unused, but needed without a default route.
         f"--cert-dir={folder / f'certificates-{port}'}", f"--token-auth-file={folder / 'tokens'}",
         "--authorization-mode=RBAC", "--service-account-issuer=https://localhost", "--endpoint-reconciler-type=none",
         f"--service-account-signing-key-file={folder / 'sa.key'}", f"--service-account-key-file={folder / 'sa.key'}",
         "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false",
-        "--disable-admission-plugins=StorageObjectInUseProtection",  # no controller takes its finalizer off
+        "--disable-admission-plugins=StorageObjectInUseProtection",  # No controller would remove its finalizer.
         *make_storage_flags(version), *(BETA_MUTATING_POLICIES if version == PREBUILT_VERSION else ()),
     ]  # fmt: skip
 
 
 def _prepare(server: ApiServer) -> None:
-    with_crds(server)
+    install_crds(server)
     server.kubectl("create", "namespace", "disttrain-system")
-    team(server)
-    server.apply(*rights())
+    create_job_namespace(server)
+    server.apply(*render_rbac())
 
 
-def with_crds(server: ApiServer) -> None:
-    """Ours, established."""
+def install_crds(server: ApiServer) -> None:
+    """Install the CRD and wait until it is established."""
     server.kubectl("apply", "--server-side", "-f", str(REPOSITORY / "crds"))
     deadline = time.monotonic() + START_SECONDS
     wait = ("wait", "--for=condition=Established", "crd", "--all", "--timeout=60s")
-    while "condition met" not in (
-        said := server.kubectl(*wait, check=False)
-    ):  # an error while there is no condition at all
-        assert time.monotonic() < deadline, said
+    # kubectl fails instead of waiting while the CRD has no conditions yet.
+    while "condition met" not in (output := server.kubectl(*wait, check=False)):
+        assert time.monotonic() < deadline, output
         time.sleep(0.1)
 
 
-def team(server: ApiServer) -> None:
-    """The namespace of the jobs."""
+def create_job_namespace(server: ApiServer) -> None:
+    """Create the namespace `create_job_namespace`, in which the tests submit jobs."""
     server.kubectl("create", "namespace", "team")
-    server.kubectl("create", "serviceaccount", "default", "-n", "team")  # no controller makes it
+    server.kubectl("create", "serviceaccount", "default", "-n", "team")  # No controller creates it.
     server.kubectl("label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
 
 
-def rights() -> list[dict[str, Any]]:
-    """The chart's, for the user that the operator is here."""
+def render_rbac() -> list[dict[str, Any]]:
+    """Render the chart's RBAC objects, bound to the test's operator user."""
     chart = subprocess.run(
         [
             str(current_paths().bin / "helm"), "template", "disttrain", str(REPOSITORY / "helm/disttrain"),
@@ -275,14 +284,14 @@ def rights() -> list[dict[str, Any]]:
         capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip
     objects = [o for o in yaml.safe_load_all(chart.stdout) if o]
-    for found in objects:
-        if found["kind"].endswith("Binding"):
-            found["subjects"] = [{"kind": "User", "name": OPERATOR, "apiGroup": "rbac.authorization.k8s.io"}]
+    for obj in objects:
+        if obj["kind"].endswith("Binding"):
+            obj["subjects"] = [{"kind": "User", "name": OPERATOR, "apiGroup": "rbac.authorization.k8s.io"}]
     return objects
 
 
 def free_ports(count: int) -> list[int]:
-    """That nobody has now."""
+    """Return ports that are currently unused."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [s.getsockname()[1] for s in sockets]
     for s in sockets:

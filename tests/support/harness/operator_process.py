@@ -1,4 +1,4 @@
-"""`python -m disttrain_operator` as a process of its own, and a player of kubelets and agents around it."""
+"""Runs the operator as a subprocess, and simulates the kubelets and agents around it on a real API server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubernetes.aio.client.configuration import Configuration
 
 from disttrain_contract import names
 from disttrain_contract.messages import AgentState, Assignment, Report, decode_assignment, encode
-from disttrain_operator.kube.cluster import KubeClient
+from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
 from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer, free_ports
@@ -28,7 +28,7 @@ SERVICE_ACCOUNTS = Kind("api/v1", "serviceaccounts")
 
 
 class OperatorProcess:
-    """One replica."""
+    """One operator replica. `code` is the checkout from which it runs."""
 
     def __init__(self, server: ApiServer, folder: Path, name: str = "operator-0", code: Path = REPOSITORY) -> None:
         self.name = name
@@ -50,7 +50,7 @@ class OperatorProcess:
             )
 
     def get(self, path: str) -> str:
-        """From the health port; empty when nobody is there."""
+        """Return the body of a GET on the health port, or an empty string if it fails."""
         with (
             suppress(OSError),
             urllib.request.urlopen(f"http://127.0.0.1:{self.health_port}{path}", timeout=5) as reply,
@@ -59,7 +59,7 @@ class OperatorProcess:
         return ""
 
     def count(self, metric: str) -> float:
-        """Of one counter or gauge; 0 when there is none yet."""
+        """Return the value of a counter or gauge, or 0 if it does not exist yet."""
         found = (line.rsplit(" ", 1) for line in self.get("/metrics").splitlines())
         return next((float(value) for name, value in found if name == f"disttrain_{metric}"), 0.0)
 
@@ -75,8 +75,8 @@ class OperatorProcess:
         return self.process.wait(30)
 
 
-class Player:
-    """Plays kubelets and agents, as admin."""
+class ClusterDriver:
+    """An admin client that also does the kubelet's work."""
 
     def __init__(self, server: ApiServer) -> None:
         user = yaml.safe_load(server.kubeconfig("admin").read_text())
@@ -85,13 +85,13 @@ class Player:
         configuration.api_key["BearerToken"] = "Bearer admin-token"
         self.api = KubeClient(configuration)
 
-    async def until(self, what: Callable[[], Any], seconds: float = 120) -> Any:
-        """The first true answer; `what` may be a coroutine function."""
+    async def until(self, poll: Callable[[], Any], seconds: float = 120) -> Any:
+        """Poll a function or coroutine function, and return its first truthy result."""
         last = None
         async with asyncio.timeout(seconds):
             while True:
                 with suppress(ClusterError):
-                    last = await found if asyncio.iscoroutine(found := what()) else found
+                    last = await found if asyncio.iscoroutine(found := poll()) else found
                     if last:
                         return last
                 await asyncio.sleep(0.05)
@@ -104,14 +104,14 @@ class Player:
         return [await self.api.get(PODS, "team", i.name) for i in listed]
 
     async def annotate(self, job: str, **annotations: str) -> None:
-        """Whatever the job's version is."""
+        """Patch the job's annotations, regardless of its resourceVersion."""
         headers = {"Content-Type": "application/merge-patch+json", "Authorization": "Bearer admin-token"}
         url = self.api._configuration.host + JOBS.path("team", job)
         reply = await self.api._rest.request("PATCH", url, headers, {"metadata": {"annotations": annotations}})  # type: ignore[no-untyped-call]
         assert reply.status == 200, await reply.text()
 
-    async def kubelet_starts(self, name: str, bind: bool = True) -> Raw:
-        """The pod gets a node, unless a scheduler has given it one, and an address, and runs."""
+    async def start_pod(self, name: str, bind: bool = True) -> Raw:
+        """Mark a pod as running with an IP address, after binding it to a node if `bind` is set."""
         await self.until(lambda: self.api.get(PODS, "team", name))
         if bind:
             binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": "node-1"}}
@@ -130,34 +130,34 @@ class Player:
         pod["status"] = {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}], "containerStatuses": [ready]}
         return await self.api.replace(PODS, pod, "status")
 
-    async def kubelet_ends(self, name: str, code: int, message: str = "") -> None:
+    async def terminate_pod(self, name: str, code: int, message: str = "") -> None:
         pod = await self.api.get(PODS, "team", name)
-        over = {"exitCode": code, "reason": "Completed" if code == 0 else "Error", "message": message}
+        terminated = {"exitCode": code, "reason": "Completed" if code == 0 else "Error", "message": message}
         pod["status"]["phase"] = "Succeeded" if code == 0 else "Failed"
-        pod["status"]["containerStatuses"][0] |= {"state": {"terminated": over}, "ready": False}
+        pod["status"]["containerStatuses"][0] |= {"state": {"terminated": terminated}, "ready": False}
         await self.api.replace(PODS, pod, "status")
 
     async def token(self, pod: Raw, account: str = "default") -> str:
-        """As the kubelet projects it: for our audience, bound to the pod."""
+        """Request a token as the kubelet does: for the operator's audience and bound to the pod."""
         bound = {"kind": "Pod", "apiVersion": "v1", "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}
-        asked = {"spec": {"audiences": [names.TOKEN_AUDIENCE], "expirationSeconds": 3600, "boundObjectRef": bound}}
+        request = {"spec": {"audiences": [names.TOKEN_AUDIENCE], "expirationSeconds": 3600, "boundObjectRef": bound}}
         path = SERVICE_ACCOUNTS.path("team", account, "token")
-        reply = await self.api._request("create", SERVICE_ACCOUNTS, path, asked)
+        reply = await self.api._request("create", SERVICE_ACCOUNTS, path, request)
         return str(reply["status"]["token"])
 
 
-class Agent:
-    """One agent's stream; dials again whenever it is cut off."""
+class SimulatedAgent:
+    """A simulated agent that sends its report, stores its assignment, and reconnects whenever the stream closes."""
 
     def __init__(self, operators: Callable[[], list[int]], token: str) -> None:
         self._operators, self._token = operators, token
         self.report = Report(incarnation=0, state=AgentState.IDLE)
-        self.told: Assignment | None = None
+        self.assignment: Assignment | None = None
         self.refused: list[int] = []
         self._changed = asyncio.Event()
         self._task = asyncio.create_task(self._run())
 
-    def say(self, report: Report) -> None:
+    def send_report(self, report: Report) -> None:
         self.report = report
         self._changed.set()
 
@@ -173,14 +173,14 @@ class Agent:
                     url = f"ws://127.0.0.1:{port}{names.STREAM_PATH}"
                     try:
                         async with session.ws_connect(url, headers=headers, heartbeat=2.0) as socket:
-                            await self._talk(socket)
+                            await self._exchange(socket)
                     except aiohttp.WSServerHandshakeError as error:
                         self.refused.append(error.status)
                     except (aiohttp.ClientError, OSError):
                         pass
                 await asyncio.sleep(0.1)
 
-    async def _talk(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _exchange(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         listening = asyncio.create_task(self._listen(socket))
         try:
             while not listening.done():
@@ -195,4 +195,4 @@ class Agent:
     async def _listen(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         async for message in socket:
             if message.type is aiohttp.WSMsgType.TEXT:
-                self.told = decode_assignment(message.data)
+                self.assignment = decode_assignment(message.data)

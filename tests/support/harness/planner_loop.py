@@ -69,10 +69,10 @@ class PlannerLoop:
             for index in range(len(self.agents))
         )
         # At this speed the planner sends a fault as soon as it can, and the agent has to wait for the step.
-        world = JobSnapshot(
+        snapshot = JobSnapshot(
             job=self.job, pods=pods, service_exists=True, may_drill=self.may_drill, steps_per_second=1000.0
         )
-        decided = plan(world, datetime.now(UTC))  # noqa: TID251
+        decided = plan(snapshot, datetime.now(UTC))  # noqa: TID251
         self.job = replace(self.job, status=decided.status)
         for action in decided.actions:
             if isinstance(action, Assign):

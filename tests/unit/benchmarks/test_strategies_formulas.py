@@ -1,4 +1,4 @@
-"""Formulas of the docs pages, worked out by hand."""
+"""The traffic and idle time formulas, checked against hand calculations."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 from benchmarks.strategies import formulas
 from benchmarks.strategies.formulas import Sizes
 from benchmarks.strategies.formulas_mesh import Grid, mesh
-from benchmarks.strategies.rows import ROWS, chosen_rows, named
+from benchmarks.strategies.rows import ROWS, get_row, select_rows
 
 THREE = Sizes(shapes=((100, 50), (100,)), ranks=3, batch=12)
 """5,100 parameters: 20,400 bytes."""
@@ -35,51 +35,51 @@ def test_bytes_of_three_ranks(formula: formulas.Formula, sent: float) -> None:
     assert formula(THREE) == pytest.approx(sent)
 
 
-def test_a_hybrid_of_four_ranks_talks_inside_a_worker_and_between_two() -> None:
+def test_hybrid_sends_within_and_between_workers() -> None:
     four = Sizes(shapes=((100,),), ranks=4, batch=8)
     assert formulas.hybrid(2)(four) == pytest.approx(3 / 2 * 400 + 400 / 2)
 
 
-def test_a_matrix_that_would_not_shrink_travels_as_it_is() -> None:
-    assert formulas.min_rate_pays(10, 4, 2, 2) == 40
-    assert formulas.min_rate_pays(10, 40, 2, 2) == 100
+def test_power_sgd_skips_matrices_that_do_not_shrink() -> None:
+    assert formulas.power_sgd_values(10, 4, 2, 2) == 40
+    assert formulas.power_sgd_values(10, 40, 2, 2) == 100
 
 
-def test_more_microbatches_and_more_runs_of_layers_make_the_bubble_smaller() -> None:
+def test_bubble_shrinks_with_microbatches_and_virtual_stages() -> None:
     assert formulas.bubble(4, 8) == pytest.approx(3 / 11)
     assert formulas.bubble(4, 8, chunks=2) == pytest.approx(3 / 19)
     assert formulas.bubble(1, 8) == 0
     assert formulas.bubble_v(4, 8) == pytest.approx(3 / 51)
 
 
-def test_off_is_signed() -> None:
-    assert formulas.off(102, 100) == pytest.approx(0.02)
-    assert formulas.off(99, 100) == pytest.approx(-0.01)
+def test_relative_error_is_signed() -> None:
+    assert formulas.relative_error(102, 100) == pytest.approx(0.02)
+    assert formulas.relative_error(99, 100) == pytest.approx(-0.01)
 
 
-def test_rows_are_chosen_in_the_order_of_the_table() -> None:
-    assert [row.name for row in chosen_rows(["sign", "allReduce"])] == ["allReduce", "sign"]
-    assert chosen_rows(None) == list(ROWS)
-    assert named("gossip").bare == "gossip"
+def test_rows_are_selected_in_table_order() -> None:
+    assert [row.name for row in select_rows(["sign", "allReduce"])] == ["allReduce", "sign"]
+    assert select_rows(None) == list(ROWS)
+    assert get_row("gossip").baseline == "gossip"
     with pytest.raises(SystemExit, match="morse"):
-        chosen_rows(["morse"])
+        select_rows(["morse"])
 
 
-def test_a_grid_adds_up_its_axes_each_over_its_own_ranks() -> None:
-    """Eight ranks: each has a quarter of the parameters and sees half of the samples."""
+def test_mesh_formula_sums_its_axes() -> None:
+    """Each of eight ranks has a quarter of the parameters and half of the samples."""
     eight = Sizes(shapes=((100, 50), (100,)), ranks=8, batch=12)
-    layers, cut, replicas = 4 * 6 * 150 / 2, 2 * 4 * 6 * 50 / 2, 20_400 / 4
-    assert mesh(Grid(2, 2, 2), [50] * 3, [50])(eight) == pytest.approx(layers + cut + replicas)
+    layers, activations, replicas = 4 * 6 * 150 / 2, 2 * 4 * 6 * 50 / 2, 20_400 / 4
+    assert mesh(Grid(2, 2, 2), [50] * 3, [50])(eight) == pytest.approx(layers + activations + replicas)
 
 
-def test_a_grid_of_one_axis_is_that_axis() -> None:
+def test_mesh_with_one_axis_equals_that_axis() -> None:
     assert mesh(Grid(3, 1, 1), [50], [])(THREE) == pytest.approx(formulas.all_reduce(THREE))
     without = Sizes(shapes=(), ranks=3, batch=12)
     assert mesh(Grid(1, 1, 3), [50], [])(without) == pytest.approx(formulas.tensor([50])(without))
     assert mesh(Grid(1, 3, 1), [], [50, 100])(without) == pytest.approx(formulas.pipeline([50, 100])(without))
 
 
-def test_every_row_has_a_bare_loop_and_a_name_of_its_own() -> None:
-    loops = pytest.importorskip("benchmarks.strategies.loops")
-    assert {row.bare for row in ROWS} == loops.LOOPS.keys()
+def test_every_row_has_a_baseline_and_a_unique_name() -> None:
+    registry = pytest.importorskip("benchmarks.strategies.baselines.registry")
+    assert {row.baseline for row in ROWS} == registry.BASELINES.keys()
     assert len({row.name for row in ROWS}) == len(ROWS)

@@ -1,4 +1,4 @@
-"""What the strategies' benchmark measures is our own loop: it has to fit it."""
+"""The benchmark's wrapper still fits the runtime's training loop."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from support.scenarios.strategies import build_deterministic_task
 pytestmark = pytest.mark.torch
 
 
-def test_a_benchmark_hears_of_every_step_before_it_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "make_deterministic", lambda: None)  # other tests run in this process, too
-    heard: list[int] = []
-    training = loop.Loop(partial(build_deterministic_task, steps=3), StrategyConfig(), buddy_every=0)
+def test_callback_runs_before_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop, "make_deterministic", lambda: None)  # It would affect other tests in this process.
+    steps: list[int] = []
+    training = loop.InstrumentedLoop(partial(build_deterministic_task, steps=3), StrategyConfig(), buddy_every=0)
     with single_rank_group():
         training.group = Group(0, 1, torch.device("cpu"))
-        training.run(heard.append)
-    assert heard == [0, 1, 2]
+        training.run(steps.append)
+    assert steps == [0, 1, 2]

@@ -1,4 +1,4 @@
-"""What the examples' job files say is true of the examples."""
+"""The examples' job files are valid and match the code that they run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*/job.yaml")), ids=lambda path: path.parent.name)
-def test_a_job_file_is_valid_and_starts_what_is_there(path: Path) -> None:
+def test_job_file_is_valid_and_entrypoint_exists(path: Path) -> None:
     job = DistTrainJob.model_validate(yaml.safe_load(path.read_text()))
     if job.spec.entrypoint:
         module, _, function = job.spec.entrypoint.partition(":")
@@ -28,19 +28,19 @@ def test_a_job_file_is_valid_and_starts_what_is_there(path: Path) -> None:
         assert (EXAMPLES.parent / Path(job.spec.command[1]).relative_to("/workspace")).is_file()
 
 
-def test_the_job_in_the_readme_is_valid_and_asks_for_what_the_example_takes() -> None:
+def test_readme_job_matches_digits_example() -> None:
     blocks = re.findall(r"```yaml\n(.*?)```", (EXAMPLES.parent / "README.md").read_text(), flags=re.S)
-    (shown,) = [found for found in map(yaml.safe_load, blocks) if found.get("kind") == "DistTrainJob"]
+    (readme_job,) = [document for document in map(yaml.safe_load, blocks) if document.get("kind") == "DistTrainJob"]
     (file,) = [yaml.safe_load(path.read_text()) for path in EXAMPLES.glob("digits/job.yaml")]
-    assert check(shown) == [], "as the API server would say"
-    assert {shown["spec"][key] == file["spec"][key] for key in ("image", "entrypoint", "workers")} == {True}
+    assert check(readme_job) == []
+    assert {readme_job["spec"][key] == file["spec"][key] for key in ("image", "entrypoint", "workers")} == {True}
     tree = ast.parse((EXAMPLES / "digits" / "task.py").read_text())
     (build,) = [node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "build"]
-    options = {word for word in shown["spec"]["args"] if word.startswith("--")}
+    options = {word for word in readme_job["spec"]["args"] if word.startswith("--")}
     assert options <= {f"--{argument.arg}" for argument in build.args.args}
 
 
-def test_the_search_is_valid_and_tries_arguments_that_the_example_takes_for_a_metric_that_it_has() -> None:
+def test_tune_file_matches_digits_example() -> None:
     search = pytest.importorskip("disttrain.sdk.tune", reason="needs optuna").read(EXAMPLES / "digits" / "tune.yaml")
     tree = ast.parse((EXAMPLES / "digits" / "task.py").read_text())
     (build,) = [node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "build"]
@@ -48,7 +48,7 @@ def test_the_search_is_valid_and_tries_arguments_that_the_example_takes_for_a_me
     assert f'metrics={{"{search.metric}": ' in ast.unparse(build).replace("'", '"')
 
 
-def test_the_plain_script_knows_nothing_of_us() -> None:
+def test_plain_script_does_not_import_disttrain() -> None:
     tree = ast.parse((EXAMPLES / "text" / "train.py").read_text())
     imports = [n for n in ast.walk(tree) if isinstance(n, (ast.Import, ast.ImportFrom))]
     names = {alias.name for n in imports for alias in n.names} | {
@@ -57,14 +57,14 @@ def test_the_plain_script_knows_nothing_of_us() -> None:
     assert not [name for name in names if name and name.startswith("disttrain")]
 
 
-def test_the_text_is_whole_and_small() -> None:
+def test_text_is_complete_and_small() -> None:
     text = (EXAMPLES / "text" / "alice.txt").read_text(encoding="ascii")
     assert "Down the Rabbit-Hole" in text
     assert text.rstrip().endswith("THE END")
     assert len(text) < 300_000
 
 
-def test_the_digits_ship_with_a_package() -> None:
+def test_digits_data_ships_with_sklearn() -> None:
     package = importlib.util.find_spec("sklearn")
     assert package is not None
     assert package.origin is not None

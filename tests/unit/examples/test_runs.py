@@ -1,4 +1,4 @@
-"""The examples as a newcomer starts them."""
+"""The examples train when they are started as their READMEs describe."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ ROOT = Path(__file__).parents[3]
 
 
 def torchrun(*args: str, **env: str) -> str:
-    """What a run with two processes prints; it must end well."""
-    done = subprocess.run(
+    """Run torchrun with two processes, check that it succeeds and return its output."""
+    result = subprocess.run(
         [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--standalone", *args],
         env=os.environ | {"PYTHONPATH": f"{ROOT}/trainer_image:{ROOT}/examples", "OMP_NUM_THREADS": "1"} | env,
         cwd=ROOT, capture_output=True, text=True, timeout=200, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.more
-def test_digits_under_torchrun_print_progress_and_need_no_cluster(tmp_path: Path) -> None:
+def test_digits_runs_under_torchrun(tmp_path: Path) -> None:
     task = (
         "-m",
         "disttrain_runtime.worker",
@@ -44,15 +44,15 @@ def test_digits_under_torchrun_print_progress_and_need_no_cluster(tmp_path: Path
         "--every-steps",
         "10",
     )
-    said = torchrun(*task, "--", "--epochs", "1", "--batch-size=96")
-    assert re.search(r"^step 1/15  epoch 0  loss 2\.\d+", said, re.MULTILINE)
-    assert re.search(r"^step 15/15 .* accuracy 0\.\d+$", said, re.MULTILINE)
+    output = torchrun(*task, "--", "--epochs", "1", "--batch-size=96")
+    assert re.search(r"^step 1/15  epoch 0  loss 2\.\d+", output, re.MULTILINE)
+    assert re.search(r"^step 15/15 .* accuracy 0\.\d+$", output, re.MULTILINE)
     assert sorted(p.name for p in (tmp_path / "checkpoints").iterdir()) == ["step-00000010", "step-00000015"]
 
 
 @pytest.mark.more
-def test_digits_are_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten of the sixty epochs: enough to know that it learns, not yet what the README promises."""
+def test_digits_reaches_90_percent_accuracy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ten epochs show that the model learns, although they do not reach the README's final accuracy."""
     config = RunConfig(
         entrypoint="digits.task:build", args=("--epochs", "10"),
         checkpoint=CheckpointConfig(every_steps=50), evaluation=EvaluationConfig(every_steps=75),
@@ -68,15 +68,12 @@ def test_digits_are_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(
     ("entrypoint", "args", "chance"),
     [
-        (
-            "language.task:build",
-            ("--steps=100", "--lr=0.01", "--width=48", "--layers=1"),
-            0.19,
-        ),  # of the characters are spaces
+        # Always predicting a space would be right for 19% of the characters.
+        ("language.task:build", ("--steps=100", "--lr=0.01", "--width=48", "--layers=1"), 0.19),
         ("speech.task:build", ("--epochs=4", "--voices=30"), 0.1),
     ],
 )
-def test_others_learn_within_seconds_more_than_chance_knows(
+def test_accuracy_exceeds_chance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entrypoint: str, args: tuple[str, ...], chance: float
 ) -> None:
     config = RunConfig(entrypoint=entrypoint, args=args, strategy=StrategyConfig(max_grad_norm=1.0))
@@ -87,11 +84,11 @@ def test_others_learn_within_seconds_more_than_chance_knows(
 
 
 @pytest.mark.more
-def test_the_plain_script_trains_and_goes_on_from_its_own_state(tmp_path: Path) -> None:
+def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
     script = str(ROOT / "examples" / "text" / "train.py")
     first = torchrun(script, "--steps", "12", "--save-every", "5", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))
     assert "2 processes" in first
     assert "from step 0" in first
-    again = torchrun(script, "--steps", "14", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))
-    assert "from step 12" in again
-    assert re.search(r"validation loss \d\.\d+ after 14 steps", again)
+    resumed = torchrun(script, "--steps", "14", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))
+    assert "from step 12" in resumed
+    assert re.search(r"validation loss \d\.\d+ after 14 steps", resumed)

@@ -1,4 +1,4 @@
-"""What the examples' tasks build: shapes, data that is what it says, and a step that lowers the loss."""
+"""The models, datasets and metrics of the example tasks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def first_batch(task: Task) -> Batch:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", SMALL)
-def test_ten_steps_on_one_batch_lower_its_loss(name: str) -> None:
+def test_ten_steps_lower_the_loss(name: str) -> None:
     task = build(name)
     batch = first_batch(task)
     optimizer = task.optimizer(task.model.parameters())
@@ -53,7 +53,7 @@ def test_ten_steps_on_one_batch_lower_its_loss(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SMALL)
-def test_a_metric_has_one_value_for_each_sample(name: str) -> None:
+def test_metrics_return_one_row_per_sample(name: str) -> None:
     task = build(name)
     inputs, targets = torch.utils.data.default_collate([task.eval_data[i] for i in range(5)])
     with torch.no_grad():
@@ -62,7 +62,7 @@ def test_a_metric_has_one_value_for_each_sample(name: str) -> None:
         assert len(metric(outputs, targets)) == 5
 
 
-def test_the_language_model_sees_no_character_before_it_must_guess_it() -> None:
+def test_language_model_is_causal() -> None:
     model = build("language").model.eval()
     text = torch.randint(0, 60, (1, 64))
     other = text.clone()
@@ -73,17 +73,17 @@ def test_the_language_model_sees_no_character_before_it_must_guess_it() -> None:
     assert not torch.equal(before[0, 40:], after[0, 40:])
 
 
-def test_a_passage_is_followed_by_its_next_character_and_none_of_the_evaluated_part_is_trained_on() -> None:
+def test_language_targets_are_shifted_and_splits_are_disjoint() -> None:
     task = build("language")
     for data in (task.train_data, task.eval_data):
         for index in (0, len(data) - 1):
             inputs, targets = data[index]
             assert len(inputs) == len(targets) == 64 and torch.equal(inputs[1:], targets[:-1])
-    whole = (EXAMPLES / "text" / "alice.txt").read_text(encoding="ascii")
-    assert len(task.train_data.text) + len(task.eval_data.text) == len(whole)
+    book = (EXAMPLES / "text" / "alice.txt").read_text(encoding="ascii")
+    assert len(task.train_data.text) + len(task.eval_data.text) == len(book)
 
 
-def test_a_chain_of_layers_each_of_which_takes_one_tensor() -> None:
+def test_language_model_is_a_chain_of_layers() -> None:
     model = build("language").model
     assert isinstance(model, torch.nn.Sequential) and len(model) == 7
     value = torch.zeros(2, 64, dtype=torch.int64)
@@ -92,21 +92,21 @@ def test_a_chain_of_layers_each_of_which_takes_one_tensor() -> None:
     assert value.shape[:2] == (2, 64)
 
 
-def test_a_voice_says_the_same_whenever_it_is_asked_and_no_two_voices_are_alike() -> None:
+def test_voices_are_deterministic_and_distinct() -> None:
     voices = importlib.import_module("speech.voices")
     once, again, other = voices.speak(3, 0), voices.speak(3, 0), voices.speak(6, 0)
     assert once.shape == (len(voices.WORDS), voices.LENGTH)
     assert (once == again).all()
     assert abs(once).max() <= 1.1
-    assert not (once == other).all(axis=1).any(), "no word is the same twice"
+    assert not (once == other).all(axis=1).any(), "every word must differ between voices"
 
 
-def test_the_resonances_of_a_vowel_are_where_peterson_and_barney_found_them() -> None:
-    """The formula has its peaks at the formants of the table, which lie apart for "heed" by a man: 270, 2290 and 3010 Hz."""
+def test_vocal_tract_gain_peaks_at_formants() -> None:
+    """The formants of "heed" spoken by a man are well separated: 270, 2290 and 3010 Hz."""
     voices = importlib.import_module("speech.voices")
     import numpy as np
 
     frequencies = np.arange(50.0, 4000.0)
-    gain = voices._resonance(frequencies, np.array(voices.MEN[0][1:]))
+    gain = voices._vocal_tract_gain(frequencies, np.array(voices.MEN[0][1:]))
     peaks = [f for f, a, b, c in zip(frequencies[1:], gain, gain[1:], gain[2:], strict=False) if a < b > c]
     assert peaks == pytest.approx([270, 2290, 3010], abs=25)

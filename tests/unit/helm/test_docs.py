@@ -1,4 +1,4 @@
-"""The values, roles and alerts that docs/install.md mentions exist in the chart."""
+"""The values, roles and alerts that docs/guides/install.md mentions exist in the chart."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import yaml
 
 from support.helm import CHART, Render, of_kind
 
-TEXT = (Path(__file__).parents[3] / "docs" / "install.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs" / "guides" / "install.md").read_text()
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
 

@@ -33,7 +33,7 @@ def write_termination_message(report: Report, path: PurePosixPath) -> None:
 def build_misconfiguration_report(error: Exception) -> Report:
     """Build the report for a pod whose environment or image is unusable, which a restart cannot fix."""
     is_import_error = isinstance(error, ImportError)
-    fix = "contain the packages listed in docs/install.md" if is_import_error else "match the operator's version"
+    fix = "contain the packages listed in docs/guides/install.md" if is_import_error else "match the operator's version"
     message = f"the worker pod is misconfigured: {error}; the trainer image must {fix}"
     return _build_failed_report(ExitCode.USER_ERROR, FailureClass.ENTRYPOINT, message, "")
 

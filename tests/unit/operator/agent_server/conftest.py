@@ -1,4 +1,4 @@
-"""Certificates once, a listening hub for each test."""
+"""Provides a certificate for the session and a listening hub for each test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reviews of tokens are remembered, bounded, and queued."""
+"""Tests the cache and the concurrency limit for token reviews."""
 
 from __future__ import annotations
 
@@ -11,65 +11,65 @@ from disttrain_operator.agent_server.authentication import CachedAuthenticator, 
 
 
 class Reviewer:
-    """Knows every token that does not start with `bad`; a clock that is set by hand."""
+    """A fake token review with a manual clock. It accepts every token that does not start with `bad`."""
 
     def __init__(self) -> None:
-        self.asked: list[str] = []
+        self.reviewed: list[str] = []
         self.now = 0.0
-        self.at_once = self.most_at_once = 0
-        self.go = asyncio.Event()
-        self.go.set()
-        self.cached = CachedAuthenticator(self.ask, lambda: self.now)
+        self.concurrent = self.max_concurrent = 0
+        self.released = asyncio.Event()
+        self.released.set()
+        self.cached = CachedAuthenticator(self.review, lambda: self.now)
 
-    async def ask(self, token: str) -> PodIdentity | None:
-        self.asked.append(token)
-        self.at_once += 1
-        self.most_at_once = max(self.most_at_once, self.at_once)
-        await self.go.wait()
-        self.at_once -= 1
+    async def review(self, token: str) -> PodIdentity | None:
+        self.reviewed.append(token)
+        self.concurrent += 1
+        self.max_concurrent = max(self.max_concurrent, self.concurrent)
+        await self.released.wait()
+        self.concurrent -= 1
         return None if token.startswith("bad") else PodIdentity("ns", token, token)
 
 
-async def test_a_yes_holds_for_a_minute() -> None:
+async def test_accepted_token_is_cached_for_a_minute() -> None:
     reviewer = Reviewer()
     for now in (0.0, 1.0, a.CACHE_SECONDS - 1):
         reviewer.now = now
         assert await reviewer.cached("t") == PodIdentity("ns", "t", "t")
-    assert reviewer.asked == ["t"]
+    assert reviewer.reviewed == ["t"]
     reviewer.now = a.CACHE_SECONDS
     await reviewer.cached("t")
-    assert reviewer.asked == ["t", "t"]
+    assert reviewer.reviewed == ["t", "t"]
 
 
-async def test_a_no_is_not_remembered() -> None:
+async def test_rejected_token_is_not_cached() -> None:
     reviewer = Reviewer()
     assert await reviewer.cached("bad") is None and await reviewer.cached("bad") is None
-    assert len(reviewer.asked) == 2
+    assert len(reviewer.reviewed) == 2
 
 
-async def test_the_memory_is_bounded_and_holds_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cache_is_bounded_and_stores_only_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(a, "CACHE_SIZE", 2)
     reviewer = Reviewer()
     for token in ("one", "two", "three", "two", "one"):
         await reviewer.cached(token)
-    assert reviewer.asked == ["one", "two", "three", "one"]
+    assert reviewer.reviewed == ["one", "two", "three", "one"]
     assert len(reviewer.cached._known) == 2 and b"two" not in reviewer.cached._known
 
 
-async def test_a_storm_becomes_a_queue() -> None:
+async def test_concurrent_reviews_are_limited() -> None:
     reviewer = Reviewer()
-    reviewer.go.clear()
-    storm = [asyncio.create_task(reviewer.cached(str(n))) for n in range(100)]
-    while reviewer.at_once < a.CONCURRENT_REVIEWS:
+    reviewer.released.clear()
+    tasks = [asyncio.create_task(reviewer.cached(str(n))) for n in range(100)]
+    while reviewer.concurrent < a.CONCURRENT_REVIEWS:
         await asyncio.sleep(0)
-    reviewer.go.set()
-    await asyncio.gather(*storm)
-    assert reviewer.most_at_once == a.CONCURRENT_REVIEWS and len(reviewer.asked) == 100
+    reviewer.released.set()
+    await asyncio.gather(*tasks)
+    assert reviewer.max_concurrent == a.CONCURRENT_REVIEWS and len(reviewer.reviewed) == 100
 
 
-async def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_review_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(a, "REVIEW_TIMEOUT_SECONDS", 0.01)
     reviewer = Reviewer()
-    reviewer.go.clear()
+    reviewer.released.clear()
     with pytest.raises(TimeoutError):
         await reviewer.cached("t")

@@ -1,4 +1,4 @@
-"""The operator's end of the stream, over real TLS sockets: who gets in, what is believed, what wakes the planner."""
+"""Tests the agent hub over real TLS sockets: authentication, reports, assignments, leases and rate limits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.harness.agent_server import PATIENCE, Proxy, Rig, pod
+from tests.support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
@@ -40,22 +40,22 @@ ASSIGNMENT = Assignment(job_uid="j", incarnation=1, membership=MEMBERS)
 
 @asynccontextmanager
 async def agent(rig: Rig, name: str = "a", port: int | None = None, **options: Any) -> AsyncIterator[ClientConnection]:
-    """A connection as an agent makes it."""
+    """Connect as the agent of the named pod."""
     headers = {"Authorization": options.pop("authorization", f"Bearer token-of-{name}")}
-    where = f"wss://127.0.0.1:{port or rig.port}/v1/stream"
+    url = f"wss://127.0.0.1:{port or rig.port}/v1/stream"
     options = {"ping_interval": 0.5, "close_timeout": 0.2, "compression": None, "proxy": None} | options
-    async with connect(where, ssl=rig.certificates.client(), additional_headers=headers, **options) as stream:
+    async with connect(url, ssl=rig.certificates.client(), additional_headers=headers, **options) as stream:
         yield stream
 
 
-async def received(stream: ClientConnection) -> Assignment:
-    async with asyncio.timeout(PATIENCE):
+async def receive(stream: ClientConnection) -> Assignment:
+    async with asyncio.timeout(WAIT_SECONDS):
         return decode_assignment(await stream.recv())
 
 
-async def close_of(stream: ClientConnection) -> tuple[int, str]:
-    """How the hub ended the stream."""
-    async with asyncio.timeout(PATIENCE):
+async def wait_for_close(stream: ClientConnection) -> tuple[int, str]:
+    """Wait until the hub closes the stream, and return the close code and reason."""
+    async with asyncio.timeout(WAIT_SECONDS):
         with pytest.raises(ConnectionClosed) as closed:
             while True:
                 await stream.recv()
@@ -63,7 +63,7 @@ async def close_of(stream: ClientConnection) -> tuple[int, str]:
     return (frame.code, frame.reason) if frame else (0, "")
 
 
-async def test_a_report_is_what_the_planner_sees(rig: Rig) -> None:
+async def test_report_is_stored(rig: Rig) -> None:
     assert rig.view("a") == hub_module.AgentStatus()
     async with agent(rig) as stream:
         await rig.until(lambda: rig.view("a").connected)
@@ -71,13 +71,13 @@ async def test_a_report_is_what_the_planner_sees(rig: Rig) -> None:
         await rig.until(lambda: rig.view("a").report)
         view = rig.view("a")
         assert view.report == FAILED and view.connected and not view.lost
-        assert view.report_age is not None and view.report_age < PATIENCE
+        assert view.report_age is not None and view.report_age < WAIT_SECONDS
     await rig.until(lambda: not rig.view("a").connected)
-    assert rig.view("a").report == FAILED, "the last word outlives the stream"
+    assert rig.view("a").report == FAILED, "the last report outlives the stream"
     assert {identity.name for identity in rig.changes} == {"a"}
 
 
-async def test_who_dials_again_is_no_newcomer(rig: Rig) -> None:
+async def test_reconnect_keeps_first_seen_time(rig: Rig) -> None:
     async with agent(rig):
         await rig.until(lambda: rig.view("a").connected)
     before = rig.view("a").known_seconds
@@ -86,24 +86,24 @@ async def test_who_dials_again_is_no_newcomer(rig: Rig) -> None:
         assert rig.view("a").known_seconds > before > 0.0
 
 
-async def test_an_assignment_is_pushed_once_until_it_changes(rig: Rig) -> None:
+async def test_assignment_is_sent_only_when_changed(rig: Rig) -> None:
     assert not rig.hub.assign(pod("a").uid, ASSIGNMENT)
     async with agent(rig) as stream:
         await rig.until(lambda: rig.view("a").connected)
         for _ in range(3):
             assert rig.hub.assign(pod("a").uid, ASSIGNMENT)
-        assert await received(stream) == ASSIGNMENT
+        assert await receive(stream) == ASSIGNMENT
         rig.hub.assign(pod("a").uid, ASSIGNMENT)
-        await (await stream.ping())  # what was sent before has arrived
+        await (await stream.ping())  # Everything sent earlier has arrived.
         rig.hub.assign(pod("a").uid, replace(ASSIGNMENT, stop="suspended"))
-        assert (await received(stream)).stop == "suspended"
+        assert (await receive(stream)).stop == "suspended"
     async with agent(rig) as stream:
         await rig.until(lambda: rig.hub.assign(pod("a").uid, ASSIGNMENT))
-        assert await received(stream) == ASSIGNMENT, "a new connection knows nothing yet"
+        assert await receive(stream) == ASSIGNMENT, "a new connection gets it again"
 
 
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer forged", "token-of-a", "Bearer token-of-\xe9"])
-async def test_without_a_valid_token_nobody_gets_in(rig: Rig, header: str) -> None:
+async def test_invalid_token_is_rejected(rig: Rig, header: str) -> None:
     rig.known = lambda name: name == "b"
     with pytest.raises(InvalidStatus) as refused:
         async with agent(rig, authorization=header):
@@ -112,7 +112,7 @@ async def test_without_a_valid_token_nobody_gets_in(rig: Rig, header: str) -> No
     assert rig.hub.connected == 0 and not rig.changes
 
 
-async def test_a_good_token_is_reviewed_once_a_bad_one_every_time(rig: Rig) -> None:
+async def test_only_accepted_tokens_are_cached(rig: Rig) -> None:
     for _ in range(3):
         async with agent(rig):
             pass
@@ -124,7 +124,7 @@ async def test_a_good_token_is_reviewed_once_a_bad_one_every_time(rig: Rig) -> N
     assert rig.reviews == 4
 
 
-async def test_when_the_review_fails_the_agent_is_told_to_come_back(rig: Rig) -> None:
+async def test_failed_review_returns_503(rig: Rig) -> None:
     rig.broken = True
     with pytest.raises(InvalidStatus) as refused:
         async with agent(rig):
@@ -132,35 +132,35 @@ async def test_when_the_review_fails_the_agent_is_told_to_come_back(rig: Rig) ->
     assert refused.value.response.status_code == 503
 
 
-async def test_a_replica_that_does_not_lead_sends_agents_on(rig: Rig) -> None:
+async def test_follower_returns_503(rig: Rig) -> None:
     rig.leader = False
     with pytest.raises(InvalidStatus) as refused:
         async with agent(rig):
             pass
     assert refused.value.response.status_code == 503
-    assert rig.reviews == 0, "and asks nobody who they are"
+    assert rig.reviews == 0
 
 
-async def test_a_leader_that_is_deposed_lets_go_and_forgets(rig: Rig) -> None:
+async def test_lost_leadership_drops_all_agents(rig: Rig) -> None:
     async with agent(rig) as stream:
         await stream.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report)
         rig.leader = False
-        await close_of(stream)
-        assert rig.view("a") == hub_module.AgentStatus(), "another replica may know better by the time it leads again"
+        await wait_for_close(stream)
+        assert rig.view("a") == hub_module.AgentStatus()
 
 
-async def test_of_two_streams_of_one_pod_the_newer_wins(rig: Rig) -> None:
-    async with agent(rig, ping_interval=None) as old:  # half-open: it will never say a word again
+async def test_newer_stream_replaces_older(rig: Rig) -> None:
+    async with agent(rig, ping_interval=None) as old:  # It stays silent, like a half-open connection.
         await old.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report == RUNNING)
         async with agent(rig) as new:
-            await close_of(old)
+            await wait_for_close(old)
             await new.send(encode(FAILED))
             await rig.until(lambda: rig.view("a").report == FAILED)
             assert rig.view("a").connected and rig.hub.connected == 1
             assert rig.hub.assign(pod("a").uid, ASSIGNMENT)
-            assert await received(new) == ASSIGNMENT
+            assert await receive(new) == ASSIGNMENT
 
 
 @pytest.mark.parametrize(
@@ -173,15 +173,13 @@ async def test_of_two_streams_of_one_pod_the_newer_wins(rig: Rig) -> None:
         (b"\x00\x01", 1003),
     ],
 )
-async def test_garbage_ends_the_stream_with_a_reason_and_costs_a_pause(
-    rig: Rig, garbage: str | bytes, code: int
-) -> None:
+async def test_invalid_message_closes_stream_and_blocks_reconnect(rig: Rig, garbage: str | bytes, code: int) -> None:
     async with agent(rig, "bad") as bad, agent(rig, "good") as good:
         await bad.send(encode(RUNNING))
         await rig.until(lambda: rig.view("bad").report)
         await bad.send(garbage)
-        assert (await close_of(bad))[0] == code
-        assert rig.view("bad").report == RUNNING, "the last good word stands"
+        assert (await wait_for_close(bad))[0] == code
+        assert rig.view("bad").report == RUNNING, "the last valid report is retained"
         with pytest.raises(InvalidStatus) as refused:
             async with agent(rig, "bad"):
                 pass
@@ -190,24 +188,24 @@ async def test_garbage_ends_the_stream_with_a_reason_and_costs_a_pause(
         await rig.until(lambda: rig.view("good").report == FAILED)
 
 
-async def test_of_a_flood_of_reports_the_last_one_is_what_counts(rig: Rig) -> None:
+async def test_report_flood_keeps_the_latest(rig: Rig) -> None:
     async with agent(rig) as stream:
-        many = limits.MAX_FRAMES - 10  # below what ends the stream
+        many = limits.MAX_FRAMES - 10  # Below the limit that closes the stream.
         for step in range(many):
             await stream.send(encode(replace(RUNNING, incarnation=step)))
         await rig.until(lambda: (report := rig.view("a").report) and report.incarnation == many - 1)
         assert len(rig.changes) < many / 2
 
 
-async def test_a_flood_of_frames_ends_the_stream(rig: Rig) -> None:
+async def test_frame_flood_closes_stream(rig: Rig) -> None:
     async with agent(rig) as stream:
         with suppress(ConnectionClosed):
             for _ in range(50 * limits.MAX_FRAMES):
                 await stream.ping()
-        assert (await close_of(stream))[0] == 1008
+        assert (await wait_for_close(stream))[0] == 1008
 
 
-async def test_the_first_step_of_a_group_is_news_at_once(rig: Rig) -> None:
+async def test_first_progress_notifies_immediately(rig: Rig) -> None:
     async with agent(rig) as stream:
         await stream.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report)
@@ -217,7 +215,7 @@ async def test_the_first_step_of_a_group_is_news_at_once(rig: Rig) -> None:
         assert len(rig.changes) == before + 1
 
 
-async def test_progress_alone_wakes_the_planner_seldom_but_in_the_end(rig: Rig) -> None:
+async def test_later_progress_notifies_with_delay(rig: Rig) -> None:
     async with agent(rig) as stream:
         await stream.send(encode(replace(RUNNING, progress=Progress(step=0))))
         await rig.until(lambda: rig.view("a").report)
@@ -227,12 +225,12 @@ async def test_progress_alone_wakes_the_planner_seldom_but_in_the_end(rig: Rig) 
         await (await stream.ping())
         assert len(rig.changes) == before
         report = rig.view("a").report
-        assert report and report.progress and report.progress.step == 9, "although it can be read at once"
+        assert report and report.progress and report.progress.step == 9, "it is readable before the notification"
         await rig.until(lambda: len(rig.changes) > before)
         assert len(rig.changes) == before + 1
 
 
-async def test_an_older_failure_is_no_news(rig: Rig) -> None:
+async def test_failure_age_change_does_not_notify(rig: Rig) -> None:
     async with agent(rig) as stream:
         await stream.send(encode(FAILED))
         await rig.until(lambda: rig.view("a").report)
@@ -242,7 +240,7 @@ async def test_an_older_failure_is_no_news(rig: Rig) -> None:
         assert len(rig.changes) == before
 
 
-async def test_a_silent_peer_loses_its_lease_and_the_planner_hears_of_it(rig: Rig) -> None:
+async def test_silent_agent_loses_lease(rig: Rig) -> None:
     proxy = Proxy(rig.port)
     async with agent(rig, port=await proxy.start(), ping_interval=None) as stream:
         await stream.send(encode(RUNNING))
@@ -255,7 +253,7 @@ async def test_a_silent_peer_loses_its_lease_and_the_planner_hears_of_it(rig: Ri
 
 
 @pytest.mark.more
-async def test_pings_alone_keep_the_lease(rig: Rig) -> None:
+async def test_pings_renew_lease(rig: Rig) -> None:
     async with agent(rig, ping_interval=LEASE_SECONDS / 4):
         await rig.until(lambda: rig.view("a").connected)
         end = asyncio.get_running_loop().time() + LEASE_SECONDS * 1.3
@@ -264,28 +262,28 @@ async def test_pings_alone_keep_the_lease(rig: Rig) -> None:
             assert rig.view("a").connected
 
 
-async def test_an_agent_that_does_not_read_holds_up_nobody(rig: Rig) -> None:
+async def test_slow_reader_does_not_block_others(rig: Rig) -> None:
     async with agent(rig, "slow", max_queue=1, ping_interval=None) as slow, agent(rig, "quick") as quick:
         slow.transport.pause_reading()
         await rig.until(lambda: rig.hub.connected == 2)
         big = replace(ASSIGNMENT, stop="x" * 60_000)
-        for number in range(200):  # 12 MB: more than all buffers on the way
+        for number in range(200):  # 12 MB, which exceeds all socket buffers.
             rig.hub.assign(pod("slow").uid, replace(big, incarnation=number))
         rig.hub.assign(pod("quick").uid, ASSIGNMENT)
-        assert await received(quick) == ASSIGNMENT
+        assert await receive(quick) == ASSIGNMENT
 
 
-async def test_a_forgotten_pod_is_gone(rig: Rig) -> None:
+async def test_forget_drops_record_and_stream(rig: Rig) -> None:
     async with agent(rig) as stream:
         await stream.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report)
         rig.hub.forget(pod("a").uid)
-        await close_of(stream)
+        await wait_for_close(stream)
         assert rig.view("a") == hub_module.AgentStatus()
 
 
-async def test_a_planner_that_raises_ends_no_stream(rig: Rig) -> None:
-    rig.changes = None  # type: ignore[assignment]  # on_change fails from now on
+async def test_failing_callback_does_not_close_stream(rig: Rig) -> None:
+    rig.changes = None  # type: ignore[assignment]  # Makes on_change raise.
     async with agent(rig) as stream:
         await stream.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report == RUNNING)
@@ -293,15 +291,15 @@ async def test_a_planner_that_raises_ends_no_stream(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("opening", [b"", b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01garbage", b"\x00" * 5000])
-async def test_a_stranger_that_does_not_speak_tls_disturbs_nobody(rig: Rig, opening: bytes) -> None:
-    with socket.create_connection(("127.0.0.1", rig.port)) as stranger:
-        stranger.sendall(opening)
+async def test_non_tls_client_does_not_affect_agents(rig: Rig, opening: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", rig.port)) as client:
+        client.sendall(opening)
         async with agent(rig) as stream:
             await stream.send(encode(RUNNING))
             await rig.until(lambda: rig.view("a").report == RUNNING)
 
 
-async def test_a_plain_request_is_answered_not_crashed(rig: Rig) -> None:
+async def test_plain_http_request_returns_400(rig: Rig) -> None:
     reader, writer = await asyncio.open_connection(
         "127.0.0.1", rig.port, ssl=rig.certificates.client(), server_hostname="127.0.0.1"
     )
@@ -310,7 +308,7 @@ async def test_a_plain_request_is_answered_not_crashed(rig: Rig) -> None:
     writer.close()
 
 
-async def test_pods_that_nobody_asks_about_are_forgotten_in_the_end(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnected_pod_is_eventually_forgotten(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     async with agent(rig):
         await rig.until(lambda: rig.view("a").connected)
     await rig.until(lambda: not rig.view("a").connected)
@@ -318,7 +316,7 @@ async def test_pods_that_nobody_asks_about_are_forgotten_in_the_end(rig: Rig, mo
     await rig.until(lambda: rig.view("a") == hub_module.AgentStatus())
 
 
-async def test_how_long_it_leads_tells_whether_silence_means_anything(rig: Rig) -> None:
+async def test_leading_seconds_follows_leadership(rig: Rig) -> None:
     await rig.until(lambda: rig.hub.leading_seconds is not None)
     rig.leader = False
     await rig.until(lambda: rig.hub.leading_seconds is None)
@@ -326,8 +324,8 @@ async def test_how_long_it_leads_tells_whether_silence_means_anything(rig: Rig) 
     await rig.until(lambda: rig.hub.leading_seconds is not None)
 
 
-async def test_while_tokens_cannot_be_reviewed_silence_means_nothing(rig: Rig) -> None:
-    """Thousands dial a new leader: a node is not dead because its agent still waits at the door."""
+async def test_failed_review_resets_accepting_seconds(rig: Rig) -> None:
+    """A node must not count as lost while its agent is waiting for a token review."""
     await rig.until(lambda: rig.hub.accepting_seconds > 0.3)
     rig.broken = True
     with pytest.raises(InvalidStatus):
@@ -336,22 +334,22 @@ async def test_while_tokens_cannot_be_reviewed_silence_means_nothing(rig: Rig) -
     assert rig.hub.accepting_seconds < 0.3 < (rig.hub.leading_seconds or 0.0)
 
 
-async def test_after_a_restart_on_the_same_port_everybody_is_heard_again(rig: Rig) -> None:
+async def test_agent_reconnects_after_restart(rig: Rig) -> None:
     async with agent(rig) as stream:
         await rig.until(lambda: rig.view("a").connected)
         await rig.restart()
-        await close_of(stream)
+        await wait_for_close(stream)
     assert rig.view("a") == hub_module.AgentStatus()
     async with agent(rig):
         await rig.until(lambda: rig.view("a").connected)
 
 
-async def test_many_agents_at_once(rig: Rig) -> None:
+async def test_many_concurrent_agents(rig: Rig) -> None:
     async def one(number: int) -> None:
         async with agent(rig, f"pod-{number}") as stream:
             await stream.send(encode(replace(RUNNING, incarnation=number)))
             await rig.until(lambda: rig.hub.assign(pod(f"pod-{number}").uid, replace(ASSIGNMENT, incarnation=number)))
-            assert (await received(stream)).incarnation == number
+            assert (await receive(stream)).incarnation == number
             await rig.until(lambda: rig.view(f"pod-{number}").report)
 
     await asyncio.gather(*(one(number) for number in range(40)))

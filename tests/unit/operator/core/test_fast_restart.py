@@ -7,13 +7,13 @@ from dataclasses import replace
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Job, Pod
 from disttrain_operator.manifests.pacing import next_write_time
-from support.snapshots import NOW, a_report, condition, done, later, make_job, make_pod, run_plan, running
+from support.snapshots import NOW, condition, done, later, make_job, make_pod, make_report, run_plan, running
 
 ERROR = "the fork server was not ready within 60 s"
 
 
 def build_pods(*broken: int) -> list[Pod]:
-    return [make_pod(index, a_report(fork_server_error=ERROR if index in broken else None)) for index in range(3)]
+    return [make_pod(index, make_report(fork_server_error=ERROR if index in broken else None)) for index in range(3)]
 
 
 def build_degraded_job() -> Job:

@@ -1,4 +1,4 @@
-"""The operator's part in `spec.checkpoint.resume`."""
+"""Tests the operator's part of `spec.checkpoint.resume`."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from disttrain_operator.core.model import Claim, ClaimSpec, Rule, RuleAction, St
 from disttrain_operator.core.plan import Plan
 from disttrain_operator.kube import observe_pod
 from disttrain_operator.manifests import run, status
-from support.raw_objects import a_raw_pod, a_seen_job, waiting
+from support.raw_objects import make_parsed_job, make_raw_pod, waiting
 from support.snapshots import (
-    a_checkpoint,
-    a_report,
     condition,
     crashed,
     dead,
     failed,
+    get_assignments,
     idle,
+    make_checkpoint,
     make_job,
     make_pod,
+    make_report,
     run_plan,
     running,
     starting,
-    told,
 )
 
 DIGEST = "sha256:" + "ab" * 32
 PATH = "/checkpoints/mnist/checkpoints/step-00000060"
-FOUND = Restore(step=60, source="volume", digest=DIGEST, inherited_path=PATH)
+INHERITED = Restore(step=60, source="volume", digest=DIGEST, inherited_path=PATH)
 
 
 def plan_job(state: Status, *pods: Any, **spec: Any) -> Plan:
@@ -44,7 +44,7 @@ def plan_job(state: Status, *pods: Any, **spec: Any) -> Plan:
 
 
 def finish_job(state: Status, step: int, restore: Restore, **more: Any) -> Plan:
-    report = a_report(state.incarnation, AgentState.FINISHED, step, restore=restore, **more)
+    report = make_report(state.incarnation, AgentState.FINISHED, step, restore=restore, **more)
     return plan_job(state, dead(0, 0, "Completed", report))
 
 
@@ -52,55 +52,63 @@ def finish_job(state: Status, step: int, restore: Restore, **more: Any) -> Plan:
 def test_changed_run_fails_without_retry(rules: tuple[Rule, ...]) -> None:
     refusal = failed("args had [--lr 1] and now have [--lr 2]", FailureClass.RUN_CHANGED, code=64)
     peer = failed("connection closed", FailureClass.NETWORK, rank=1, ago=1.0)
-    answer = plan_job(running(), crashed(0, failure=refusal), crashed(1, failure=peer), rules=rules)
-    result = condition(answer, ConditionType.FAILED)
+    decision = plan_job(running(), crashed(0, failure=refusal), crashed(1, failure=peer), rules=rules)
+    result = condition(decision, ConditionType.FAILED)
     assert result.reason == "RunChanged" and refusal.message in result.message
-    assert (answer.status.incarnation, answer.status.attempts) == (1, 0)
+    assert (decision.status.incarnation, decision.status.attempts) == (1, 0)
 
 
 def test_zero_steps_are_reported_with_the_model_path() -> None:
-    answer = finish_job(running(), 60, FOUND)
-    result = condition(answer, ConditionType.SUCCEEDED)
+    decision = finish_job(running(), 60, INHERITED)
+    result = condition(decision, ConditionType.SUCCEEDED)
     assert (result.status, result.reason) == ("True", "NothingToTrain")
     assert result.message.startswith("trained 0 steps") and PATH in result.message
-    wire = status.to_wire(answer.status)
+    wire = status.to_wire(decision.status)
     assert wire["checkpoint"] == {"inheritedStep": 60, "inheritedPath": PATH}
     assert status.from_wire(wire).inherited_path == PATH
 
 
+def test_zero_steps_with_resume_always_warn_about_other_arguments() -> None:
+    report = make_report(1, AgentState.FINISHED, 60, restore=INHERITED)
+    for always in (True, False):
+        decision = plan_job(running(), dead(0, 0, "Completed", report), resumes_always=always)
+        assert ("may have been trained with" in condition(decision, ConditionType.SUCCEEDED).message) is always
+    assert make_parsed_job(checkpoint={"volume": {"size": "1Gi"}, "resume": "Always"}).spec.resumes_always
+
+
 def test_zero_steps_are_reported_after_a_recovery_from_memory() -> None:
-    answer = finish_job(running(2, inherited_step=60, inherited_path=PATH), 60, Restore(step=60, source="survivor"))
-    assert condition(answer, ConditionType.SUCCEEDED).reason == "NothingToTrain"
+    decision = finish_job(running(2, inherited_step=60, inherited_path=PATH), 60, Restore(step=60, source="survivor"))
+    assert condition(decision, ConditionType.SUCCEEDED).reason == "NothingToTrain"
 
 
 def test_job_that_trained_does_not_report_zero_steps() -> None:
-    continued = finish_job(running(), 90, FOUND, checkpoint=a_checkpoint(90))
+    continued = finish_job(running(), 90, INHERITED, checkpoint=make_checkpoint(90))
     own_unreported_commit = finish_job(
-        running(2, inherited_step=20, inherited_path=PATH), 60, replace(FOUND, inherited_path="")
+        running(2, inherited_step=20, inherited_path=PATH), 60, replace(INHERITED, inherited_path="")
     )
-    for answer in (continued, own_unreported_commit):
+    for decision in (continued, own_unreported_commit):
         assert (
-            condition(answer, ConditionType.SUCCEEDED).reason == "WorkersFinished"
-            and answer.status.inherited_path is None
+            condition(decision, ConditionType.SUCCEEDED).reason == "WorkersFinished"
+            and decision.status.inherited_path is None
         )
 
 
 def test_fresh_start_names_the_archive() -> None:
     restore = Restore(step=0, source="none", archive_path="/checkpoints/mnist/previous/before-job-uid")
-    result = condition(plan_job(running(), make_pod(0, a_report(restore=restore))), ConditionType.RESTORE_VERIFIED)
+    result = condition(plan_job(running(), make_pod(0, make_report(restore=restore))), ConditionType.RESTORE_VERIFIED)
     assert result.reason == "StartedFresh" and restore.archive_path in result.message
 
 
 def test_first_start_waits_for_the_image_digest() -> None:
-    assert told(plan_job(starting(), idle(0, image_digest=None), idle(1)))["uid-0"].membership is None
-    assignments = told(plan_job(starting(), idle(0, image_digest=DIGEST), idle(1, image_digest=None)))
+    assert get_assignments(plan_job(starting(), idle(0, image_digest=None), idle(1)))["uid-0"].membership is None
+    assignments = get_assignments(plan_job(starting(), idle(0, image_digest=DIGEST), idle(1, image_digest=None)))
     assert [a.membership.image_digest for a in assignments.values()] == [DIGEST, DIGEST]
 
 
 def test_recovery_and_command_do_not_wait_for_the_image_digest() -> None:
     pod = idle(0, image_digest=None)
-    assert told(plan_job(starting(2, progress=Progress(step=5)), pod))["uid-0"].membership is not None
-    assert told(plan_job(starting(), pod, reports_steps=False))["uid-0"].membership is not None
+    assert get_assignments(plan_job(starting(2, progress=Progress(step=5)), pod))["uid-0"].membership is not None
+    assert get_assignments(plan_job(starting(), pod, reports_steps=False))["uid-0"].membership is not None
 
 
 @pytest.mark.parametrize(
@@ -114,13 +122,13 @@ def test_recovery_and_command_do_not_wait_for_the_image_digest() -> None:
     ],
 )
 def test_image_digest_is_read_from_the_pod(state: dict[str, Any], image_id: str, digest: str | None) -> None:
-    pod = a_raw_pod(container=state)
+    pod = make_raw_pod(container=state)
     pod["status"]["containerStatuses"][0]["imageID"] = image_id
-    assert observe_pod.pod(pod).image_digest == digest
+    assert observe_pod.parse_pod(pod).image_digest == digest
 
 
 def build_env(*variables: dict[str, Any], **checkpoint: str) -> dict[str, str]:
-    job = a_seen_job(
+    job = make_parsed_job(
         command=None, entrypoint="a:b", env=list(variables), checkpoint={"volume": {"size": "1Gi"}, **checkpoint}
     )
     return {

@@ -1,3 +1,5 @@
+"""Tests leader election on a fake API server with a manual clock."""
+
 from __future__ import annotations
 
 import asyncio
@@ -11,11 +13,11 @@ from disttrain_operator.kube.kinds import LEASES, Raw
 from disttrain_operator.kube.leader import LEASE_SECONDS, RENEW_DEADLINE, Leader, LeaseLost
 from support.fakes.kube import FakeKube, Write, not_arrived
 
-PLACE = ("team", "lease")
+LEASE_KEY = ("team", "lease")
 
 
 class Clock:
-    """A monotonic clock that goes when it is told to."""
+    """A manually advanced monotonic clock."""
 
     def __init__(self) -> None:
         self.time = 1000.0
@@ -24,7 +26,7 @@ class Clock:
         return self.time
 
 
-def a_leader(kube: FakeKube, clock: Clock, identity: str) -> Leader:
+def make_leader(kube: FakeKube, clock: Clock, identity: str) -> Leader:
     def now() -> datetime:
         return datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=clock.time)
 
@@ -35,109 +37,109 @@ def lease(kube: FakeKube) -> Raw:
     return kube.named(LEASES)["lease"]["spec"]
 
 
-async def tries(leader: Leader) -> bool:
+async def try_acquire(leader: Leader) -> bool:
     return await leader._try()
 
 
-async def test_the_first_one_leads() -> None:
+async def test_first_replica_leads() -> None:
     kube, clock = FakeKube(), Clock()
-    first = a_leader(kube, clock, "a")
+    first = make_leader(kube, clock, "a")
     assert not first()
-    assert await tries(first) and first()
+    assert await try_acquire(first) and first()
     assert lease(kube)["holderIdentity"] == "a"
 
 
-async def test_the_second_one_waits_for_as_long_as_the_first_one_renews() -> None:
+async def test_follower_waits_while_leader_renews() -> None:
     kube, clock = FakeKube(), Clock()
-    first, second = a_leader(kube, clock, "a"), a_leader(kube, clock, "b")
-    await tries(first)
+    first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
+    await try_acquire(first)
     for _ in range(30):
         clock.time += 2
-        assert await tries(first) and not await tries(second)
+        assert await try_acquire(first) and not await try_acquire(second)
 
 
-async def test_a_silent_leader_is_replaced_after_its_lease_by_the_others_own_clock() -> None:
+async def test_expired_lease_is_taken_over() -> None:
     kube, clock = FakeKube(), Clock()
-    first, second = a_leader(kube, clock, "a"), a_leader(kube, clock, "b")
-    await tries(first)
-    assert not await tries(second)
+    first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
+    await try_acquire(first)
+    assert not await try_acquire(second)
     clock.time += LEASE_SECONDS - 1
-    assert not await tries(second)
+    assert not await try_acquire(second)
     clock.time += 1
-    assert await tries(second) and second()
+    assert await try_acquire(second) and second()
     assert lease(kube)["leaseTransitions"] == 1
 
 
-async def test_never_do_two_lead() -> None:
-    """The first one is stopped (SIGSTOP) right after a renewal, and wakes when the second one leads."""
+async def test_two_replicas_never_lead_together() -> None:
+    """The leader is frozen right after a renewal, and resumes when the other replica leads."""
     kube, clock = FakeKube(), Clock()
-    first, second = a_leader(kube, clock, "a"), a_leader(kube, clock, "b")
-    await tries(first)
-    await tries(second)
-    while not await tries(second):
+    first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
+    await try_acquire(first)
+    await try_acquire(second)
+    while not await try_acquire(second):
         clock.time += 0.5
         assert not (first() and second())
-    assert not first(), "it knows by its clock, before it asks anybody"
-    assert not await tries(first)
+    assert not first(), "its own clock shows that the lease has expired"
+    assert not await try_acquire(first)
 
 
-async def test_a_leader_stops_acting_well_before_another_may_begin() -> None:
+async def test_leader_stops_before_lease_expires() -> None:
     kube, clock = FakeKube(), Clock()
-    first = a_leader(kube, clock, "a")
-    await tries(first)
+    first = make_leader(kube, clock, "a")
+    await try_acquire(first)
     kube.fault = not_arrived
     clock.time += RENEW_DEADLINE - 0.1
-    assert not await tries(first) and first()
+    assert not await try_acquire(first) and first()
     clock.time += 0.2
     assert not first() and RENEW_DEADLINE < LEASE_SECONDS
 
 
-async def test_who_comes_second_to_the_same_moment_loses() -> None:
+async def test_concurrent_takeover_has_one_winner() -> None:
     kube, clock = FakeKube(), Clock()
-    first, second, third = (a_leader(kube, clock, name) for name in "abc")
-    await tries(first)
-    await tries(second), await tries(third)
+    first, second, third = (make_leader(kube, clock, name) for name in "abc")
+    await try_acquire(first)
+    await try_acquire(second), await try_acquire(third)
     clock.time += LEASE_SECONDS
 
     def meanwhile(number: int, write: Write, do):  # type: ignore[no-untyped-def]
         kube.fault = lambda number, write, do: do()
-        kube.change(LEASES, *PLACE, lambda found: found["spec"].update(holderIdentity="c"))
+        kube.change(LEASES, *LEASE_KEY, lambda found: found["spec"].update(holderIdentity="c"))
         return do()
 
     kube.fault = meanwhile
-    assert not await tries(second) and lease(kube)["holderIdentity"] == "c"
+    assert not await try_acquire(second) and lease(kube)["holderIdentity"] == "c"
 
 
-async def test_a_container_that_restarts_in_its_pod_goes_on_at_once() -> None:
+async def test_restarted_container_regains_lease_immediately() -> None:
     kube, clock = FakeKube(), Clock()
-    await tries(a_leader(kube, clock, "operator-0"))
-    assert await tries(a_leader(kube, clock, "operator-0"))
+    await try_acquire(make_leader(kube, clock, "operator-0"))
+    assert await try_acquire(make_leader(kube, clock, "operator-0"))
     assert lease(kube)["leaseTransitions"] == 0
 
 
-async def test_an_orderly_end_hands_over_at_once() -> None:
+async def test_released_lease_is_taken_immediately() -> None:
     kube, clock = FakeKube(), Clock()
-    first, second = a_leader(kube, clock, "a"), a_leader(kube, clock, "b")
-    await tries(first)
+    first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
+    await try_acquire(first)
     await first.release()
-    assert not first() and await tries(second)
+    assert not first() and await try_acquire(second)
 
 
-async def test_a_lost_lease_is_not_given_back_over_the_new_leader() -> None:
+async def test_release_does_not_overwrite_new_leader() -> None:
     kube, clock = FakeKube(), Clock()
-    first, second = a_leader(kube, clock, "a"), a_leader(kube, clock, "b")
-    await tries(first)
-    await tries(second)
+    first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
+    await try_acquire(first)
+    await try_acquire(second)
     clock.time += LEASE_SECONDS
-    await tries(second)
+    await try_acquire(second)
     await first.release()
     assert lease(kube)["holderIdentity"] == "b"
 
 
-async def test_holding_ends_with_an_error_when_the_lease_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewal_raises_when_lease_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.001)
     kube, clock = FakeKube(), Clock()
-    first = a_leader(kube, clock, "a")
+    first = make_leader(kube, clock, "a")
     await first.acquire()
 
     def outage(number: int, write: Write, do):  # type: ignore[no-untyped-def]
@@ -146,28 +148,28 @@ async def test_holding_ends_with_an_error_when_the_lease_is_lost(monkeypatch: py
 
     kube.fault = outage
     with pytest.raises(LeaseLost):
-        await asyncio.wait_for(first.hold(), 5)
+        await asyncio.wait_for(first.keep_renewing(), 5)
     assert not first()
 
 
-async def test_an_api_server_that_never_answers_cannot_hold_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RENEW_DEADLINE", 0.02)
     kube, clock = FakeKube(), Clock()
-    first = a_leader(kube, clock, "a")
+    first = make_leader(kube, clock, "a")
 
     async def never(*_: object) -> Raw:
         await asyncio.Event().wait()
         return {}
 
     kube.get = never  # type: ignore[method-assign, assignment]
-    assert not await asyncio.wait_for(tries(first), 5)
+    assert not await asyncio.wait_for(try_acquire(first), 5)
 
 
-async def test_a_loop_that_hangs_is_noticed_by_the_probe() -> None:
+async def test_stalled_loop_fails_liveness() -> None:
     clock = Clock()
-    first = a_leader(FakeKube(), clock, "a")
-    assert first.problem() is None, "nothing is wrong before it has begun"
-    await tries(first)
+    first = make_leader(FakeKube(), clock, "a")
+    assert first.check_health() is None, "healthy before the first attempt"
+    await try_acquire(first)
     clock.time += 61
-    problem = first.problem()
+    problem = first.check_health()
     assert problem is not None and "61 s" in problem

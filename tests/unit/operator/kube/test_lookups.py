@@ -1,3 +1,5 @@
+"""Tests the expiring cache of a job's Service and claim."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -7,102 +9,108 @@ from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Kind, Raw
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.manifests import service
 from support.fakes.kube import FakeKube
-from support.raw_objects import a_seen_job
+from support.raw_objects import make_parsed_job
 from support.snapshots import NOW, later
 
 KEY = ("team", "mnist")
-JOB = a_seen_job(checkpoint={"volume": {"size": "1Gi"}})
+JOB = make_parsed_job(checkpoint={"volume": {"size": "1Gi"}})
 
 
-class Counting(FakeKube):
-    """Counts what is asked."""
+class CountingKube(FakeKube):
+    """Counts GET requests."""
 
-    asked: int = 0
+    gets: int = 0
 
     async def get(self, kind: Kind, namespace: str, name: str) -> Raw:
-        self.asked += 1
+        self.gets += 1
         return await super().get(kind, namespace, name)
 
 
-def a_claim(**meta: Any) -> Raw:
-    found = {"name": "mnist-checkpoints", "namespace": "team"} | meta
-    return {"kind": "PersistentVolumeClaim", "metadata": found, "spec": {"resources": {"requests": {"storage": "1Gi"}}}}
+def make_claim(**meta: Any) -> Raw:
+    children = {"name": "mnist-checkpoints", "namespace": "team"} | meta
+    return {
+        "kind": "PersistentVolumeClaim",
+        "metadata": children,
+        "spec": {"resources": {"requests": {"storage": "1Gi"}}},
+    }
 
 
-def settled() -> Counting:
-    kube = Counting()
-    kube.put(SERVICES, service.service(JOB))
-    kube.put(CLAIMS, a_claim(labels={labels.JOB: "mnist"}))
+def make_kube_with_children() -> CountingKube:
+    kube = CountingKube()
+    kube.put(SERVICES, service.build_service(JOB))
+    kube.put(CLAIMS, make_claim(labels={labels.JOB: "mnist"}))
     return kube
 
 
-async def test_what_is_settled_is_asked_for_once_in_five_minutes() -> None:
-    kube = settled()
+async def test_stable_children_are_cached_for_five_minutes() -> None:
+    kube = make_kube_with_children()
     lookups = Lookups(kube)
     for second in range(0, 299, 10):
-        found = await lookups.children(JOB, later(second))
-        assert found.service_exists and found.claim is not None and found.notes == ()
-    assert kube.asked == 2
-    await lookups.children(JOB, later(301))
-    assert kube.asked == 4
+        children = await lookups.get_children(JOB, later(second))
+        assert children.service_exists and children.claim is not None and children.warnings == ()
+    assert kube.gets == 2
+    await lookups.get_children(JOB, later(301))
+    assert kube.gets == 4
 
 
-async def test_what_is_missing_is_looked_for_every_five_seconds() -> None:
-    kube = Counting()
+async def test_missing_children_are_refetched_every_five_seconds() -> None:
+    kube = CountingKube()
     lookups = Lookups(kube)
-    missing = await lookups.children(JOB, NOW)
+    missing = await lookups.get_children(JOB, NOW)
     assert not missing.service_exists and missing.claim is None
     assert lookups.next_expiry(KEY) == later(5)
-    kube.put(CLAIMS, a_claim(labels={labels.JOB: "mnist"}))
-    assert (await lookups.children(JOB, later(4))).claim is None
-    assert (await lookups.children(JOB, later(5))).claim is not None
+    kube.put(CLAIMS, make_claim(labels={labels.JOB: "mnist"}))
+    assert (await lookups.get_children(JOB, later(4))).claim is None
+    assert (await lookups.get_children(JOB, later(5))).claim is not None
 
 
-async def test_a_successor_of_the_same_name_is_looked_up_for_itself() -> None:
-    kube = settled()
+async def test_recreated_job_does_not_use_cached_result() -> None:
+    kube = make_kube_with_children()
     lookups = Lookups(kube)
-    await lookups.children(JOB, NOW)
-    found = await lookups.children(a_seen_job(uid="new"), later(1))
-    assert kube.asked == 3, "the Service again; this one wants no claim"
-    assert (found.notes, found.until) == ((), later(6)), "it will be gone with the job that made it"
+    await lookups.get_children(JOB, NOW)
+    children = await lookups.get_children(make_parsed_job(uid="new"), later(1))
+    assert kube.gets == 3, "only the Service is fetched, because this job has no claim"
+    assert (children.warnings, children.expires_at) == ((), later(6)), (
+        "the earlier job's Service is about to be deleted"
+    )
 
 
-async def test_a_claim_made_for_somebody_else_is_used_and_said() -> None:
-    kube = settled()
+async def test_foreign_claim_is_used_with_warning() -> None:
+    kube = make_kube_with_children()
     kube.objects[CLAIMS.plural, "team", "mnist-checkpoints"]["metadata"]["labels"] = {}
-    found = await Lookups(kube).children(JOB, NOW)
-    assert found.claim is not None and "was not made for this job" in found.notes[0]
+    children = await Lookups(kube).get_children(JOB, NOW)
+    assert children.claim is not None and "was not created for this job" in children.warnings[0]
 
 
-async def test_a_claim_that_the_user_named_needs_no_label() -> None:
-    kube = settled()
-    kube.put(CLAIMS, a_claim(name="data"))
-    given = a_seen_job(checkpoint={"volume": {"claimName": "data"}})
-    found = await Lookups(kube).children(given, NOW)
-    assert found.claim is not None and found.claim.name == "data" and found.notes == ()
+async def test_user_claim_needs_no_label() -> None:
+    kube = make_kube_with_children()
+    kube.put(CLAIMS, make_claim(name="data"))
+    given = make_parsed_job(checkpoint={"volume": {"claimName": "data"}})
+    children = await Lookups(kube).get_children(given, NOW)
+    assert children.claim is not None and children.claim.name == "data" and children.warnings == ()
 
 
-async def test_nothing_stays_of_what_is_forgotten() -> None:
-    lookups = Lookups(settled())
-    await lookups.children(JOB, NOW)
+async def test_forget_drops_entries() -> None:
+    lookups = Lookups(make_kube_with_children())
+    await lookups.get_children(JOB, NOW)
     lookups.forget(KEY)
     assert lookups.next_expiry(KEY) is None
 
 
-async def test_our_own_service_need_not_be_looked_for() -> None:
-    kube, plain = Counting(), a_seen_job()
+async def test_created_service_needs_no_lookup() -> None:
+    kube, plain = CountingKube(), make_parsed_job()
     lookups = Lookups(kube)
-    await lookups.children(plain, NOW)
+    await lookups.get_children(plain, NOW)
     lookups.record_service_created(plain)
-    assert (await lookups.children(plain, later(100))).service_exists
-    assert kube.asked == 1
+    assert (await lookups.get_children(plain, later(100))).service_exists
+    assert kube.gets == 1
 
 
-async def test_a_claim_that_was_made_is_looked_at_soon() -> None:
-    kube = settled()
+async def test_invalidate_forces_lookup() -> None:
+    kube = make_kube_with_children()
     lookups = Lookups(kube)
-    await lookups.children(JOB, NOW)
+    await lookups.get_children(JOB, NOW)
     kube.objects[CLAIMS.plural, "team", "mnist-checkpoints"]["status"]["phase"] = "Lost"
-    lookups.changed(JOB)
-    found = await lookups.children(JOB, later(1))
-    assert found.claim is not None and found.claim.phase == "Lost"
+    lookups.invalidate(JOB)
+    children = await lookups.get_children(JOB, later(1))
+    assert children.claim is not None and children.claim.phase == "Lost"

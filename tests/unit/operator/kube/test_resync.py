@@ -1,3 +1,5 @@
+"""Tests the initial sync and the periodic comparison of the cache with the API server."""
+
 from __future__ import annotations
 
 import asyncio
@@ -11,32 +13,32 @@ from disttrain_operator.kube import resync as module
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind
-from disttrain_operator.kube.resync import STALE_TIMEOUT_SECONDS, INITIAL_SYNC_TIMEOUT_SECONDS, Resync
+from disttrain_operator.kube.resync import INITIAL_SYNC_TIMEOUT_SECONDS, STALE_TIMEOUT_SECONDS, Resync
 from support.fakes.kube import FakeKube
-from support.raw_objects import a_raw_job, a_raw_pod
+from support.raw_objects import make_raw_job, make_raw_pod
 
 KEY = ("team", "mnist")
 
 
 class Rig:
     def __init__(self) -> None:
-        self.kube, self.cache, self.woken, self.time = FakeKube(), Cache(), [], 0.0
-        self.resync = Resync(self.kube, self.cache, (), self.woken.append, clock=lambda: self.time)
-        self.kube.put(JOBS, a_raw_job())
-        self.kube.put(PODS, a_raw_pod(0))
+        self.kube, self.cache, self.queued, self.time = FakeKube(), Cache(), [], 0.0
+        self.resync = Resync(self.kube, self.cache, (), self.queued.append, clock=lambda: self.time)
+        self.kube.put(JOBS, make_raw_job())
+        self.kube.put(PODS, make_raw_pod(0))
 
     async def after(self, seconds: float) -> str | None:
         self.time += seconds
         await self.resync.compare()
-        return self.resync.problem()
+        return self.resync.check_health()
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "INITIAL_POLL_SECONDS", 0.001)
 
 
-async def test_synced_when_the_watches_have_told_everything() -> None:
+async def test_synced_once_all_objects_are_delivered() -> None:
     rig = Rig()
     catching_up = asyncio.create_task(rig.resync.wait_for_initial_sync())
     await asyncio.sleep(0.02)
@@ -49,19 +51,19 @@ async def test_synced_when_the_watches_have_told_everything() -> None:
     assert rig.resync.synced.is_set()
 
 
-async def test_a_first_watch_that_was_cut_and_never_tells_the_rest_is_no_sign_of_life() -> None:
+async def test_incomplete_initial_sync_fails_liveness() -> None:
     rig = Rig()
     catching_up = asyncio.create_task(rig.resync.wait_for_initial_sync())
     await asyncio.sleep(0.02)
-    assert rig.resync.problem() is None
+    assert rig.resync.check_health() is None
     rig.time += INITIAL_SYNC_TIMEOUT_SECONDS + 1
-    assert "what was there at the start" in (rig.resync.problem() or "")
+    assert "initial sync" in (rig.resync.check_health() or "")
     rig.kube.deliver(rig.cache)
     await asyncio.wait_for(catching_up, 10)
-    assert rig.resync.problem() is None
+    assert rig.resync.check_health() is None
 
 
-async def test_who_begins_to_lead_waits_for_what_its_watches_have_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_leader_waits_for_pending_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LEADER_POLL_SECONDS", 0.001)
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.001)
     rig = Rig()
@@ -69,30 +71,30 @@ async def test_who_begins_to_lead_waits_for_what_its_watches_have_not_told(monke
     rig.kube.change(PODS, "team", "mnist-0", lambda p: p["metadata"].update(x="y"))
     waiting = asyncio.create_task(rig.resync.wait_until_current())
     await asyncio.sleep(0.02)
-    assert not waiting.done(), "its watch has not told of that"
+    assert not waiting.done()
     rig.kube.deliver(rig.cache)
     await asyncio.wait_for(waiting, 10)
     await asyncio.wait_for(rig.resync.wait_until_current(), 10)
 
 
-async def test_an_object_that_changes_all_the_time_does_not_hold_up_the_start() -> None:
+async def test_changing_object_does_not_block_initial_sync() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     rig.kube.change(PODS, "team", "mnist-0", lambda p: p["metadata"].update(x="y"))
     await asyncio.wait_for(rig.resync.wait_for_initial_sync(), 10)
 
 
-async def test_what_came_and_went_at_the_start_is_not_waited_for() -> None:
+async def test_deleted_object_does_not_block_initial_sync() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     rig.cache.delete_pod("uid-0")
     await asyncio.wait_for(rig.resync.wait_for_initial_sync(), 10)
 
 
-async def test_what_went_before_the_watches_began_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_object_deleted_before_watch_does_not_block_initial_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "INITIAL_POLLS", 3)
     rig = Rig()
-    rig.kube.told.clear()
+    rig.kube.watch_events.clear()
     catching_up = asyncio.create_task(rig.resync.wait_for_initial_sync())
     await asyncio.sleep(0.02)
     rig.kube.remove(PODS, "team", "mnist-0")
@@ -100,35 +102,35 @@ async def test_what_went_before_the_watches_began_is_not_waited_for_for_ever(mon
     await asyncio.wait_for(catching_up, 10)
 
 
-async def test_an_empty_cluster_is_synced_at_once() -> None:
+async def test_empty_cluster_syncs_immediately() -> None:
     resync = Resync(FakeKube(), Cache(), (), lambda key: None)
     await resync.wait_for_initial_sync()
     assert resync.synced.is_set()
 
 
-async def test_what_went_without_a_word_is_dropped_and_its_job_looked_at() -> None:
+async def test_missed_pod_deletion_is_detected() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     rig.kube.remove(PODS, "team", "mnist-0")
-    rig.kube.told.clear()  # the watch started over just then
+    rig.kube.watch_events.clear()  # The watch restarted at that moment.
     await rig.resync.compare()
-    assert rig.cache.pods(KEY, "job-uid") == () and rig.woken == [KEY]
+    assert rig.cache.pods(KEY, "job-uid") == () and rig.queued == [KEY]
 
 
-async def test_a_job_that_went_without_a_word_is_dropped() -> None:
+async def test_missed_job_deletion_is_detected() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     rig.kube.remove(JOBS, "team", "mnist")
-    rig.kube.told.clear()
+    rig.kube.watch_events.clear()
     await rig.resync.compare()
-    assert rig.cache.job(KEY) is None and KEY in rig.woken
+    assert rig.cache.job(KEY) is None and KEY in rig.queued
 
 
-async def test_what_appears_while_it_lists_is_not_taken_for_gone() -> None:
+async def test_object_created_during_list_is_retained() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     await rig.resync.compare()
-    late = a_raw_pod(1)
+    late = make_raw_pod(1)
     list_metadata = rig.kube.list_metadata
 
     async def and_then(kind, *rest):  # type: ignore[no-untyped-def]
@@ -142,7 +144,7 @@ async def test_what_appears_while_it_lists_is_not_taken_for_gone() -> None:
     assert {p.uid for p in rig.cache.pods(KEY, "job-uid")} == {"uid-0", "uid-1"}
 
 
-async def test_a_watch_that_stays_behind_for_a_minute_is_blind() -> None:
+async def test_watch_stale_for_a_minute_fails_liveness() -> None:
     rig = Rig()
     rig.kube.deliver(rig.cache)
     assert await rig.after(0) is None
@@ -150,28 +152,28 @@ async def test_a_watch_that_stays_behind_for_a_minute_is_blind() -> None:
     assert await rig.after(5) is None
     assert await rig.after(STALE_TIMEOUT_SECONDS - 1) is None
     problem = await rig.after(1)
-    assert problem is not None and "1 objects" in problem
+    assert problem is not None and "1 object for" in problem
     rig.kube.deliver(rig.cache)
     assert await rig.after(0) is None
 
 
-async def test_a_busy_object_is_not_a_blind_watch() -> None:
+async def test_frequently_changing_object_passes_liveness() -> None:
     rig = Rig()
     for _ in range(30):
         rig.kube.deliver(rig.cache)
         rig.kube.change(PODS, "team", "mnist-0", lambda p: p["metadata"].update(x="y"))
-        assert await rig.after(10) is None, "always one event behind, but never the same one"
+        assert await rig.after(10) is None, "the cache always lags, but by a different event"
 
 
 async def test_only_the_given_namespaces_are_listed() -> None:
     kube = FakeKube()
-    kube.put(JOBS, a_raw_job())
+    kube.put(JOBS, make_raw_job())
     resync = Resync(kube, Cache(), ("elsewhere",), lambda key: None)
     await asyncio.wait_for(resync.wait_for_initial_sync(), 10)
 
 
-class Guarded(FakeKube):
-    """In the `closed` namespaces the operator may list nothing: their deletion has taken its Role along."""
+class ForbiddingKube(FakeKube):
+    """Forbids lists in the `closed` namespaces, as if their deletion had removed the operator's Role."""
 
     closed: frozenset[str] = frozenset()
     refused: Kind = JOBS
@@ -184,10 +186,10 @@ class Guarded(FakeKube):
 
 
 @pytest.mark.parametrize("refused", [JOBS, PODS], ids=lambda kind: kind.plural)
-async def test_a_namespace_that_was_deleted_does_not_hold_up_the_others(refused: Kind) -> None:
-    kube, cache = Guarded(), Cache()
+async def test_deleted_namespace_does_not_block_others(refused: Kind) -> None:
+    kube, cache = ForbiddingKube(), Cache()
     kube.closed, kube.refused = frozenset({"gone"}), refused
-    kube.put(JOBS, a_raw_job())
+    kube.put(JOBS, make_raw_job())
     kube.deliver(cache)
     resync = Resync(kube, cache, ("gone", "team"), lambda key: None)
     await asyncio.wait_for(resync.wait_for_initial_sync(), 10)
@@ -196,12 +198,12 @@ async def test_a_namespace_that_was_deleted_does_not_hold_up_the_others(refused:
     assert cache.job(KEY) is not None
 
 
-async def test_it_is_told_when_a_namespace_that_was_left_out_may_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_regained_namespace_access_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ACCESS_CHECK_SECONDS", 0.001)
-    kube = Guarded()
+    kube = ForbiddingKube()
     kube.closed = frozenset({"gone"})
     resync = Resync(kube, Cache(), ("gone", "team"), lambda key: None)
-    reopened = asyncio.create_task(resync.reopened())
+    reopened = asyncio.create_task(resync.wait_for_new_access())
     await resync.wait_for_initial_sync()
     await asyncio.sleep(0.02)
     assert not reopened.done()
@@ -209,25 +211,26 @@ async def test_it_is_told_when_a_namespace_that_was_left_out_may_be_listed(monke
     await asyncio.wait_for(reopened, 10)
 
 
-async def test_while_no_namespace_may_be_listed_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a namespace left kopf would watch all of them."""
+async def test_sync_waits_while_all_namespaces_are_forbidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With an empty list of namespaces, kopf would watch all of them."""
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.001)
-    kube = Guarded()
+    kube = ForbiddingKube()
     kube.closed = frozenset({"a", "b"})
     resync = Resync(kube, Cache(), ("a", "b"), lambda key: None)
     catching_up = asyncio.create_task(resync.wait_for_initial_sync())
     await asyncio.sleep(0.02)
-    assert not resync.exists.is_set()
+    assert not resync.listable.is_set()
     kube.closed = frozenset({"a"})
     await asyncio.wait_for(catching_up, 10)
     assert resync.namespaces == ("b",)
 
 
-async def test_labels_that_anybody_may_set_do_not_blind_the_operator() -> None:
-    """An empty one is in every listing, and one that was changed takes the pod to another job."""
+async def test_empty_or_changed_job_label_passes_liveness() -> None:
+    """An empty label matches the selector, and a changed one moves the pod to another job."""
     rig = Rig()
     rig.kube.put(
-        PODS, a_raw_pod(1, uid="x") | {"metadata": a_raw_pod(1, uid="x")["metadata"] | {"labels": {labels.JOB: ""}}}
+        PODS,
+        make_raw_pod(1, uid="x") | {"metadata": make_raw_pod(1, uid="x")["metadata"] | {"labels": {labels.JOB: ""}}},
     )
     rig.kube.deliver(rig.cache)
     await asyncio.wait_for(rig.resync.wait_for_initial_sync(), 10)
@@ -236,16 +239,16 @@ async def test_labels_that_anybody_may_set_do_not_blind_the_operator() -> None:
     assert rig.cache.pods(KEY, "job-uid") == () and len(rig.cache.pods(("team", "other"), "job-uid")) == 1
     await rig.after(1)
     assert await rig.after(STALE_TIMEOUT_SECONDS + 1) is None
-    watch, taken_off = Watch(rig.cache, lambda key: None), rig.kube.named(PODS)["mnist-0"]
-    await watch.pod({"type": "DELETED", "object": taken_off})
-    await watch.pod({"type": "ADDED", "object": taken_off})
+    watch, relabeled = Watch(rig.cache, lambda key: None), rig.kube.named(PODS)["mnist-0"]
+    await watch.pod({"type": "DELETED", "object": relabeled})
+    await watch.pod({"type": "ADDED", "object": relabeled})
     await rig.after(1)
-    assert await rig.after(STALE_TIMEOUT_SECONDS + 1) is None, "the label was taken off, and put on again"
+    assert await rig.after(STALE_TIMEOUT_SECONDS + 1) is None, "the label was removed and restored"
 
 
-async def test_an_object_that_cannot_be_read_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unparsable_object_does_not_block_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     rig, queued = Rig(), []
-    monkeypatch.setattr(observe, "job", lambda *_: 1 / 0)
+    monkeypatch.setattr(observe, "parse_job", lambda *_: 1 / 0)
     watch = Watch(rig.cache, queued.append)
     for (plural, _, _), found in list(rig.kube.objects.items()):
         await (watch.job if plural == JOBS.plural else watch.pod)({"type": "ADDED", "object": found})
@@ -254,4 +257,4 @@ async def test_an_object_that_cannot_be_read_is_not_waited_for(monkeypatch: pyte
     assert await rig.after(STALE_TIMEOUT_SECONDS + 1) is None
     monkeypatch.undo()
     await watch.job({"type": "MODIFIED", "object": rig.kube.named(JOBS)["mnist"]})
-    assert rig.cache.job(KEY) is not None, "it can be read again"
+    assert rig.cache.job(KEY) is not None

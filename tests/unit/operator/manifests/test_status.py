@@ -1,3 +1,5 @@
+"""Tests the conversion of the status to and from JSON."""
+
 from __future__ import annotations
 
 import json
@@ -17,12 +19,20 @@ from disttrain_contract.drill import Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType
-from disttrain_operator.core.goodput import TimeBucket, GoodputLedger
-from disttrain_operator.core.model import DrillRecord, NodeFailure, Recovery, StandbyFailures, Status, WorkerCounts
+from disttrain_operator.core.model import (
+    DrillRecord,
+    GoodputLedger,
+    NodeFailure,
+    Recovery,
+    StandbyFailures,
+    Status,
+    TimeBucket,
+    WorkerCounts,
+)
 from disttrain_operator.manifests.status import from_wire, round_measurement, to_wire
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
-WHOLE = st.integers(min_value=0, max_value=2**53 - 1)
+INTEGERS = st.integers(min_value=0, max_value=2**53 - 1)
 NUMBERS = st.floats()
 TEXT = st.text(min_size=1, max_size=40)
 
@@ -34,7 +44,7 @@ def maybe(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 CONDITIONS = st.lists(
     st.builds(
         Condition, type=st.sampled_from(ConditionType), status=st.sampled_from(["True", "False"]), reason=TEXT,
-        message=st.text(max_size=40), since=TIMES, observed_generation=WHOLE,
+        message=st.text(max_size=40), since=TIMES, observed_generation=INTEGERS,
     ),
     unique_by=lambda c: c.type,
 ).map(lambda found: tuple(sorted(found, key=lambda c: list(ConditionType).index(c.type))))  # fmt: skip
@@ -42,56 +52,109 @@ STATUSES = st.builds(
     Status,
     conditions=CONDITIONS,
     state=maybe(TEXT),
-    observed_generation=maybe(WHOLE),
-    incarnation=WHOLE,
-    attempts=WHOLE,
+    observed_generation=maybe(INTEGERS),
+    incarnation=INTEGERS,
+    attempts=INTEGERS,
     charges=st.lists(TIMES, max_size=3).map(tuple),
-    charged_step=WHOLE,
-    without_progress=WHOLE,
-    goodput=st.builds(GoodputLedger, current=st.sampled_from(TimeBucket), since=TIMES, seconds=st.dictionaries(st.sampled_from(TimeBucket), st.floats(0, 1e9))),
+    charged_step=INTEGERS,
+    without_progress=INTEGERS,
+    goodput=st.builds(
+        GoodputLedger,
+        current=st.sampled_from(TimeBucket),
+        since=TIMES,
+        seconds=st.dictionaries(st.sampled_from(TimeBucket), st.floats(0, 1e9)),
+    ),
     start_time=maybe(TIMES),
     completion_time=maybe(TIMES),
     restart_after=maybe(TIMES),
     replacing=st.lists(st.uuids().map(str), max_size=3).map(tuple),
-    workers=st.builds(WorkerCounts, desired=WHOLE, ready=WHOLE, active=WHOLE, succeeded=WHOLE, failed=WHOLE, standby=maybe(WHOLE)),
-    members=st.lists(WHOLE, max_size=5, unique=True).map(tuple),
-    standby_failures=maybe(st.builds(StandbyFailures, failures=WHOLE, failed_at=TIMES, cause=TEXT)),
+    workers=st.builds(
+        WorkerCounts,
+        desired=INTEGERS,
+        ready=INTEGERS,
+        active=INTEGERS,
+        succeeded=INTEGERS,
+        failed=INTEGERS,
+        standby=maybe(INTEGERS),
+    ),
+    members=st.lists(INTEGERS, max_size=5, unique=True).map(tuple),
+    standby_failures=maybe(st.builds(StandbyFailures, failures=INTEGERS, failed_at=TIMES, cause=TEXT)),
     progress=maybe(
         st.builds(
-            Progress, step=WHOLE, total_steps=maybe(WHOLE), epoch=maybe(WHOLE), loss=maybe(NUMBERS),
-            samples_per_second=maybe(NUMBERS), metrics=st.dictionaries(TEXT, NUMBERS, max_size=40),
-            best=maybe(st.builds(BestMetric, metric=TEXT, value=NUMBERS, step=WHOLE)), ended=maybe(st.builds(EarlyTermination, reason=TEXT, message=TEXT)),
+            Progress,
+            step=INTEGERS,
+            total_steps=maybe(INTEGERS),
+            epoch=maybe(INTEGERS),
+            loss=maybe(NUMBERS),
+            samples_per_second=maybe(NUMBERS),
+            metrics=st.dictionaries(TEXT, NUMBERS, max_size=40),
+            best=maybe(st.builds(BestMetric, metric=TEXT, value=NUMBERS, step=INTEGERS)),
+            ended=maybe(st.builds(EarlyTermination, reason=TEXT, message=TEXT)),
         )
     ),
     checkpoint=maybe(
-        st.builds(Checkpoint, step=WHOLE, digest=TEXT, path=TEXT, incarnation=WHOLE, time=TEXT, bytes=WHOLE, seconds=NUMBERS)
+        st.builds(
+            Checkpoint,
+            step=INTEGERS,
+            digest=TEXT,
+            path=TEXT,
+            incarnation=INTEGERS,
+            time=TEXT,
+            bytes=INTEGERS,
+            seconds=NUMBERS,
+        )
     ),
-    inherited_step=maybe(WHOLE),
-    lost_steps=maybe(WHOLE),
-    resized_at_step=maybe(WHOLE),
+    inherited_step=maybe(INTEGERS),
+    lost_steps=maybe(INTEGERS),
+    resized_at_step=maybe(INTEGERS),
     node_failures=st.lists(st.builds(NodeFailure, TEXT, st.sampled_from(FailureClass), TIMES), max_size=3).map(tuple),
-    recoveries=WHOLE,
+    recoveries=INTEGERS,
     last_recovery=maybe(
         st.builds(
-            Recovery, incarnation=WHOLE, cause=TEXT, failure_class=st.sampled_from(FailureClass), failed_at=TIMES, rank=maybe(WHOLE),
-            pod=maybe(TEXT), node=maybe(TEXT), exit_code=maybe(WHOLE), traceback=maybe(TEXT), step=maybe(WHOLE),
-            restored_step=maybe(WHOLE), source=maybe(TEXT), recover_seconds=maybe(NUMBERS), lost_steps=maybe(WHOLE), drill=maybe(TEXT),
+            Recovery,
+            incarnation=INTEGERS,
+            cause=TEXT,
+            failure_class=st.sampled_from(FailureClass),
+            failed_at=TIMES,
+            rank=maybe(INTEGERS),
+            pod=maybe(TEXT),
+            node=maybe(TEXT),
+            exit_code=maybe(INTEGERS),
+            traceback=maybe(TEXT),
+            step=maybe(INTEGERS),
+            restored_step=maybe(INTEGERS),
+            source=maybe(TEXT),
+            recover_seconds=maybe(NUMBERS),
+            lost_steps=maybe(INTEGERS),
+            drill=maybe(TEXT),
         )
     ),
     drills=st.lists(
         st.builds(
-            DrillRecord, fault=st.sampled_from(Fault), where=TEXT, step=WHOLE, recovered=st.booleans(), failure_class=maybe(TEXT), cause=maybe(TEXT),
-            detect_seconds=maybe(st.floats(0, 1e9)), recover_seconds=maybe(st.floats(0, 1e9)), source=maybe(TEXT), lost_steps=maybe(WHOLE),
-            incarnation=maybe(WHOLE), pod=maybe(TEXT), rank=maybe(WHOLE), injected=maybe(st.booleans()),
+            DrillRecord,
+            fault=st.sampled_from(Fault),
+            where=TEXT,
+            step=INTEGERS,
+            recovered=st.booleans(),
+            failure_class=maybe(TEXT),
+            cause=maybe(TEXT),
+            detect_seconds=maybe(st.floats(0, 1e9)),
+            recover_seconds=maybe(st.floats(0, 1e9)),
+            source=maybe(TEXT),
+            lost_steps=maybe(INTEGERS),
+            incarnation=maybe(INTEGERS),
+            pod=maybe(TEXT),
+            rank=maybe(INTEGERS),
+            injected=maybe(st.booleans()),
         ),
         max_size=3,
     ).map(tuple),
-)  # fmt: skip
+)
 
 
 @given(STATUSES)
-def test_what_was_read_back_is_written_the_same(status: Status) -> None:
-    """The law on which zero idle writes rest."""
+def test_round_trip_is_stable(status: Status) -> None:
+    """An idle job causes no writes only because of this property."""
     wire = json.loads(json.dumps(to_wire(status), allow_nan=False))
     assert to_wire(from_wire(wire)) == wire
 
@@ -100,7 +163,7 @@ ALLOWED = jsonschema.Draft202012Validator(structural(DistTrainJobStatus))
 
 
 @given(STATUSES)
-def test_every_status_is_what_the_crd_allows(status: Status) -> None:
+def test_status_matches_crd_schema(status: Status) -> None:
     wire = to_wire(status, eta_seconds=3)
     ALLOWED.validate(wire)
     DistTrainJobStatus.model_validate(wire)
@@ -108,24 +171,36 @@ def test_every_status_is_what_the_crd_allows(status: Status) -> None:
 
 LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.text()
 KEYS = st.sampled_from(
-    ["conditions", "progress", "recovery", "last", "step", "metrics", "checkpoint", "lastCommitted", "workers", "type", "class"]
-)  # fmt: skip
+    [
+        "conditions",
+        "progress",
+        "recovery",
+        "last",
+        "step",
+        "metrics",
+        "checkpoint",
+        "lastCommitted",
+        "workers",
+        "type",
+        "class",
+    ]
+)
 
 
 @given(st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner), max_leaves=20))
-def test_junk_is_passed_over(junk: Any) -> None:
+def test_arbitrary_input_does_not_raise(junk: Any) -> None:
     assert isinstance(from_wire(junk), Status)
 
 
-def test_durations_that_are_computed_from_times_keep_milliseconds() -> None:
+def test_timestamps_keep_milliseconds() -> None:
     failed_at = datetime(2030, 1, 1, 0, 0, 0, 250000, tzinfo=UTC)
     last = Recovery(incarnation=1, cause="x", failure_class=FailureClass.CODE, failed_at=failed_at)
-    held = failed_at + timedelta(milliseconds=1500)
-    back = from_wire(to_wire(Status(last_recovery=last, restart_after=held)))
-    assert back.last_recovery == last and back.restart_after == held
+    restart_after = failed_at + timedelta(milliseconds=1500)
+    back = from_wire(to_wire(Status(last_recovery=last, restart_after=restart_after)))
+    assert back.last_recovery == last and back.restart_after == restart_after
 
 
-def test_a_newer_operators_words_are_passed_over_and_the_known_ones_kept() -> None:
+def test_unknown_fields_and_values_are_ignored() -> None:
     wire = to_wire(Status(incarnation=3, attempts=2, last_recovery=None)) | {"invented": {"a": 1}}
     wire["conditions"] = [{"type": "Invented", "status": "True", "lastTransitionTime": "2030-01-01T00:00:00Z"}]
     wire["recovery"]["last"] = {"incarnation": 2, "class": "Invented", "failedAt": "2030-01-01T00:00:00Z"}
@@ -134,36 +209,38 @@ def test_a_newer_operators_words_are_passed_over_and_the_known_ones_kept() -> No
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf, "0.5", True])
-def test_a_loss_that_json_cannot_say_is_left_out(loss: Any) -> None:
+def test_non_finite_loss_is_omitted(loss: Any) -> None:
     assert "loss" not in to_wire(Status(progress=Progress(step=1, loss=loss)))["progress"]
 
 
-def test_numbers_are_written_as_people_read_them() -> None:
+def test_measurements_are_rounded() -> None:
     assert round_measurement(0.123456789) == 0.123457 and round_measurement(1234567.0) == 1234570.0
 
 
-def test_a_stop_that_lost_nothing_says_so_though_there_is_no_checkpoint() -> None:
+def test_zero_lost_steps_are_written_without_checkpoint() -> None:
     assert to_wire(Status(lost_steps=0))["checkpoint"] == {"lostSteps": 0}
     assert "checkpoint" not in to_wire(Status())
 
 
-@pytest.mark.parametrize("seats", [[0, "1"], [0, 0], [0, -1], [True, 0], "01", None])
-def test_seats_are_read_whole_or_not_at_all(members: Any) -> None:
+@pytest.mark.parametrize("members", [[0, "1"], [0, 0], [0, -1], [True, 0], "01", None])
+def test_invalid_members_are_discarded_together(members: Any) -> None:
     assert from_wire({"members": members}).members == ()
     assert from_wire({"members": [0, 3, 2]}).members == (0, 3, 2)
 
 
-def test_an_agent_that_reports_nonsense_cannot_break_the_write() -> None:
+def test_malformed_progress_is_sanitized() -> None:
     nonsense: Any = Progress(step="ten", total_steps=2**70, epoch=1.5, metrics={"a": "b", "c": 1.0})  # type: ignore[arg-type]
     assert to_wire(Status(progress=nonsense))["progress"] == {"step": 0, "metrics": {"c": 1.0}}
 
 
-def test_the_printer_column_counts_finished_workers_as_ready() -> None:
+def test_summary_counts_finished_workers() -> None:
     done = Status(workers=WorkerCounts(desired=3, ready=1, succeeded=2))
     assert to_wire(done)["workers"]["summary"] == "3/3"
 
 
-def test_a_checkpoint_of_known_size_comes_back_whole() -> None:
-    saved = Checkpoint(step=5, digest="sha256:a", path="p", incarnation=2, time="2030-01-01T00:00:00Z", bytes=1 << 40, seconds=1.5)  # fmt: skip
+def test_checkpoint_and_replacing_round_trip() -> None:
+    saved = Checkpoint(
+        step=5, digest="sha256:a", path="p", incarnation=2, time="2030-01-01T00:00:00Z", bytes=1 << 40, seconds=1.5
+    )
     assert from_wire(to_wire(Status(checkpoint=saved))).checkpoint == saved
     assert from_wire(to_wire(replace(Status(), replacing=("a", "b")))).replacing == ("a", "b")

@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.corruption import KINDS, run
+from benchmarks.checkpoint.corruption import KINDS, run
 
 pytestmark = pytest.mark.torch
 

@@ -1,0 +1,1 @@
+"""Benchmarks of checkpoint speed and integrity."""

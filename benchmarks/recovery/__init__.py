@@ -1,0 +1,1 @@
+"""Benchmarks of failure detection and recovery. See README.md."""

@@ -1,0 +1,1 @@
+"""The systems that the recovery benchmarks compare. Each implements `base.System`."""

@@ -1,0 +1,49 @@
+"""Runs the workload on torchrun, tuned to poll its workers ten times per second and to allow 1,000 restarts.
+
+Each restart gets a new store. By default, torch 2.15 shares one store across restarts. The new group then reads the
+addresses of the old one, and most gloo restarts fail with "Connection refused", often repeatedly.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from benchmarks.recovery.systems.base import RANKS, Run, run_python
+
+SEPARATE_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+
+
+class Torchrun:
+    """torchrun. After a failure, all ranks restart from the latest checkpoint."""
+
+    name = "torchrun"
+
+    def find_missing_requirement(self) -> str | None:
+        return None
+
+    @contextmanager
+    def train(self, run: Run) -> Iterator[_RunningJob]:
+        """Start one torchrun agent with three ranks."""
+        argv = [
+            "-m", "torch.distributed.run", "--standalone", "--rdzv-backend=c10d", f"--nproc-per-node={RANKS}",
+            "--max-restarts=1000", "--monitor-interval=0.1", "-m", "benchmarks.recovery.systems.torchrun_script",
+        ]  # fmt: skip
+        with run_python(argv, run.environment() | SEPARATE_STORES, run.folder / "torchrun.log") as child:
+            yield _RunningJob(child)
+
+
+class _RunningJob:
+    def __init__(self, child: subprocess.Popen[bytes]) -> None:
+        self._child = child
+
+    def last_recovery(self) -> Mapping[str, Any]:
+        return {}
+
+    def delete_pod(self, rank: int, pid: int) -> None:
+        raise NotImplementedError("torchrun runs without pods")
+
+    def is_alive(self) -> bool:
+        return self._child.poll() is None

@@ -1,0 +1,67 @@
+"""Tests an upgrade and a rollback of the operator in the middle of a recovery."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+from dev.cluster.paths import current_paths
+from dev.cluster.toolchain import read_linked_version
+from dev.cluster.versions import PREBUILT_VERSION
+
+from support.harness.apiserver import REPOSITORY
+from support.harness.operator_harness import OperatorHarness
+from support.harness.operator_process import OperatorProcess
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+
+PREVIOUS = "647bbbdec24198337fab00257bf0f621f7b2d96c"
+OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
+"""This version has no node scores, no goodput breakdown and no planned drills, and it writes a different status."""
+
+
+@pytest.fixture(scope="module", params=[PREVIOUS, OLDEST], ids=["previous", "oldest"])
+def older(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Extract the operator's code at an earlier commit."""
+    commit = request.param
+    if commit == OLDEST and read_linked_version(current_paths()) == PREBUILT_VERSION:
+        pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; make test-release runs it")
+    packed = subprocess.run(
+        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image"], capture_output=True, check=False
+    )
+    if packed.returncode:
+        pytest.skip(f"the history does not reach back to {commit[:8]}: git fetch --unshallow")
+    folder = tmp_path_factory.mktemp("older")
+    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+async def replace_operator(harness: OperatorHarness, code: Path) -> None:
+    """Kill the current operator, and wait until one that runs `code` is the leader."""
+    if harness.operators:
+        harness.operators.pop().end()
+    operator = OperatorProcess(harness.server, harness.folder, code=code)
+    harness.operators.append(operator)
+    assert await harness.wait_for_leader() is operator, operator.log.read_text()
+
+
+async def test_upgrade_and_rollback_charge_each_failure_once(harness: OperatorHarness, older: Path) -> None:
+    await replace_operator(harness, older)
+    agents = await harness.run_job("mnist")
+    uids = {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")}
+    for incarnation, next_version in ((1, REPOSITORY), (2, older)):
+        harness.fail_rank(agents[incarnation % 2], incarnation)
+
+        async def is_recorded(beyond: int = incarnation) -> bool:
+            return int((await harness.driver.job("mnist"))["status"]["incarnation"]) > beyond
+
+        await harness.driver.until(is_recorded)
+        await replace_operator(harness, next_version)
+        await harness.form_group("mnist", agents, incarnation + 1)
+    status = (await harness.driver.job("mnist"))["status"]
+    assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2)
+    assert {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")} == uids

@@ -1,0 +1,101 @@
+"""Tests the `RestoreVerified` condition, which compares the restored state with the recorded commit."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from disttrain_contract.messages import Restore
+from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.restore_check import check_restore
+from support.snapshots import (
+    active,
+    condition,
+    later,
+    make_checkpoint,
+    make_job,
+    make_pod,
+    make_report,
+    run_plan,
+    running,
+)
+
+RECORDED = replace(make_checkpoint(10), digest="sha256:" + "a" * 64)
+SAME = Restore(step=10, source="volume", digest=RECORDED.digest)
+OTHER = "sha256:" + "b" * 64
+
+
+@pytest.mark.parametrize(
+    ("start", "value", "reason"),
+    [
+        (SAME, True, "Verified"),
+        (replace(SAME, digest=OTHER), False, "DigestMismatch"),
+        (replace(SAME, step=15, digest=OTHER), True, "Verified"),
+        (replace(SAME, step=5, digest=OTHER), False, "CommittedMissing"),
+        (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), True, "SkippedCorrupt"),
+        (Restore(step=0, source="none"), False, "CommittedMissing"),
+        (Restore(step=0, source="none", skipped=("step 10: torn",)), False, "NothingVerified"),
+        (Restore(step=12, source="survivor"), True, "FromSurvivor"),
+        (Restore(step=11, source="buddy"), True, "FromBuddy"),
+        (Restore(step=9, source="survivor"), True, "FromSurvivor"),
+    ],
+)
+def test_restore_is_compared_with_commit(start: Restore, value: bool, reason: str) -> None:
+    result = check_restore(2, start, RECORDED)
+    assert result is not None
+    assert result[:2] == (value, reason)
+
+
+def test_mismatch_message_has_both_digests() -> None:
+    result = check_restore(2, replace(SAME, digest=OTHER), RECORDED)
+    assert result is not None
+    assert RECORDED.digest in result[2]
+    assert OTHER in result[2]
+
+
+def test_restore_without_recorded_commit() -> None:
+    """A resubmitted job finds the deleted job's checkpoints, which its status has not recorded."""
+    assert check_restore(1, Restore(step=0, source="none"), None) is None
+    result = check_restore(1, SAME, None)
+    assert result is not None
+    assert result[:2] == (True, "Verified")
+    assert "recorded" not in result[2]
+
+
+def test_result_is_stable_after_newer_commits() -> None:
+    job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
+    restored = make_report(2, step=11, restore=SAME)
+    first = run_plan(job, make_pod(0, restored), active(1, 2))
+    job = replace(job, status=first.status)
+    newer = replace(make_checkpoint(20, 2), digest=OTHER)
+    for second in (1, 2, 3):
+        decision = run_plan(job, make_pod(0, replace(restored, checkpoint=newer)), active(1, 2), now=later(second))
+        job = replace(job, status=decision.status)
+    assert condition(decision, ConditionType.RESTORE_VERIFIED) == condition(first, ConditionType.RESTORE_VERIFIED)
+    assert "equal to the one recorded at its commit" in condition(decision, ConditionType.RESTORE_VERIFIED).message
+
+
+def test_restore_reported_with_newer_commit_is_still_checked() -> None:
+    job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
+    report = make_report(2, step=21, restore=replace(SAME, digest=OTHER), checkpoint=make_checkpoint(20, 2))
+    decision = run_plan(job, make_pod(0, report), active(1, 2))
+    assert condition(decision, ConditionType.RESTORE_VERIFIED).reason == "DigestMismatch"
+
+
+def test_remote_source_is_reported() -> None:
+    job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
+    decision = run_plan(job, make_pod(0, make_report(2, step=11, restore=replace(SAME, source="remote"))))
+    found = condition(decision, ConditionType.RESTORE_VERIFIED)
+    assert (found.status, found.reason) == ("True", "Verified")
+    assert "fetched from checkpoint.remote" in found.message
+    assert "equal to the one recorded at its commit" in found.message
+
+
+def test_mismatch_causes_warning_event() -> None:
+    job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
+    decision = run_plan(job, make_pod(0, make_report(2, step=11, restore=replace(SAME, digest=OTHER))))
+    assert [(e.reason, e.warning) for e in decision.events if e.reason == "DigestMismatch"] == [
+        ("DigestMismatch", True)
+    ]
+    assert find(decision.status.conditions, ConditionType.FAILED) is None, "training continues"

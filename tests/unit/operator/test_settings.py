@@ -1,0 +1,86 @@
+"""Tests the parsing of the operator's environment variables."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from disttrain_operator.settings import Settings, SettingsError
+
+REQUIRED = {"DISTTRAIN_OPERATOR_NAMESPACE": "disttrain", "DISTTRAIN_STREAM_URL": "ws://localhost:1"}
+
+
+def read(**more: str) -> Settings:
+    return Settings.from_env(REQUIRED | {f"DISTTRAIN_{k}": v for k, v in more.items()}, pod="host-1")
+
+
+def test_defaults() -> None:
+    settings = read()
+    assert (settings.namespace, settings.pod, settings.lease_name, settings.tls_dir) == (
+        "disttrain",
+        "host-1",
+        "disttrain-operator",
+        None,
+    )
+    assert (settings.stream_port, settings.health_port, settings.log_level, settings.log_format) == (
+        8443,
+        8080,
+        "info",
+        "json",
+    )
+
+
+def test_all_settings() -> None:
+    settings = read(
+        OPERATOR_POD="operator-0",
+        STREAM_URL="wss://operator:8443",
+        STREAM_PORT="9443",
+        HEALTH_PORT="9080",
+        TLS_DIR="/tls",
+        WATCH_NAMESPACES="a, b,a,",
+        TRUSTED_NODES="n1, *",
+        ALLOW_DRILLS="true",
+        LEASE_NAME="lease",
+        LOG_LEVEL="DEBUG",
+        LOG_FORMAT="text",
+    )
+    assert settings.watch_namespaces == ("a", "b") and settings.trusted_nodes == {"n1", "*"} and settings.allow_drills
+    assert (settings.tls_dir, settings.pod, settings.lease_name) == (Path("/tls"), "operator-0", "lease")
+    assert (settings.stream_port, settings.health_port, settings.log_level, settings.log_format) == (
+        9443,
+        9080,
+        "debug",
+        "text",
+    )
+
+
+def test_empty_variable_is_unset() -> None:
+    assert read(OPERATOR_POD="", WATCH_NAMESPACES="", STREAM_PORT="").watch_namespaces == ()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("STREAM_URL", "http://x"),
+        ("STREAM_PORT", "https"),
+        ("HEALTH_PORT", "70000"),
+        ("LOG_LEVEL", "loud"),
+        ("LOG_FORMAT", "xml"),
+        ("ALLOW_DRILLS", "maybe"),
+    ],
+)
+def test_invalid_value_is_reported(name: str, value: str) -> None:
+    with pytest.raises(SettingsError, match=f"DISTTRAIN_{name}.*{value}"):
+        read(**{name: value})
+
+
+@pytest.mark.parametrize("name", REQUIRED)
+def test_missing_variable_is_reported(name: str) -> None:
+    with pytest.raises(SettingsError, match=name):
+        Settings.from_env({k: v for k, v in REQUIRED.items() if k != name}, pod="host-1")
+
+
+def test_tls_requires_certificate_directory() -> None:
+    with pytest.raises(SettingsError, match="DISTTRAIN_TLS_DIR"):
+        read(STREAM_URL="wss://operator:8443")
