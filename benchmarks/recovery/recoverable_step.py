@@ -126,7 +126,7 @@ def start_rank(variant: str, rank: int, port: int, folder: Path, megabytes: int,
         page = folder / f"heartbeat-{rank}"
         page.write_bytes(bytes(PAGE))
         agent_socket, rank_socket = socket.socketpair()
-        threading.Thread(target=lambda: list(iter(lambda: agent_socket.recv(65536), b"")), daemon=True).start_rank()
+        threading.Thread(target=lambda: list(iter(lambda: agent_socket.recv(65536), b"")), daemon=True).start()
         stack.callback(agent_socket.close)
         stack.enter_context(rank_socket)
         fds = [rank_socket.fileno()]

@@ -12,7 +12,7 @@ from benchmarks.report import plot_groups
 
 Sample = dict[str, Any]
 Key = tuple[int, str, str]
-"""(megabytes, fault, arm)"""
+"""The state size in MB, the fault and the system."""
 
 
 def summary(samples: Sequence[Sample]) -> dict[Key, dict[str, float]]:

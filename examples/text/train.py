@@ -130,29 +130,23 @@ def main() -> None:
     start = checkpointer.load()
     ddp_model = DistributedDataParallel(model)
     if rank == 0:
-        print(
-            f"{world_size} processes, {sum(p.numel() for p in model.parameters()):,} parameters, from step {start}",
-            flush=True,
-        )
+        num_parameters = sum(parameter.numel() for parameter in model.parameters())
+        print(f"{world_size} processes, {num_parameters:,} parameters, from step {start}", flush=True)
 
     start_time = time.monotonic()
     for step in range(start, args.steps):
-        torch.manual_seed(
-            step * world_size + rank
-        )  # A step that is repeated after a restart uses the same dropout masks.
-        inputs, targets = (
-            tensor.to(device) for tensor in sample_batch(training, args.batch, seed=step * world_size + rank)
-        )
+        # Seed by step and rank, so that a step repeated after a restart gets the same batch and dropout masks.
+        seed = step * world_size + rank
+        torch.manual_seed(seed)
+        inputs, targets = (tensor.to(device) for tensor in sample_batch(training, args.batch, seed))
         optimizer.zero_grad()
         loss = mean_loss(ddp_model, inputs, targets)
         loss.backward()
         optimizer.step()
         completed = step + 1
         if rank == 0 and (completed % 10 == 0 or completed == args.steps):
-            print(
-                f"step {completed}/{args.steps}  loss {loss.item():.3f}  {time.monotonic() - start_time:.1f} s",
-                flush=True,
-            )
+            elapsed = time.monotonic() - start_time
+            print(f"step {completed}/{args.steps}  loss {loss.item():.3f}  {elapsed:.1f} s", flush=True)
         if rank == 0 and (completed % args.save_every == 0 or completed == args.steps):
             checkpointer.save(completed)
 

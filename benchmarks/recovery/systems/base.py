@@ -32,7 +32,7 @@ class Run:
     @property
     def step_log(self) -> Path:
         """The file in which the ranks log completed steps."""
-        return self.folder / "marks"
+        return self.folder / "steps.log"
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that the ranks of every system get."""

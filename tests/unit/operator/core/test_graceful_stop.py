@@ -57,7 +57,7 @@ def test_terminating_pod_stops_other_pods(peer: Pod, deleting: bool) -> None:
 
 
 def test_task_ranks_are_not_stopped_or_awaited() -> None:
-    job = make_script_job(workers=2, standby=1, status=running())
+    job = make_job(workers=2, standby=1, status=running())
     assert not get_assignments(run_plan(job, active(0), make_terminating_pod(1, deleting=True), idle(2, 1)))
     job = restart(job, active(0), EVICTED, idle(2, 1))
     assert list_started(run_plan(job, active(0), idle(2, 1))) == ["uid-0", "uid-2"]
@@ -98,7 +98,7 @@ def test_scale_down_waits_for_removed_pod() -> None:
 @pytest.mark.parametrize("task", [False, True])
 def test_resume_waits_for_old_pod(task: bool) -> None:
     """The member in pod 1 is a former standby, so the resumed group does not need its name."""
-    job = make_script_job(workers=1, standby=1, status=running(members=(1,)), reports_steps=task, suspend=True)
+    job = make_job(workers=1, standby=1, status=running(members=(1,)), reports_steps=task, suspend=True)
     old = make_terminating_pod(1, deleting=True)
     job = replace(job, status=run_plan(job, old).status, spec=replace(job.spec, suspend=False))
     job = restart(job, old)

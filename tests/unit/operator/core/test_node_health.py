@@ -127,7 +127,7 @@ def test_silent_node_is_recorded() -> None:
 
 
 def test_unreachable_node_is_recorded_but_drained_node_is_not() -> None:
-    gone = dead(0, node="bad", lost="its node does not answer", node_at_fault=True)
+    gone = dead(0, node="bad", lost="its node is unreachable", node_at_fault=True)
     evicted = dead(0, node="bad", lost="pod mnist-0 was terminated by the cluster: EvictionByEvictionAPI")
     assert recorded_failures(plan_with_pod(gone)) == [("bad", "Node")]
     assert recorded_failures(plan_with_pod(evicted)) == []

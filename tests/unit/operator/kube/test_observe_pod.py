@@ -59,7 +59,7 @@ def test_container_exit_precedes_pod_phase() -> None:
         pytest.param({"phase": "Failed", "reason": "Evicted", "message": "disk pressure"}, id="evicted"),
         pytest.param({"phase": "Failed", "reason": "Preempting"}, id="preempted by the kubelet"),
         pytest.param({"phase": "Failed", "reason": "NodeShutdown"}, id="its node is shut down"),
-        pytest.param({"phase": "Unknown"}, id="its node does not answer"),
+        pytest.param({"phase": "Unknown"}, id="its node is unreachable"),
         pytest.param({"phase": "Running", "reason": "NodeLost"}, id="its node is lost"),
         pytest.param({"phase": "Failed", "reason": "OutOfcpu", "message": "no room"}, id="refused by its node"),
         pytest.param(
