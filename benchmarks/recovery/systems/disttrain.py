@@ -53,6 +53,7 @@ class Disttrain:
             "entrypoint": self._entrypoint,
             "args": [
                 f"--megabytes={run.megabytes}", f"--steps={STEPS}", f"--step_log={run.step_log}",
+                f"--digest_every={run.every_steps}",
             ],
             "env": [{"name": k, "value": v} for k, v in environment.items()],
             "checkpoint": {"volume": {"size": "10Gi"}, "everySteps": run.every_steps, "keep": 2},
