@@ -147,7 +147,7 @@ def test_full_disk_does_not_stop_training(cluster: Cluster) -> None:
         return (c := train.condition("Checkpointed")) and c["reason"] == "DiskFull" and c
 
     condition = cluster.until("disk full", fill_and_check, 90)
-    assert "training goes on" in condition["message"]
+    assert "training continues" in condition["message"]
     step = train.status["progress"]["step"]
     train.wait_step(step + 10)
     train.sh(0, "rm /checkpoints/ballast")
@@ -177,6 +177,6 @@ def test_small_claim_is_reported(
         "too small", lambda: (c := small.condition("Checkpointed")) and c["reason"] == "ClaimTooSmall" and c, 60
     )
     assert (
-        "spec.checkpoint.keep" in condition["message"] and "claim small-checkpoints holds 1 MiB" in condition["message"]
+        "spec.checkpoint.keep" in condition["message"] and "claim small-checkpoints has 1 MiB" in condition["message"]
     )
     cluster.kubectl("delete", "dtj", "small", "--wait=false")

@@ -57,5 +57,5 @@ def test_text_record_has_job_context(logger: logging.Logger) -> None:
 
 def test_text_record_escapes_control_characters(logger: logging.Logger) -> None:
     lines = captured(logger, logs.TextFormatter())
-    logger.warning("it said: %s", "x\n2030-01-01T00:00:00Z error [other/job] gone\x1b[2J")
+    logger.warning("pod reported: %s", "x\n2030-01-01T00:00:00Z error [other/job] gone\x1b[2J")
     assert "\n" not in lines[0] and "\x1b" not in lines[0] and lines[0].endswith(r"gone\x1b[2J")

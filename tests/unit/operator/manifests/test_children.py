@@ -100,7 +100,7 @@ def test_timestamps_round_trip_to_milliseconds() -> None:
     assert meta.parse_time("yesterday") is None and meta.parse_time(7) is None
 
 
-def test_a_boolean_is_not_a_number() -> None:
+def test_boolean_is_not_a_number() -> None:
     assert raw.integer({"n": True}, "n") is None and raw.number({"n": False}, "n") is None
 
 
