@@ -58,7 +58,7 @@ def forward_with_delay(ends: list[Connection]) -> None:
         for receiver, packet in read_packets(link, len(links)):
             yield DELAY, links[receiver], packet
 
-    forward_packets(links, route, over=lambda: False)
+    forward_packets(links, route, should_stop=lambda: False)
 
 
 def round_trip(context: Any) -> float:
