@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from disttrain.sdk.check import check
-from disttrain_operator.kube.observe import build_job
+from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.run import build_run_config
 from support.api_objects import job
 
@@ -35,5 +35,5 @@ def test_torchrun_is_refused() -> None:
 
 @pytest.mark.parametrize("enabled", [False, True])
 def test_operator_passes_the_field_to_the_ranks(enabled: bool) -> None:
-    parsed = build_job(job(recovery={"inProcess": enabled}))
+    parsed = parse_job(job(recovery={"inProcess": enabled}))
     assert parsed.spec.reports_steps == build_run_config(parsed).recovers_in_process == enabled

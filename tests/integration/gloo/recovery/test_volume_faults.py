@@ -262,4 +262,4 @@ def test_volume_that_is_a_file_fails_at_start(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("a file")
     with Ranks(tmp_path / "logs", TASK, 1, job_dir=tmp_path / "job") as ranks:
         assert ranks.ended() == [74]
-    assert "Check the storage behind the claim" in ranks.reports.failure(0).message
+    assert "check the storage behind the claim" in ranks.reports.failure(0).message
