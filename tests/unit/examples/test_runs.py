@@ -93,6 +93,7 @@ def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
     assert "from step 12" in resumed
     assert re.search(r"validation loss \d\.\d+ after 14 steps", resumed)
 
+
 @pytest.mark.more
 def test_ddp_example_learns_under_torchrun(tmp_path: Path) -> None:
     output = torchrun("examples/ddp/train.py", "--epochs=5", f"--checkpoints={tmp_path}")

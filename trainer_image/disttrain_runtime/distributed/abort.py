@@ -64,7 +64,7 @@ class GroupSockets:
         """Shut down the connected TCP sockets: for this process at once, and for the peers after `LINGER_SECONDS`.
 
         At first only reading is shut down, and a duplicate descriptor keeps each socket open after gloo closes it. That
-        way no write fails on either side, which gloo would not report to the waiting thread (docs/decisions/0018).
+        way no write fails on either side, which gloo would not report to the waiting thread (docs/design/0018).
         """
         for fd, name in self._list_group_sockets():
             with suppress(OSError), _duplicate(fd, name) as connection:  # It has no peer, or was just closed.

@@ -254,7 +254,7 @@ def destroy_groups() -> None:
     """Release the groups that were left. Call this once nothing else refers to them.
 
     A thread does it, because gloo's destructor waits for pending work, and work whose completion was lost with a
-    connection never ends (docs/decisions/0018). In that rare case the thread stays blocked.
+    connection never ends (docs/design/0018). In that rare case the thread stays blocked.
     """
     if _left_groups:
         groups = _left_groups.copy()

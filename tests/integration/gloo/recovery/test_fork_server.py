@@ -20,7 +20,7 @@ THREADS = "2"
 """With more than one thread, the way sums are split shows in their last bits."""
 DISABLE_FORK_SERVER = "from disttrain_runtime.agent import launch; launch.PRELOAD = ('no_such_module',)\n"
 TASK = RunConfig(
-    entrypoint="tests.integration.gloo.recovery.test_warm_start:build",
+    entrypoint="tests.integration.gloo.recovery.test_fork_server:build",
     args=("--steps=12", "--width=512"),
     processes_per_worker=1,
     checkpoint=CheckpointConfig(every_steps=6, asynchronous=False),
