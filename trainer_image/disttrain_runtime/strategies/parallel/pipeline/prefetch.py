@@ -1,4 +1,4 @@
-"""A stage asks for its next microbatches before it needs them, so that they arrive while it computes (docs/design/0029).
+"""A stage asks for its next microbatches before it needs them, so that they arrive while it computes (docs/decisions/0029).
 
 gloo sends nothing until the receiver has asked, and torch's schedules ask when the stage has nothing else to do: it idles for a round trip and
 a transfer at each microbatch. Only on a CPU: NCCL has no tags, and takes sends and receives of a pair in the order in which they were begun.
