@@ -42,7 +42,7 @@ def main(argv: Sequence[str], env: Mapping[str, str]) -> int:
     except (WorkerError, ValueError, TypeError) as error:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
         return ExitCode.USER_ERROR
-    configure_logging()
+    configure_logging(use_root_logger=False)
     set_process_name(process_name(None if config.spare else config.rank_info.rank))
     runtime = RankRuntime(config, Heartbeat.from_env(env), prints_failures=True)
     try:

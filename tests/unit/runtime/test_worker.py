@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 from dataclasses import asdict
 from pathlib import Path
@@ -24,6 +25,11 @@ from disttrain_runtime.errors import NoGpuError
 from disttrain_runtime.worker import main
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("restore_signal_handlers")]
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_propagation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger("disttrain_runtime"), "propagate", True)
 
 
 def test_unknown_config_field_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

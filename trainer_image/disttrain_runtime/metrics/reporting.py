@@ -27,6 +27,7 @@ from disttrain_contract.messages import (
 from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 
 logger = logging.getLogger(__name__)
+_package_logger = logging.getLogger("disttrain_runtime")
 
 Body = Progress | Checkpoint | CheckpointProblem | RemoteCopy | Failure | Restore | GroupAborted
 
@@ -106,10 +107,10 @@ class Reporter:
 
 
 class _FallbackHandler(logging.Handler):
-    """Writes plain lines to stdout, unless the program has configured the root logger, which then gets them."""
+    """Writes plain lines to stdout, unless they propagate to a root logger that the program has configured."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not logging.getLogger().handlers:
+        if not (_package_logger.propagate and logging.getLogger().handlers):
             try:
                 sys.stdout.write(self.format(record) + "\n")
                 sys.stdout.flush()
@@ -117,13 +118,19 @@ class _FallbackHandler(logging.Handler):
                 self.handleError(record)
 
 
-def configure_logging() -> None:
-    """Make the runtime's log lines visible, without overriding any logging configuration of the program."""
-    package_logger = logging.getLogger("disttrain_runtime")
-    if package_logger.level == logging.NOTSET:
-        package_logger.setLevel(logging.INFO)
-    if not package_logger.handlers:
-        package_logger.addHandler(_FallbackHandler())
+def configure_logging(*, use_root_logger: bool = True) -> None:
+    """Make the runtime's log lines visible.
+
+    Args:
+        use_root_logger: Whether the root logger's handlers take over if there are any. That suits a user's script. The
+            worker passes False, because libraries such as Opacus configure the root logger when they are imported.
+    """
+    if not use_root_logger:
+        _package_logger.propagate = False
+    if _package_logger.level == logging.NOTSET:
+        _package_logger.setLevel(logging.INFO)
+    if not _package_logger.handlers:
+        _package_logger.addHandler(_FallbackHandler())
 
 
 def format_progress(progress: Progress) -> str:
