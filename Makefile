@@ -94,7 +94,7 @@ explore: setup ## property tests with new random examples, 30 times as many: not
 .PHONY: explore-meshes
 explore-meshes: setup ## other grids of ranks, 10 times as many: a quarter of an hour, not part of `make test` (SEED=…)
 	$(STEP) "meshes drawn from a seed"
-	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_meshes.py
+	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_matrix.py -k mesh
 
 .PHONY: test-torch
 test-torch: setup ## real gloo processes

@@ -9,11 +9,11 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 gc.disable()
 
-from disttrain_contract.strategy import CUTS, METHODS  # noqa: E402
+from disttrain_contract.strategy import METHODS, PLANS  # noqa: E402
 
 MODULES = [
     "disttrain_runtime.worker",
-    *(home.partition(":")[0] for home in (*METHODS.values(), *CUTS.values())),
+    *(path.partition(":")[0] for path in (*(method.synchronizer for method in METHODS.values()), *PLANS.values())),
     "disttrain_runtime.strategies.privacy.private",
     "disttrain_runtime.strategies.privacy.private_parts",
     "torch._dynamo",

@@ -1,7 +1,10 @@
-"""What makes no sense together in a strategy, and why. Said once: ranks ask `validation_errors`, and the API server is told the same in CEL.
+"""The combinations of `spec.strategy` settings that are rejected, each with its reason.
 
-Rules that compute (fragments, microbatches, cuts) stand with their fields in `disttrain.api.strategy`, and those that count ranks in
-`disttrain.api.spec`: `world_size_errors` says the same to runs without a cluster.
+Every rule is stated once, as data. Ranks evaluate the rules with `validation_errors`, and `disttrain.api.strategy`
+translates them to CEL, so that the API server rejects the same jobs when they are applied.
+
+Rules that need arithmetic are next to their fields in `disttrain.api.strategy`. Rules that depend on the number of
+ranks are in `disttrain.api.spec`, and `world_size_errors` repeats them for runs without a cluster.
 """
 
 from __future__ import annotations
@@ -10,143 +13,319 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from disttrain_contract.strategy import ALL_REDUCE, DEFAULT_GLOBAL_SYNC_STEPS, NONE, SAMPLE, WORKER, StrategyConfig
+from disttrain_contract.strategy import (
+    ALL_REDUCE,
+    DEFAULT_GLOBAL_SYNC_STEPS,
+    DILOCO,
+    METHODS,
+    MODEL_AVERAGING,
+    NONE,
+    PARAMETER_SERVER,
+    SAMPLE,
+    WORKER,
+    StrategyConfig,
+)
 
 
-def value(config: StrategyConfig, field: str) -> Any:
-    """Of a field by its name in `spec.strategy`, such as parallelism.pipeline.stages; None if it has none."""
-    found: Any = config
+def get_field(config: StrategyConfig, field: str) -> Any:
+    """Return a field by its path in `spec.strategy`, such as "parallelism.pipeline.stages", or None if it is unset."""
+    value: Any = config
     for name in re.sub("([A-Z])", r"_\1", field.replace("pipeline.", "")).lower().split("."):
-        found = getattr(found, name, None)
-    return found
+        value = getattr(value, name, None)
+    return value
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    """A field has one of these values; with `other` it has any but these. Without a value it has neither."""
+class FieldIn:
+    """The condition that a field is set to one of `values` or, if `negated`, to any other value."""
 
     field: str
     values: tuple[Any, ...]
-    other: bool = False
+    negated: bool = False
 
-    def made(self, config: StrategyConfig) -> bool:
-        """Whether this strategy has it so."""
-        found = value(config, self.field)
-        return found is not None and (found in self.values) != self.other
+    def matches(self, config: StrategyConfig) -> bool:
+        """Return whether the condition holds. It never does for an unset field."""
+        value = get_field(config, self.field)
+        return value is not None and (value in self.values) != self.negated
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
-    """A number is as large as another one, or larger."""
+class FieldAtLeast:
+    """The condition that a field is at least as large as the field `bound`. Unset fields take `defaults`."""
 
     field: str
-    other: str
-    usual: tuple[int, int]
-    """What the two are if nothing is said."""
+    bound: str
+    defaults: tuple[int, int]
 
-    def made(self, config: StrategyConfig) -> bool:
-        """Whether this strategy has it so."""
-        one, other = (value(config, f) or u for f, u in zip((self.field, self.other), self.usual, strict=True))
-        return bool(one >= other)
+    def matches(self, config: StrategyConfig) -> bool:
+        """Return whether the condition holds."""
+        value, bound = get_field(config, self.field), get_field(config, self.bound)
+        return bool((value or self.defaults[0]) >= (bound or self.defaults[1]))
+
+
+Clause = tuple[FieldIn | FieldAtLeast, ...]
+"""Conditions of which at least one must hold."""
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """Groups of choices: what is chosen from all of them at once is refused."""
+class Conflict:
+    """A rule that rejects a strategy if all of its clauses hold."""
 
-    groups: tuple[tuple[Choice | Reached, ...], ...]
+    clauses: tuple[Clause, ...]
     reason: str
 
-    def holds(self, config: StrategyConfig) -> bool:
-        """Something of each group is chosen."""
-        return all(any(choice.made(config) for choice in group) for group in self.groups)
+    def matches(self, config: StrategyConfig) -> bool:
+        """Return whether the rule rejects this strategy."""
+        return all(any(condition.matches(config) for condition in clause) for clause in self.clauses)
 
 
-def one_of(field: str, *values: str | int) -> tuple[Choice, ...]:
-    """A group: the field has one of these values."""
-    return (Choice(field, values),)
+def one_of(field: str, *values: str | int) -> Clause:
+    """Return the clause that a field has one of these values."""
+    return (FieldIn(field, values),)
 
 
-def none_of(field: str, *values: str | int) -> tuple[Choice, ...]:
-    """A group: it has another one."""
-    return (Choice(field, values, other=True),)
+def none_of(field: str, *values: str | int) -> Clause:
+    """Return the clause that a field is set, but to none of these values."""
+    return (FieldIn(field, values, negated=True),)
 
 
-def given(*fields: str) -> tuple[Choice, ...]:
-    """A group: one of the fields is not as it would be if nothing were said."""
-    return tuple(Choice(field, (value(StrategyConfig(), field),), other=True) for field in fields)
+def given(*fields: str) -> Clause:
+    """Return the clause that at least one of these fields differs from its default."""
+    return tuple(FieldIn(field, (get_field(StrategyConfig(), field),), negated=True) for field in fields)
 
 
-def refuse(*groups: tuple[Choice | Reached, ...], because: str) -> Refusal:
-    """The reason is a whole sentence that says what to do."""
-    return Refusal(groups, because)
+def reject(*clauses: Clause, because: str) -> Conflict:
+    """Return a rule. The reason should name the fields, the cause and the fix."""
+    return Conflict(clauses, because)
 
 
 METHOD, COMPRESSION = "synchronization.method", "compression.method"
-SPLIT = given("parallelism.tensor", "parallelism.pipeline.stages", "parallelism.shard")
-"""No rank has the whole model."""
-WHOLE = (one_of("parallelism.tensor", 1), one_of("parallelism.pipeline.stages", 1), one_of("parallelism.shard", NONE))
-"""Each has it: three groups."""
-HALF = one_of(COMPRESSION, "fp16", "bf16")
-"""Numbers of half the width."""
-BUCKETS = given("synchronization.staticGraph", "synchronization.bucketMegabytes")
-BY_SAMPLE, BY_WORKER = one_of("privacy.unit", SAMPLE), one_of("privacy.unit", WORKER)
-JUDGED = (ALL_REDUCE, "parameterServer", "modelAveraging", "diLoCo", "roundRobin", "asyncRing", "gossip")
-"""Methods of which single lines say what they do not go with. Another one is refused cut models, compression and privacy of samples until those
-lines name it: `StrategyConfig.home` would give it to a class that takes it for a method it knows."""
+SHARDED = given("parallelism.tensor", "parallelism.pipeline.stages", "parallelism.shard")
+UNSHARDED = (
+    one_of("parallelism.tensor", 1),
+    one_of("parallelism.pipeline.stages", 1),
+    one_of("parallelism.shard", NONE),
+)
+FULLY_SHARDED = one_of("parallelism.shard", "full")
+DDP_OPTIONS = given("synchronization.staticGraph", "synchronization.bucketMegabytes")
+HALF_PRECISION_CODEC = one_of(COMPRESSION, "fp16", "bf16")
+LOSSY_CODEC = one_of(COMPRESSION, "powerSGD", "topK", "sign")
+PRIVACY = given("privacy.unit")
+SAMPLE_PRIVACY, WORKER_PRIVACY = one_of("privacy.unit", SAMPLE), one_of("privacy.unit", WORKER)
 
-REFUSALS = (
-    refuse(one_of("parallelism.pipeline.stages", 1), given("parallelism.pipeline.schedule", "parallelism.pipeline.microbatches"), because="parallelism.pipeline with one stage is no pipeline, and has no use for schedule and microbatches: set stages to 2 or more, or leave pipeline out (accumulate cuts batches into parts)"),
-    refuse(given("parallelism.sequence"), one_of("parallelism.tensor", 1), because="parallelism.sequence divides sequences over the ranks that share layers: set tensor to 2 or more"),
-    refuse(given("synchronization.everySteps"), one_of(METHOD, ALL_REDUCE, "parameterServer"), because="synchronization.everySteps is for methods that exchange parameters (modelAveraging, diLoCo, roundRobin, asyncRing, gossip): allReduce and parameterServer exchange gradients in every step"),
-    refuse(given("synchronization.maxStaleness"), none_of(METHOD, "parameterServer", "asyncRing"), because="synchronization.maxStaleness is for parameterServer and asyncRing: the other methods never use an old value"),
-    refuse(given("synchronization.servers"), none_of(METHOD, "parameterServer"), because="synchronization.servers is for parameterServer"),
-    refuse(given("synchronization.synchronousSteps"), none_of(METHOD, "modelAveraging"), because="synchronization.synchronousSteps is for modelAveraging: the steps before replicas begin to train alone"),
-    refuse(given("synchronization.globalSyncEverySteps"), none_of(METHOD, "asyncRing", "gossip"), because="synchronization.globalSyncEverySteps is for asyncRing and gossip: with the other methods everySteps says when all replicas meet"),
-    refuse(one_of(METHOD, "asyncRing", "gossip"), (Reached("synchronization.everySteps", "synchronization.globalSyncEverySteps", (1, DEFAULT_GLOBAL_SYNC_STEPS)),), because=f"synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps ({DEFAULT_GLOBAL_SYNC_STEPS} if unset): asyncRing and gossip exchange between two meetings, and there would be nothing but meetings; for that choose modelAveraging"),
-    refuse(BUCKETS, none_of(METHOD, ALL_REDUCE), because="synchronization.staticGraph and bucketMegabytes are for allReduce: they say how gradients go round while the backward pass still computes, and the other methods send what they send behind it"),
-    refuse(given("synchronization.outerLearningRate", "synchronization.outerMomentum", "synchronization.fragments"), none_of(METHOD, "diLoCo"), because="synchronization.outerLearningRate, outerMomentum and fragments are for diLoCo"),
-    refuse(given("compression.rank"), none_of(COMPRESSION, "powerSGD"), because="compression.rank is for powerSGD"),
-    refuse(given("compression.ratio"), none_of(COMPRESSION, "topK"), because="compression.ratio is for topK"),
-    refuse(one_of("parallelism.shard", "full"), none_of(METHOD, ALL_REDUCE), because="parallelism.shard: full makes one replica of all ranks, and there is nobody left to average with: take shard: hybrid, which makes one of each worker"),
-    refuse(BUCKETS, SPLIT, because="synchronization.staticGraph and bucketMegabytes are for gradients of a whole model on every rank: with parallelism.tensor, pipeline or shard leave them out"),
-    refuse(BUCKETS, given("privacy.unit"), because="synchronization.staticGraph and bucketMegabytes are for gradients that go round while the backward pass still computes, and with privacy they wait for their noise: leave them out"),
-    refuse(given("synchronization.bucketMegabytes"), one_of(COMPRESSION, "powerSGD", "topK", "sign"), because="compression powerSGD, topK and sign wait for all gradients and send them as one: synchronization.bucketMegabytes would only make more messages of them, leave it out"),
-    refuse(BY_SAMPLE, one_of(METHOD, "parameterServer"), none_of("synchronization.maxStaleness", 0), *WHOLE, because="steps that are run again after a failure have the same noise, so with privacy of single samples (privacy.unit sample) they must be the same steps, and with maxStaleness the clock decides what they compute: leave maxStaleness out"),
-    refuse(BY_SAMPLE, one_of(METHOD, "diLoCo", "roundRobin", "asyncRing", "gossip"), because="steps that are run again after a failure have the same noise, so with privacy of single samples (privacy.unit sample) they must be the same steps, or both together show what the noise hides; with this synchronization.method a rank takes something of its own along when it dies, and they are not: choose modelAveraging"),
-    refuse(BY_WORKER, none_of(METHOD, "modelAveraging", "diLoCo", "gossip", "asyncRing", "roundRobin"), because="privacy.unit worker adds noise to what workers exchange after steps of their own: choose synchronization.method modelAveraging or diLoCo, or privacy.unit sample"),
-    refuse(BY_WORKER, one_of(METHOD, "gossip"), because="privacy.unit worker and gossip exclude each other: pairs mix their models before any noise is added, so what one worker learnt changes what all others learn, and clipping bounds none of it"),
-    refuse(BY_WORKER, one_of(METHOD, "asyncRing"), because="privacy.unit worker and asyncRing exclude each other: the clock decides what goes into a round, so a round that is run again after a failure would be another one with the same noise, and the two together would show what the noise hides"),
-    refuse(BY_WORKER, one_of(METHOD, "roundRobin"), because="privacy.unit worker and roundRobin exclude each other: a checkpoint holds what each worker has learnt since its last turn, and no noise was added to that"),
-    refuse(BY_WORKER, none_of("synchronization.fragments", 1), because="privacy.unit worker needs the whole model exchanged at once: with synchronization.fragments a checkpoint holds what each worker has learnt alone, and no noise was added to that; leave fragments out"),
-    refuse(given("privacy.unit"), given(COMPRESSION), because="privacy and compression exclude each other: clipping bounds what one sample or worker adds to a sum, and what each rank's part loses on its way there depends on all of its data; leave compression out"),
-    refuse(BY_SAMPLE, SPLIT, one_of("precision", "bf16"), because="where a model is split, privacy knows a sample's norm before its gradient is made, and with precision bf16 that is rounded and may be longer: use fp32"),
-    refuse(given("privacy.unit"), one_of("precision", "fp16"), because="the scale of fp16 follows from the data and has no noise: with privacy use fp32 or bf16"),
-    refuse(one_of(COMPRESSION, "powerSGD", "topK", "sign"), one_of("parallelism.shard", "full"), because="compression powerSGD, topK and sign need error feedback, and what they leave for later would be a whole model on every rank, which parallelism.shard: full is there to spare: take shard: hybrid, or fp16 or bf16 with errorFeedback false"),
-    refuse(HALF, one_of("compression.errorFeedback", True), one_of("parallelism.shard", "full"), because="what error feedback leaves for later would be a whole model on every rank, which parallelism.shard: full is there to spare: set compression.errorFeedback to false, or take shard: hybrid"),
-    refuse(given("parallelism.pipeline.stages"), given("accumulate"), because="a pipeline accumulates over its microbatches: set pipeline.microbatches and leave accumulate out"),
-    refuse(SPLIT, none_of(METHOD, *JUDGED), because="this synchronization.method is made for a whole model on every rank: leave parallelism.tensor, pipeline and shard out, or choose another method"),
-    refuse(given(COMPRESSION), none_of(METHOD, *JUDGED), because="this synchronization.method sends everything in full: leave compression out, or choose another method"),
-    refuse(BY_SAMPLE, none_of(METHOD, *JUDGED), because="this synchronization.method neither clips the gradients of single samples nor adds noise to them: leave privacy out, or choose allReduce or modelAveraging"),
-)  # fmt: skip
+CONFLICTS = (
+    reject(
+        one_of("parallelism.pipeline.stages", 1),
+        given("parallelism.pipeline.schedule", "parallelism.pipeline.microbatches"),
+        because="parallelism.pipeline with one stage is not a pipeline, so schedule and microbatches have no effect. "
+        "Set stages to 2 or more, or remove pipeline and use accumulate to split batches.",
+    ),
+    reject(
+        given("parallelism.sequence"),
+        one_of("parallelism.tensor", 1),
+        because="parallelism.sequence divides sequences over the tensor-parallel ranks. Set tensor to 2 or more.",
+    ),
+    reject(
+        given("synchronization.everySteps"),
+        one_of(METHOD, ALL_REDUCE, PARAMETER_SERVER),
+        because="synchronization.everySteps is for methods that exchange parameters (modelAveraging, diLoCo, "
+        "roundRobin, asyncRing, gossip). allReduce and parameterServer exchange gradients in every step.",
+    ),
+    reject(
+        given("synchronization.maxStaleness"),
+        none_of(METHOD, PARAMETER_SERVER, "asyncRing"),
+        because="synchronization.maxStaleness is for parameterServer and asyncRing. The other methods never use stale "
+        "values.",
+    ),
+    reject(
+        given("synchronization.servers"),
+        none_of(METHOD, PARAMETER_SERVER),
+        because="synchronization.servers is for parameterServer.",
+    ),
+    reject(
+        given("synchronization.synchronousSteps"),
+        none_of(METHOD, MODEL_AVERAGING),
+        because="synchronization.synchronousSteps is for modelAveraging, where it counts the steps before replicas "
+        "begin to train independently.",
+    ),
+    reject(
+        given("synchronization.globalSyncEverySteps"),
+        none_of(METHOD, "asyncRing", "gossip"),
+        because="synchronization.globalSyncEverySteps is for asyncRing and gossip. With the other methods, everySteps "
+        "sets how often all replicas synchronize.",
+    ),
+    reject(
+        one_of(METHOD, "asyncRing", "gossip"),
+        (
+            FieldAtLeast(
+                "synchronization.everySteps", "synchronization.globalSyncEverySteps", (1, DEFAULT_GLOBAL_SYNC_STEPS)
+            ),
+        ),
+        because="synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps "
+        f"({DEFAULT_GLOBAL_SYNC_STEPS} if unset), because asyncRing and gossip exchange parameters between "
+        "global synchronizations. To synchronize globally every time, choose modelAveraging.",
+    ),
+    reject(
+        DDP_OPTIONS,
+        none_of(METHOD, ALL_REDUCE),
+        because="synchronization.staticGraph and bucketMegabytes are for allReduce. They control the reduction during "
+        "the backward pass, and the other methods communicate after it.",
+    ),
+    reject(
+        given("synchronization.outerLearningRate", "synchronization.outerMomentum", "synchronization.fragments"),
+        none_of(METHOD, DILOCO),
+        because="synchronization.outerLearningRate, outerMomentum and fragments are for diLoCo.",
+    ),
+    reject(
+        given("compression.rank"),
+        none_of(COMPRESSION, "powerSGD"),
+        because="compression.rank is for powerSGD.",
+    ),
+    reject(
+        given("compression.ratio"),
+        none_of(COMPRESSION, "topK"),
+        because="compression.ratio is for topK.",
+    ),
+    reject(
+        FULLY_SHARDED,
+        none_of(METHOD, ALL_REDUCE),
+        because="parallelism.shard: full makes all ranks one replica, so this synchronization.method has no other "
+        "replica to synchronize with. Use shard: hybrid, which makes each worker a replica.",
+    ),
+    reject(
+        DDP_OPTIONS,
+        SHARDED,
+        because="synchronization.staticGraph and bucketMegabytes need the whole model on every rank. Remove them when "
+        "using parallelism.tensor, pipeline or shard.",
+    ),
+    reject(
+        DDP_OPTIONS,
+        PRIVACY,
+        because="synchronization.staticGraph and bucketMegabytes control the reduction during the backward pass, but "
+        "with privacy gradients are reduced only after clipping and noise. Remove them.",
+    ),
+    reject(
+        given("synchronization.bucketMegabytes"),
+        LOSSY_CODEC,
+        because="compression powerSGD, topK and sign send all gradients in one message, which "
+        "synchronization.bucketMegabytes would only split up. Remove bucketMegabytes.",
+    ),
+    reject(
+        SAMPLE_PRIVACY,
+        one_of(METHOD, PARAMETER_SERVER),
+        none_of("synchronization.maxStaleness", 0),
+        *UNSHARDED,
+        because="privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must be "
+        "reproducible. With maxStaleness its result depends on timing. Remove maxStaleness.",
+    ),
+    reject(
+        SAMPLE_PRIVACY,
+        none_of(METHOD, ALL_REDUCE, PARAMETER_SERVER, MODEL_AVERAGING),
+        because="privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must be "
+        "reproducible, or the two results would reveal what the noise hides. With this synchronization.method "
+        "a failed rank loses state of its own, and steps are not reproducible. Choose modelAveraging, "
+        "allReduce or parameterServer.",
+    ),
+    reject(
+        WORKER_PRIVACY,
+        none_of(METHOD, MODEL_AVERAGING, DILOCO, "gossip", "asyncRing", "roundRobin"),
+        because="privacy.unit worker adds noise to the changes that workers exchange after local steps. Choose "
+        "synchronization.method modelAveraging or diLoCo, or privacy.unit sample.",
+    ),
+    reject(
+        WORKER_PRIVACY,
+        one_of(METHOD, "gossip"),
+        because="privacy.unit worker cannot be combined with gossip. Pairs mix their models before any noise is "
+        "added, so clipping does not bound one worker's influence on the others. Choose modelAveraging or "
+        "diLoCo.",
+    ),
+    reject(
+        WORKER_PRIVACY,
+        one_of(METHOD, "asyncRing"),
+        because="privacy.unit worker cannot be combined with asyncRing. The contents of a round depend on timing, so "
+        "a round that is repeated after a failure would differ but have the same noise, which would reveal "
+        "what the noise hides. Choose modelAveraging or diLoCo.",
+    ),
+    reject(
+        WORKER_PRIVACY,
+        one_of(METHOD, "roundRobin"),
+        because="privacy.unit worker cannot be combined with roundRobin. A checkpoint would hold each worker's "
+        "progress since its last turn without noise. Choose modelAveraging or diLoCo.",
+    ),
+    reject(
+        WORKER_PRIVACY,
+        none_of("synchronization.fragments", 1),
+        because="privacy.unit worker needs the whole model to be exchanged at once. With synchronization.fragments a "
+        "checkpoint would hold each worker's own progress without noise. Remove fragments.",
+    ),
+    reject(
+        PRIVACY,
+        given(COMPRESSION),
+        because="privacy cannot be combined with compression. Clipping bounds what one sample or worker adds to a "
+        "sum, but a rank's compression error depends on all of its data. Remove compression.",
+    ),
+    reject(
+        SAMPLE_PRIVACY,
+        SHARDED,
+        one_of("precision", "bf16"),
+        because="privacy with a sharded model computes each sample's gradient norm before the gradient, and with "
+        "precision bf16 rounding can make the gradient longer than that. Use fp32.",
+    ),
+    reject(
+        PRIVACY,
+        one_of("precision", "fp16"),
+        because="privacy cannot be combined with precision fp16, whose loss scale depends on the data and has no "
+        "noise. Use fp32 or bf16.",
+    ),
+    reject(
+        LOSSY_CODEC,
+        FULLY_SHARDED,
+        because="compression powerSGD, topK and sign need error feedback, whose residual would put a whole model on "
+        "every rank and defeat parallelism.shard: full. Use shard: hybrid, or fp16 or bf16 with "
+        "errorFeedback: false.",
+    ),
+    reject(
+        HALF_PRECISION_CODEC,
+        one_of("compression.errorFeedback", True),
+        FULLY_SHARDED,
+        because="The residual of error feedback would put a whole model on every rank and defeat parallelism.shard: "
+        "full. Set compression.errorFeedback to false, or use shard: hybrid.",
+    ),
+    reject(
+        given("parallelism.pipeline.stages"),
+        given("accumulate"),
+        because="A pipeline already accumulates gradients over its microbatches. Set pipeline.microbatches and remove "
+        "accumulate.",
+    ),
+    reject(
+        given(COMPRESSION),
+        none_of(METHOD, *(name for name, method in METHODS.items() if method.compression)),
+        because="This synchronization.method does not support compression. Remove compression, or choose another "
+        "method.",
+    ),
+)
+
+TOO_MANY_SERVERS = (
+    "synchronization.servers is larger than the number of ranks, and each server is one of the ranks. Use fewer "
+    "servers, or remove the field to make every rank a server"
+)
+NO_REPLICAS = (
+    "parallelism.tensor × pipeline.stages uses all ranks, so there are no replicas to shard over with shard: full, or "
+    "to compress gradients between. Remove shard and compression, or add ranks"
+)
 
 
 def validation_errors(config: StrategyConfig) -> list[str]:
-    """Why this strategy would not do what it says; empty: nothing is wrong."""
-    return [refusal.reason for refusal in REFUSALS if refusal.holds(config)]
-
-
-TOO_MANY_SERVERS = "synchronization.servers is more than there are ranks, and each server is one of them: choose fewer servers, or leave it out, and all ranks are"
-NO_REPLICAS = "parallelism.tensor × pipeline.stages takes all ranks, so the model has no replicas over which shard: full could cut it, or between which compression could make gradients smaller: leave shard and compression out, or add ranks"  # fmt: skip
+    """Return the reason of every rule that rejects this strategy."""
+    return [conflict.reason for conflict in CONFLICTS if conflict.matches(config)]
 
 
 def world_size_errors(config: StrategyConfig, ranks: int) -> list[str]:
-    """What this strategy asks for and so many ranks cannot do. One rank alone may try what is made for many."""
-    split = config.parallelism
-    grid = split.tensor * split.stages
-    among_replicas = split.shard == "full" or config.compression.method != NONE
-    found = {
-        TOO_MANY_SERVERS: (config.synchronization.servers or 0) > ranks,
-        NO_REPLICAS: among_replicas and grid > 1 and grid == ranks,
-    }
-    return [reason for reason, holds in found.items() if holds]
+    """Return why this strategy cannot run on this many ranks. A single rank may try out a data-parallel strategy."""
+    parallelism, errors = config.parallelism, []
+    if (config.synchronization.servers or 0) > ranks:
+        errors.append(TOO_MANY_SERVERS)
+    needs_replicas = parallelism.shard == "full" or config.compression.method != NONE
+    if needs_replicas and 1 < parallelism.tensor * parallelism.stages == ranks:
+        errors.append(NO_REPLICAS)
+    return errors

@@ -1,4 +1,8 @@
-"""`spec.strategy` in the runtime's words: how the model and the work are spread over ranks, and how replicas stay in step."""
+"""`spec.strategy` as the ranks receive it, and the registry of synchronization methods.
+
+The operator builds a `StrategyConfig` from the job, and each rank passes it to `make_strategy`. Implementations are
+named by import path here, because the operator and the agent need this module but must not import torch.
+"""
 
 from __future__ import annotations
 
@@ -7,54 +11,75 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
 
-ALL_REDUCE = "allReduce"
-METHODS: Mapping[str, str] = MappingProxyType({
-    ALL_REDUCE: "disttrain_runtime.strategies.sync.all_reduce:AllReduce",
-    "parameterServer": "disttrain_runtime.strategies.sync.parameter_server.synchronizer:ParameterServer",
-    "modelAveraging": "disttrain_runtime.strategies.sync.model_averaging:ModelAveraging",
-    "diLoCo": "disttrain_runtime.strategies.sync.diloco:DiLoCo",
-    "asyncRing": "disttrain_runtime.strategies.sync.async_ring:AsyncRing",
-    "roundRobin": "disttrain_runtime.strategies.sync.round_robin:RoundRobin",
-    "gossip": "disttrain_runtime.strategies.sync.gossip:Gossip",
-})  # fmt: skip
-"""`spec.strategy.synchronization.method` → module:class. The one place where a method is named: the API's schema and the ranks read it here."""
-CUTS = {
-    "Pipeline": "disttrain_runtime.strategies.parallel.pipeline.plan:Pipeline",
-    "Shard": "disttrain_runtime.strategies.parallel.fsdp:FullyShard",
-    "Tensor": "disttrain_runtime.strategies.parallel.tensor:TensorParallel",
-}
-"""Where ranks have no whole model, the way it is cut → module:class."""
-APART = "disttrain_runtime.strategies.sync.local_sgd_sharded:{}Apart"
-"""The same for replicas of several ranks that train alone."""
-SERVED = "disttrain_runtime.strategies.sync.parameter_server.sharded:{}Served"
-"""And for those that give their gradients to parameter servers."""
-PRIVATE = "disttrain_runtime.strategies.privacy.private{}"
-"""With noise: behind it _module:Class."""
 NONE = "none"
+ALL_REDUCE, PARAMETER_SERVER, MODEL_AVERAGING, DILOCO = "allReduce", "parameterServer", "modelAveraging", "diLoCo"
 SAMPLE, WORKER = "sample", "worker"
+"""The values of `privacy.unit`."""
 DEFAULT_GLOBAL_SYNC_STEPS = 50
-"""Steps between meetings of asyncRing and gossip, if the job does not say: rarely enough that waiting for each other costs little."""
+"""The default number of steps between the sync points of asyncRing and gossip, at which waiting costs little."""
+
+
+@dataclass(frozen=True, slots=True)
+class SyncMethod:
+    """An entry of `METHODS`.
+
+    Attributes:
+        synchronizer: The `Synchronizer` subclass, as "module:Class".
+        compression: Whether the class implements `spec.strategy.compression`. If not, the combination is rejected.
+    """
+
+    synchronizer: str
+    compression: bool = False
+
+
+METHODS: Mapping[str, SyncMethod] = MappingProxyType({
+    ALL_REDUCE: SyncMethod("disttrain_runtime.strategies.sync.all_reduce:AllReduce", compression=True),
+    PARAMETER_SERVER: SyncMethod(
+        "disttrain_runtime.strategies.sync.parameter_server.synchronizer:ParameterServer", compression=True
+    ),
+    MODEL_AVERAGING: SyncMethod("disttrain_runtime.strategies.sync.model_averaging:ModelAveraging", compression=True),
+    DILOCO: SyncMethod("disttrain_runtime.strategies.sync.diloco:DiLoCo", compression=True),
+    "asyncRing": SyncMethod("disttrain_runtime.strategies.sync.async_ring:AsyncRing", compression=True),
+    "roundRobin": SyncMethod("disttrain_runtime.strategies.sync.round_robin:RoundRobin", compression=True),
+    "gossip": SyncMethod("disttrain_runtime.strategies.sync.gossip:Gossip", compression=True),
+})  # fmt: skip
+"""The values of `synchronization.method`. The CRD, the validation and the fork server's imports follow from it."""
+
+PLANS: Mapping[str, str] = MappingProxyType({
+    "replicated": "disttrain_runtime.strategies.parallel.replicated:Replicated",
+    "fsdp": "disttrain_runtime.strategies.parallel.fsdp:FSDP",
+    "tensor": "disttrain_runtime.strategies.parallel.tensor:TensorParallel",
+    "pipeline": "disttrain_runtime.strategies.parallel.pipeline.plan:Pipeline",
+})  # fmt: skip
+"""The `ParallelPlan` subclasses, as "module:Class"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parallelism:
-    """Degrees of the mesh; the data axis takes what the others leave of the world size."""
+    """How one replica of the model is spread over ranks. The data-parallel axis takes the remaining ranks.
+
+    Attributes:
+        tensor: The number of ranks that compute each layer together.
+        sequence: Whether those ranks also divide the sequences between the sharded layers.
+        stages: The number of pipeline stages.
+        schedule: The order of the pipeline's forward and backward passes.
+        microbatches: The number of microbatches per step of a pipeline, or None for the default.
+        split: The names of the modules that begin a stage. If empty, stages are balanced by measured time.
+        shard: The FSDP mode: "none", "full" or "hybrid".
+    """
 
     tensor: int = 1
     sequence: bool = False
-    """Ranks that share layers share sequences, too, where layers are not cut."""
     stages: int = 1
-    """Of the pipeline."""
     schedule: str = "1f1b"
     microbatches: int | None = None
     split: tuple[str, ...] = ()
-    """Names of the modules that begin a stage; empty: balanced by measured cost."""
     shard: str = NONE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Synchronization:
-    """How replicas stay in step. What a method has no use for is None."""
+    """How replicas stay in agreement. None selects the method's default; the CRD describes each field."""
 
     method: str = ALL_REDUCE
     servers: int | None = None
@@ -66,14 +91,12 @@ class Synchronization:
     outer_momentum: float | None = None
     fragments: int | None = None
     static_graph: bool = False
-    """Every step uses the same parameters in the same order."""
     bucket_megabytes: int | None = None
-    """Gradients that go round together are at most so large."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compression:
-    """Send fewer bytes."""
+    """How the messages between replicas are compressed. `rank` applies to powerSGD and `ratio` to topK."""
 
     method: str = NONE
     error_feedback: bool = True
@@ -83,20 +106,31 @@ class Compression:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Privacy:
-    """Differentially private training."""
+    """Settings for differentially private training.
+
+    Attributes:
+        unit: What is protected: one sample, or all the data of one worker.
+        noise_multiplier: The standard deviation of the noise, divided by `max_grad_norm`.
+        max_grad_norm: The norm to which each unit's contribution is clipped.
+        delta: The δ of the guarantee, or None to derive it from the number of units.
+        target_epsilon: The budget at which training ends, if any.
+    """
 
     unit: str = SAMPLE
-    """What hides: one sample, or all that one rank trains on."""
     noise_multiplier: float
     max_grad_norm: float
     delta: float | None = None
-    """None: what is usual for as many as there are to hide."""
     target_epsilon: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StrategyConfig:
-    """The whole of it; the defaults are plain data parallel training in single precision."""
+    """A job's strategy. The defaults select plain data-parallel training in single precision.
+
+    Attributes:
+        accumulate: The number of microbatches whose gradients are accumulated in each step.
+        max_grad_norm: The norm to which the gradient of the whole model is clipped.
+    """
 
     parallelism: Parallelism = field(default_factory=Parallelism)
     synchronization: Synchronization = field(default_factory=Synchronization)
@@ -104,56 +138,65 @@ class StrategyConfig:
     privacy: Privacy | None = None
     precision: str = "fp32"
     accumulate: int = 1
-    """Microbatches per step, one after the other, before gradients are exchanged."""
     max_grad_norm: float | None = None
-    """Gradients of the whole model are clipped to this norm."""
     activation_checkpointing: bool = False
 
     @property
     def is_replicated(self) -> bool:
-        """Every rank has the whole model."""
-        split = self.parallelism
-        return split.tensor == split.stages == 1 and split.shard == NONE
+        """Whether every rank holds the whole model."""
+        return self.parallelism.tensor == self.parallelism.stages == 1 and self.parallelism.shard == NONE
 
     @property
     def uses_outer_optimizer(self) -> bool:
-        """Replicas exchange what they have changed, and a common model takes a step with it. Whole models can be neither compressed nor clipped."""
-        method, hides_workers = self.synchronization.method, self.privacy is not None and self.privacy.unit == WORKER
-        return method == "diLoCo" or (method == "modelAveraging" and (self.compression.method != NONE or hides_workers))
+        """Whether replicas exchange parameter deltas, which an outer optimizer applies to a global model.
+
+        Model averaging does this too if it must compress or clip, because neither works on whole parameters.
+        """
+        needs_deltas = self.compression.method != NONE or (self.privacy is not None and self.privacy.unit == WORKER)
+        method = self.synchronization.method
+        return method == DILOCO or (method == MODEL_AVERAGING and needs_deltas)
 
     @property
-    def home(self) -> str | None:
-        """module:class of the technique; None: no such method. Where ranks have no whole model, that decides; stages may be cut in turn."""
-        split, in_step = self.parallelism, self.synchronization.method == ALL_REDUCE
-        if self.synchronization.method not in METHODS:
-            return None
-        cut = "Pipeline" if split.stages > 1 else "Shard" if split.shard != NONE else "Tensor"
-        served = self.synchronization.method == "parameterServer"
-        if self.privacy is not None:
-            if self.privacy.unit == WORKER:
-                return PRIVATE.format("_averaging:PrivateAveraging" if self.is_replicated else f"_apart:Private{cut}")
-            if served:
-                return PRIVATE.format(
-                    "_served:PrivateServed" if self.is_replicated else f"_parts_served:Private{cut}Served"
-                )
-            whole, alone = self.is_replicated, not in_step
-            module = ("" if whole else "_parts") + ("_alone" if alone else "")
-            return PRIVATE.format(f"{module}:Private{'' if whole else cut}{'Alone' if alone else ''}")
-        if self.is_replicated:
-            return METHODS["diLoCo" if self.uses_outer_optimizer else self.synchronization.method]
-        return CUTS[cut] if in_step else (SERVED if served else APART).format(cut)
+    def synchronizer_class(self) -> str:
+        """The synchronizer, as "module:Class". The method must be in `METHODS`."""
+        return METHODS[DILOCO if self.uses_outer_optimizer else self.synchronization.method].synchronizer
+
+    @property
+    def plan_class(self) -> str:
+        """The parallel plan, as "module:Class". A pipeline applies FSDP and tensor parallelism to its stages."""
+        if self.parallelism.stages > 1:
+            return PLANS["pipeline"]
+        if self.parallelism.shard != NONE:
+            return PLANS["fsdp"]
+        return PLANS["tensor" if self.parallelism.tensor > 1 else "replicated"]
+
+
+def runtime_modules(config: StrategyConfig) -> tuple[str, ...]:
+    """Return the modules that `make_strategy` imports for this configuration, so the fork server can preload them."""
+    if config.synchronization.method not in METHODS:
+        return ()  # The rank reports the error.
+    modules = [path.partition(":")[0] for path in (config.plan_class, config.synchronizer_class)]
+    if config.privacy is not None and config.privacy.unit == WORKER:
+        modules.append("disttrain_runtime.strategies.privacy.dp_fedavg")
+    elif config.privacy is not None:
+        modules.append("disttrain_runtime.strategies.privacy.dp_sgd")
+    return tuple(modules)
 
 
 def strategy_from_json(raw: Mapping[str, Any]) -> StrategyConfig:
-    """Rebuild it from plain values. Raises TypeError for unknown names: operator and image differ in version."""
-    found = dict(raw)
-    if "parallelism" in found:
-        parts = found["parallelism"]
-        found["parallelism"] = Parallelism(**{**parts, "split": tuple(parts.get("split", ()))})
-    if "synchronization" in found:
-        found["synchronization"] = Synchronization(**found["synchronization"])
-    if "compression" in found:
-        found["compression"] = Compression(**found["compression"])
-    if found.get("privacy") is not None:
-        found["privacy"] = Privacy(**found["privacy"])
-    return StrategyConfig(**found)
+    """Build a `StrategyConfig` from parsed JSON.
+
+    Raises:
+        TypeError: A field is unknown, which suggests that the operator and the image have different versions.
+    """
+    fields = dict(raw)
+    if "parallelism" in fields:
+        parallelism = fields["parallelism"]
+        fields["parallelism"] = Parallelism(**{**parallelism, "split": tuple(parallelism.get("split", ()))})
+    if "synchronization" in fields:
+        fields["synchronization"] = Synchronization(**fields["synchronization"])
+    if "compression" in fields:
+        fields["compression"] = Compression(**fields["compression"])
+    if fields.get("privacy") is not None:
+        fields["privacy"] = Privacy(**fields["privacy"])
+    return StrategyConfig(**fields)

@@ -30,7 +30,7 @@ from disttrain_runtime.recovery.control import Orders, can_hear
 from disttrain_runtime.recovery.heartbeat import Heartbeat, track_compilation
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.recovery.state_transfer import NO_STATE
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.system.process import set_process_name
 from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.trainer.entrypoint import build_task
@@ -84,11 +84,15 @@ class Worker:
             torch.cuda.set_device(device)  # "cuda" alone means this one, in the task's code and in kernels of its own
         reseed(config.run.seed, RngStream.BUILD, 0, 0)
         task = build_task(config.entrypoint, config.run.args)
-        strategy = make_strategy(config.run.strategy, task, device)
+        hooks = StrategyHooks(
+            enter=self.heartbeat.enter,
+            before_update=lambda: training.before_update(),
+            is_aborted=lambda: self._broken is not None and self._broken is self._connections,
+        )
+        strategy = make_strategy(config.run.strategy, task, device, hooks)
         training = Training(config, task, strategy, self.reporter, time.monotonic, self.heartbeat)
         training.is_over, training.outlives = self._is_replaced, self.orders is not None
         training.warm_up()
-        strategy.is_cut_off = lambda: self._broken is self._connections
         track_compilation(self.heartbeat)
         return training
 

@@ -1,4 +1,8 @@
-"""`spec.strategy`: how the work is spread over ranks. What makes no sense together is refused when applied: `disttrain_contract.combinations`."""
+"""The schema of `spec.strategy`, which selects parallelism, synchronization, compression and privacy.
+
+Unsupported combinations are defined once, in `disttrain_contract.combinations`. This module translates them into CEL
+rules, so that the API server rejects them when a job is applied.
+"""
 
 from __future__ import annotations
 
@@ -8,201 +12,258 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import ConfigDict, Field
 
 from disttrain.api.schema import ApiModel, Rule, only, rules
-from disttrain_contract.combinations import REFUSALS, Choice, Reached, Refusal
+from disttrain_contract.combinations import CONFLICTS, FieldIn, FieldAtLeast, Conflict
 from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig
 
 if TYPE_CHECKING:
-    Method = str  # a type checker reads no table
+    Method = str  # A type checker cannot evaluate the registry.
 else:
     Method = Literal[tuple(METHODS)]
 
 
 class Pipeline(ApiModel):
-    """Split the model's layers over ranks."""
+    """Pipeline parallelism: split the model's layers into stages that run on different ranks."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("!has(self.split) || size(self.split) == self.stages * (self.schedule in ['interleaved1f1b', 'zeroBubble'] ? 2 : 1) - 1", "pipeline.split names the layer at each cut: stages - 1 of them, or 2 × stages - 1 with schedule interleaved1f1b or zeroBubble, which give each rank two runs of layers"),
-            Rule("!has(self.microbatches) || self.schedule != '1f1b' || self.microbatches >= self.stages", "schedule 1f1b has a microbatch on every stage at once: set pipeline.microbatches to pipeline.stages or more, or leave it out"),
-            Rule("!has(self.microbatches) || self.schedule != 'interleaved1f1b' || self.microbatches < self.stages || self.microbatches % (self.microbatches / self.stages) == 0", "schedule interleaved1f1b goes in microbatches / stages rounds (rounded down), and each has equally many microbatches: make pipeline.microbatches a multiple of pipeline.stages, or leave it out"),
+            Rule(
+                "!has(self.split) || size(self.split) == "
+                "self.stages * (self.schedule in ['interleaved1f1b', 'zeroBubble'] ? 2 : 1) - 1",
+                "pipeline.split must name the first layer of each stage except the first. List stages - 1 names, or "
+                "2 × stages - 1 with schedule interleaved1f1b or zeroBubble, which run two virtual stages per rank.",
+            ),
+            Rule(
+                "!has(self.microbatches) || self.schedule != '1f1b' || self.microbatches >= self.stages",
+                "schedule 1f1b needs a microbatch for every stage. Set pipeline.microbatches to at least "
+                "pipeline.stages, or remove it.",
+            ),
+            Rule(
+                "!has(self.microbatches) || self.schedule != 'interleaved1f1b' || self.microbatches < self.stages || "
+                "self.microbatches % (self.microbatches / self.stages) == 0",
+                "schedule interleaved1f1b divides the microbatches evenly into floor(microbatches / stages) rounds. "
+                "Make pipeline.microbatches a multiple of pipeline.stages, or remove it.",
+            ),
         )
-    )  # fmt: skip
-
-    stages: int = Field(ge=1, le=1024, description="Number of stages.")
-    schedule: Literal["gpipe", "1f1b", "interleaved1f1b", "zeroBubble"] = Field(
-        "1f1b", description="Order of forward and backward passes."
     )
-    microbatches: int | None = Field(None, ge=1, le=1024, description="Microbatches per step; four per stage if unset.")
+
+    stages: int = Field(ge=1, le=1024, description="Number of pipeline stages.")
+    schedule: Literal["gpipe", "1f1b", "interleaved1f1b", "zeroBubble"] = Field(
+        "1f1b", description="Order in which the forward and backward passes of the microbatches run."
+    )
+    microbatches: int | None = Field(
+        None, ge=1, le=1024, description="Number of microbatches per step. Defaults to four per stage."
+    )
     split: list[Annotated[str, Field(max_length=256)]] | None = Field(
         None,
         max_length=2047,
-        description="Names of the layers that begin a stage, all but the first (two runs of layers a stage with interleaved1f1b and zeroBubble); "
-        "if unset, the model is cut so that the slowest stage is as fast as possible, by measured time.",
+        description="Name of the first layer of each stage except the first. The interleaved1f1b and zeroBubble "
+        "schedules have two virtual stages per rank. By default, stages are balanced by measured time.",
     )
 
 
 class Parallelism(ApiModel):
-    """Degrees of the mesh. data × tensor × pipeline.stages = world size."""
+    """How the model is partitioned over the ranks. data × tensor × pipeline.stages must equal the world size."""
 
     data: int | Literal["auto"] = Field(
-        "auto", description="Number of replicas; auto: what the other axes leave.", json_schema_extra=only("auto")
+        "auto",
+        description="Number of data-parallel replicas. auto derives it from the world size.",
+        json_schema_extra=only("auto"),
     )
-    tensor: int = Field(1, ge=1, le=1024, description="Ranks that share each layer.")
+    tensor: int = Field(1, ge=1, le=1024, description="Number of ranks over which tensor parallelism shards a layer.")
     sequence: bool = Field(
         False,
-        description="With tensor: between the layers that are cut, each of those ranks has its part of every sequence (sequence parallel): less memory.",
+        description="Also shard activations along the sequence between tensor-parallel layers, which saves memory. "
+        "Requires tensor.",
     )
-    pipeline: Pipeline | None = Field(None, description="Split layers into stages.")
+    pipeline: Pipeline | None = Field(None, description="Pipeline parallelism: split the layers into stages.")
     shard: Literal["none", "full", "hybrid"] = Field(
         "none",
-        description="Shard parameters, gradients and optimizer state over replicas (FSDP): full over all ranks (with pipeline: those that have the stage), hybrid over those of a worker (with pipeline: a worker is a stage).",
+        description="Shard parameters, gradients and optimizer state with FSDP. full shards over all data-parallel "
+        "ranks. hybrid shards within each worker and replicates across workers; with pipeline, a worker is one stage.",
     )
 
 
 class Synchronization(ApiModel):
-    """How replicas stay in step."""
+    """How the data-parallel replicas are synchronized."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("!has(self.fragments) || self.fragments <= (has(self.everySteps) ? self.everySteps : 50)", "fragments may not be more than everySteps (50 if unset): each of them is exchanged after a step of its own"),
+            Rule(
+                "!has(self.fragments) || self.fragments <= (has(self.everySteps) ? self.everySteps : 50)",
+                "fragments must not exceed everySteps (50 if unset), because each fragment is synchronized after a "
+                "different step. Lower fragments or raise everySteps.",
+            ),
         )
-    )  # fmt: skip
+    )
 
     method: Method = Field(
         ALL_REDUCE,
-        description="allReduce: average gradients in every step. parameterServer: ranks that own parts of the model average, update, send back. "
-        "modelAveraging: train alone, average the models every everySteps. diLoCo: the same with an outer Nesterov step. "
-        "roundRobin: one rank after the other brings the common model up to date. asyncRing: parameters travel round a ring while training goes on. "
-        "gossip: random pairs average.",
+        description="allReduce averages gradients in every step. parameterServer sends gradients to ranks that "
+        "update a partition of the model. modelAveraging trains locally and averages the models periodically. "
+        "diLoCo does the same with an outer Nesterov optimizer. roundRobin lets the replicas update a global model "
+        "in turn. asyncRing exchanges updates in the background. gossip averages random pairs of replicas.",
     )
     servers: int | None = Field(
-        None, ge=1, le=64, description="parameterServer: over how many ranks the state is spread (of a model that is cut: rounded up to whole replicas); all, if unset.",
-    )  # fmt: skip
+        None,
+        ge=1,
+        le=64,
+        description="For parameterServer, the number of ranks that act as servers. With a sharded model it is "
+        "rounded up to whole replicas. Defaults to all ranks.",
+    )
     every_steps: int | None = Field(
-        None, ge=1, le=100_000,
-        description="Methods that exchange parameters: after this many steps. If unset: modelAveraging 8, diLoCo 50, roundRobin 4, asyncRing and gossip 1.",
-    )  # fmt: skip
+        None,
+        ge=1,
+        le=100_000,
+        description="Number of local steps between exchanges of parameters. Defaults to 8 for modelAveraging, 50 for "
+        "diLoCo, 4 for roundRobin, and 1 for asyncRing and gossip.",
+    )
     synchronous_steps: int | None = Field(
-        None, ge=0, description="modelAveraging: average after every one of the first steps (post-local SGD).",
-    )  # fmt: skip
+        None,
+        ge=0,
+        description="For modelAveraging, the number of initial steps that are each followed by an average "
+        "(post-local SGD).",
+    )
     global_sync_every_steps: int | None = Field(
-        None, ge=1, le=100_000,
-        description="asyncRing and gossip: all replicas come together after this many steps; only then is training saved, evaluated, stopped. 50 if unset.",
-    )  # fmt: skip
+        None,
+        ge=1,
+        le=100_000,
+        description="For asyncRing and gossip, the number of steps between synchronizations of all replicas. Training "
+        "is checkpointed, evaluated and stopped only at these sync points. Defaults to 50.",
+    )
     max_staleness: int | None = Field(
-        None, ge=0, le=1024, description="How many steps an update may be on its way; 0 is synchronous. parameterServer: 0 if unset, asyncRing: 4.",
-    )  # fmt: skip
+        None,
+        ge=0,
+        le=1024,
+        description="Maximum delay of an update, in steps. 0 is synchronous. Defaults to 0 for parameterServer and 4 "
+        "for asyncRing.",
+    )
     outer_learning_rate: float | None = Field(
-        None, gt=0, le=10, description="diLoCo: step size of the outer optimizer; 0.7 if unset.",
-    )  # fmt: skip
+        None, gt=0, le=10, description="For diLoCo, the learning rate of the outer optimizer. Defaults to 0.7."
+    )
     outer_momentum: float | None = Field(
-        None, ge=0, lt=1, description="diLoCo: Nesterov momentum of the outer optimizer; 0.9 if unset.",
-    )  # fmt: skip
+        None, ge=0, lt=1, description="For diLoCo, the Nesterov momentum of the outer optimizer. Defaults to 0.9."
+    )
     fragments: int | None = Field(
-        None, ge=1, le=1024, description="diLoCo: parts of the model that are exchanged one after the other (streaming).",
-    )  # fmt: skip
+        None,
+        ge=1,
+        le=1024,
+        description="For diLoCo, the number of model fragments that are synchronized at staggered steps "
+        "(Streaming DiLoCo).",
+    )
     static_graph: bool = Field(
         False,
-        description="allReduce: every step uses the same parameters in the same order, which spares DDP to find out (its static_graph). "
-        "A promise of the model: where it does not hold, steps go wrong or stop with an error.",
+        description="For allReduce, sets DDP's static_graph. Enable it only if every step uses the same parameters in "
+        "the same order. Otherwise steps give wrong results or fail.",
     )
     bucket_megabytes: int | None = Field(
-        None, ge=1, le=65_536,
-        description="allReduce: gradients that go round together are at most so large (DDP's bucket_cap_mb); 25 if unset, the first ones 1. "
-        "More: fewer messages, which overlap less with the backward pass.",
-    )  # fmt: skip
+        None,
+        ge=1,
+        le=65_536,
+        description="For allReduce, the maximum size of a gradient bucket (DDP's bucket_cap_mb). Defaults to 25, with "
+        "a first bucket of 1. Larger buckets need fewer messages but overlap less with the backward pass.",
+    )
 
 
 class Compression(ApiModel):
-    """Send fewer bytes."""
+    """Lossy compression of the gradients or updates that replicas exchange."""
 
     method: Literal["none", "fp16", "bf16", "powerSGD", "topK", "sign"] = Field(
-        "none", description="How gradients are compressed."
+        "none", description="The compression method."
     )
     error_feedback: bool = Field(
         True,
-        description="Add what compression lost to the next step's gradient. With parallelism.shard: full fp16 and bf16 ask for false.",
+        description="Add the compression error to the next step's gradient. Must be false for fp16 and bf16 with "
+        "parallelism.shard: full.",
     )
-    rank: int | None = Field(None, ge=1, le=1024, description="powerSGD: rank of the approximation; 1 if unset.")
-    ratio: float | None = Field(None, gt=0, le=1, description="topK: share of values that is sent; 0.01 if unset.")
+    rank: int | None = Field(
+        None, ge=1, le=1024, description="For powerSGD, the rank of the approximation. Defaults to 1."
+    )
+    ratio: float | None = Field(
+        None, gt=0, le=1, description="For topK, the fraction of values that is sent. Defaults to 0.01."
+    )
 
 
 class Privacy(ApiModel):
-    """Differentially private training: of single samples (DP-SGD), or of all that a worker has (as DP-FedAvg)."""
+    """Differentially private training that protects single samples (DP-SGD) or whole workers (DP-FedAvg)."""
 
     unit: Literal["sample", "worker"] = Field(
         "sample",
-        description="Who can hide. sample: any one sample; gradients are clipped and get noise in every step. "
-        "worker: all samples of one worker, which trains on a part of the data of its own; what replicas exchange is clipped and gets noise.",
+        description="What the guarantee protects. sample clips per-sample gradients and adds noise in every step. "
+        "worker gives each worker its own partition of the data, and clips and adds noise to the workers' updates.",
     )
     noise_multiplier: float = Field(
-        gt=0, le=1000, description="Standard deviation of the noise over the clipping norm."
+        gt=0, le=1000, description="Standard deviation of the noise divided by the clipping norm."
     )
     max_grad_norm: float = Field(
-        gt=0,
-        description="Each sample's gradient, or what a worker has changed since the last exchange (its outer gradient), is clipped to this norm.",
+        gt=0, description="Clipping norm for each sample's gradient, or for a worker's update since the last exchange."
     )
     delta: float | None = Field(
         None,
         gt=0,
         lt=1,
-        description="Probability of failure of the guarantee; well below 1 / samples (of unit worker: 1 / workers). A tenth of that if unset.",
+        description="Probability that the guarantee fails. It should be well below 1 / n, where n is the number of "
+        "samples or workers. Defaults to 0.1 / n.",
     )
     target_epsilon: float | None = Field(
         None,
         gt=0,
-        description="End training early, as a success, before more than this is spent. What is spent is status.progress.metrics.epsilon.",
+        description="Privacy budget. Training ends successfully before it would be exceeded. The amount spent is "
+        "reported in status.progress.metrics.epsilon.",
     )
 
 
-def _cel(choice: Choice | Reached) -> str:
-    """Whether it is made, where objects on the way to the field may be missing."""
-    if isinstance(choice, Reached):
-        one, other = map(_number, (choice.field, choice.other), choice.usual)
+def _to_cel(condition: FieldIn | FieldAtLeast) -> str:
+    """Return a CEL expression that tests a condition, and tolerates missing parent objects."""
+    if isinstance(condition, FieldAtLeast):
+        one, other = map(_number_to_cel, (condition.field, condition.bound), condition.defaults)
         return f"{one} >= {other}"
-    paths = _paths(choice.field)
-    said = [json.dumps(v) for v in choice.values if v is not None]
-    test = [f"{'!' if choice.other else ''}({paths[-1]} in [{', '.join(said)}])"] if said else []
-    if choice.made(StrategyConfig()):
+    paths = _list_paths(condition.field)
+    literals = [json.dumps(v) for v in condition.values if v is not None]
+    test = [f"{'!' if condition.negated else ''}({paths[-1]} in [{', '.join(literals)}])"] if literals else []
+    if condition.matches(StrategyConfig()):
         return " || ".join([*(f"!has({path})" for path in paths), *test])
     return " && ".join([*(f"has({path})" for path in paths), *test])
 
 
-def _paths(field: str) -> list[str]:
-    """All objects on the way to a field, and the field."""
+def _list_paths(field: str) -> list[str]:
+    """Return the CEL paths of a field's parent objects, followed by that of the field."""
     names = field.split(".")
     return ["self." + ".".join(names[:count]) for count in range(1, len(names) + 1)]
 
 
-def _number(field: str, usual: int) -> str:
-    paths = _paths(field)
+def _number_to_cel(field: str, usual: int) -> str:
+    paths = _list_paths(field)
     return f"({' && '.join(f'has({path})' for path in paths)} ? {paths[-1]} : {usual})"
 
 
-def _rule(refusal: Refusal) -> Rule:
-    return Rule(" || ".join(f"!({' || '.join(map(_cel, group))})" for group in refusal.groups), refusal.reason)
+def _to_rule(conflict: Conflict) -> Rule:
+    return Rule(" || ".join(f"!({' || '.join(map(_to_cel, group))})" for group in conflict.clauses), conflict.reason)
 
 
 class Strategy(ApiModel):
-    """How the model and the work are spread, and how replicas stay in step."""
+    """How training is distributed over the ranks."""
 
-    model_config = ConfigDict(json_schema_extra=rules(*map(_rule, REFUSALS)))
+    model_config = ConfigDict(json_schema_extra=rules(*map(_to_rule, CONFLICTS)))
 
-    parallelism: Parallelism | None = Field(None, description="Degrees of the mesh.")
-    synchronization: Synchronization | None = Field(None, description="How replicas stay in step.")
-    compression: Compression | None = Field(None, description="Send fewer bytes.")
+    parallelism: Parallelism | None = Field(None, description="How the model is partitioned over the ranks.")
+    synchronization: Synchronization | None = Field(None, description="How the replicas are synchronized.")
+    compression: Compression | None = Field(None, description="Lossy compression of what the replicas exchange.")
     privacy: Privacy | None = Field(None, description="Differentially private training.")
     precision: Literal["fp32", "bf16", "fp16"] = Field(
-        "fp32", description="Of forward and backward passes (autocast); fp16 scales the loss. Parameters stay fp32."
+        "fp32",
+        description="Precision of the forward and backward passes (autocast). fp16 uses loss scaling. Parameters stay "
+        "in fp32.",
     )
     accumulate: int = Field(
         1,
         ge=1,
         le=1024,
-        description="Cut each rank's batch into so many parts, one after the other: less memory, the same step.",
+        description="Number of microbatches into which each rank splits its batch. This saves memory and does not "
+        "change the gradient.",
     )
     max_grad_norm: float | None = Field(None, gt=0, description="Clip the gradient of the whole model to this norm.")
     activation_checkpointing: bool = Field(
         False,
-        description="Keep only what goes into each block of layers, and compute the rest again in the backward pass: one more forward pass, and less memory where blocks hold more than goes into them.",
+        description="Store only the input of each block of layers, and recompute its activations in the backward "
+        "pass. This costs an extra forward pass, and saves memory if a block's activations exceed its input.",
     )

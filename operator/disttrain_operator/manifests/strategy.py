@@ -1,4 +1,4 @@
-"""`spec.strategy` → what the ranks are told about it."""
+"""Converts a job's `spec.strategy` into the `StrategyConfig` that is passed to its ranks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ _DEFAULT = StrategyConfig()
 
 
 def strategy_config(spec: Mapping[str, Any]) -> StrategyConfig:
-    """What is not said has the runtime's defaults."""
+    """Parse `spec.strategy`, using the runtime's defaults for missing fields.
+
+    Raises:
+        SpecError: A required privacy field is missing.
+    """
     return StrategyConfig(
         parallelism=_parallelism(raw.obj(spec, "parallelism")),
         synchronization=_synchronization(raw.obj(spec, "synchronization")),
@@ -65,16 +69,16 @@ def _compression(spec: Mapping[str, Any]) -> Compression:
 
 
 def _privacy(spec: Mapping[str, Any]) -> Privacy:
-    needed = {}
+    required = {}
     for key in ("noiseMultiplier", "maxGradNorm"):
         value = raw.number(spec, key)
         if value is None:
             raise SpecError(f"spec.strategy.privacy.{key}", "is missing")
-        needed[key] = float(value)
+        required[key] = float(value)
     return Privacy(
         unit=raw.text(spec, "unit") or SAMPLE,
-        noise_multiplier=needed["noiseMultiplier"],
-        max_grad_norm=needed["maxGradNorm"],
+        noise_multiplier=required["noiseMultiplier"],
+        max_grad_norm=required["maxGradNorm"],
         delta=raw.number(spec, "delta"),
         target_epsilon=raw.number(spec, "targetEpsilon"),
     )

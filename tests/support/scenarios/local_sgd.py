@@ -1,4 +1,4 @@
-"""Groups whose ranks exchange parameters: run one, and read what it ended with."""
+"""Helpers that run a job with a local SGD method and read its final weights."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ WORLD, STEPS = 3, 22
 SLOW_RING = "support.tasks.local_sgd:build_with_slow_ring"
 
 
-def config(method: str, *args: str, save: int = 100, accumulate: int = 1, **chosen: Any) -> RunConfig:
-    """Of a run with this method."""
+def config(method: str, *args: str, save: int = 100, accumulate: int = 1, **fields: Any) -> RunConfig:
+    """Return a job with this method. Further keyword arguments are fields of `Synchronization`."""
     return RunConfig(
         entrypoint="support.tasks.local_sgd:build",
         args=(f"--steps={STEPS}", *args),
         checkpoint=CheckpointConfig(every_steps=save, asynchronous=False),
-        strategy=StrategyConfig(synchronization=Synchronization(method=method, **chosen), accumulate=accumulate),
+        strategy=StrategyConfig(synchronization=Synchronization(method=method, **fields), accumulate=accumulate),
     )
 
 
 def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnation: int = 1) -> Ranks:
-    """To its good end."""
+    """Run a job in `folder / name`, and assert that it succeeds."""
     logs = folder / f"{name}-logs-{incarnation}"
     with Ranks(logs, config, world, job_dir=folder / name, incarnation=incarnation) as ranks:
         assert ranks.ended() == [0] * world, ranks.output(0)
@@ -37,12 +37,12 @@ def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnat
 
 
 def with_pause(config: RunConfig, folder: Path, at: int, rank: int = 1) -> RunConfig:
-    """One rank stops before one step."""
+    """Make a rank wait at a `StepGate` before step `at`."""
     return replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
 
 
 def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
-    """The model of a checkpoint as one vector."""
+    """Return the model of a checkpoint as one vector."""
     tensors = load_file(folder / name / "checkpoints" / f"step-{step:08d}" / "model.safetensors")
     order = sorted(tensors, key=lambda key: (int(key.split(".")[0]), key.endswith("bias")))
     return torch.cat([tensors[key].flatten() for key in order]).double()

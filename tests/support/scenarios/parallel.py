@@ -1,4 +1,4 @@
-"""What ranks do in stories about models that are cut; see gloo_group.together."""
+"""Scenarios for `run_on_ranks` that combine a sharded strategy with buddy replication or checkpointing."""
 
 from __future__ import annotations
 
@@ -23,34 +23,36 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.recovery.buddy import BuddyReplication
 from disttrain_runtime.recovery.state_transfer import NO_STATE
-from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.parallel.fsdp import FullyShard
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.trainer.data import training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.faulty_writer import WriterFault
 from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build
 
-STEPS, BROKEN = 8, 5
+STEPS, ABORTED_STEP = 8, 5
 
 
-class Half:
-    """One rank's strategy: a model cut in two inside a worker, with a copy in another worker."""
+class HybridRank:
+    """One rank of a model that is sharded within a worker of two ranks, with a replica in another worker."""
 
     def __init__(self, group: Group, synchronization: Synchronization) -> None:
         torch.manual_seed(3)
-        self.task, self.group = build(steps=STEPS), group
+        self.task, self.group, self.aborts = build(steps=STEPS), group, False
         config = StrategyConfig(
             parallelism=Parallelism(shard="hybrid"), synchronization=synchronization, max_grad_norm=0.5
         )
-        made = make_strategy(config, self.task, torch.device("cpu"))
-        assert isinstance(made, FullyShard)
-        self.strategy = made
+        hooks = StrategyHooks(before_update=self._before_update)
+        self.strategy = make_strategy(config, self.task, torch.device("cpu"), hooks)
         self.strategy.join(group)
         self.buddies = BuddyReplication(self.strategy, 0, time.monotonic)
         self.buddies.join(group)
 
-    def train(self, steps: range) -> Half:
+    def _before_update(self) -> None:
+        if self.aborts:
+            raise InjectedAbort
+
+    def train(self, steps: range) -> HybridRank:
         order = SampleOrder(seed=0, samples=len(self.task.train_data), batch_size=self.task.batch_size)
         shares = (self.strategy.select_samples(order, step) for step in steps)
         for batch in training_batches(self.task, order, shares, self.group.device):
@@ -63,85 +65,93 @@ class Half:
         return [tensor.reshape(-1).tolist() for tensor in model.values()]
 
 
-def broken_off_before_its_update(
+def abort_before_update(
     join_group: JoinGroup, victims: tuple[int, ...], synchronization: Synchronization, before: int
 ) -> tuple[Any, list[list[float]], list[list[float]]]:
-    """Some are broken off while they wait in step 5, which the others finish; the last rank dies. Where they go on from;
-    the weights at the end, and those of a quiet run. `before`: the step of the last meeting."""
+    """Abort the victims just before they commit step 5, which the others finish, and then replace the last rank.
+
+    Args:
+        victims: The ranks to abort.
+        synchronization: The method.
+        before: The last sync point before step 5.
+
+    Returns:
+        The step and source of the recovery, the final weights, and those of an undisturbed run.
+    """
     group, _ = join_group()
     group = replace(group, local_world_size=2)
-    quiet = Half(group, synchronization)
-    quiet.strategy.broadcast_initial_state()
-    expected = quiet.train(range(STEPS)).weights
-    half = Half(group, synchronization)
-    half.strategy.broadcast_initial_state()
-    half.train(range(BROKEN))
-    met = BROKEN + 1
+    baseline = HybridRank(group, synchronization)
+    baseline.strategy.broadcast_initial_state()
+    expected = baseline.train(range(STEPS)).weights
+    rank = HybridRank(group, synchronization)
+    rank.strategy.broadcast_initial_state()
+    rank.train(range(ABORTED_STEP))
+    last_sync_step = ABORTED_STEP + 1
     if group.rank in victims:
-        half.strategy.before_update = _break
-        met = before
+        rank.aborts = True
+        last_sync_step = before
     with suppress(InjectedAbort):
-        half.train(range(BROKEN, BROKEN + 1))
-    half.strategy.before_update = lambda: None
-    group.barrier()  # or the end of the group would break off others, too
+        rank.train(range(ABORTED_STEP, ABORTED_STEP + 1))
+    rank.aborts = False
+    group.barrier()  # Leaving the group earlier would abort the other ranks too.
     leave_group()
     group = replace(join_group()[0], local_world_size=2)
     if group.rank == group.world_size - 1:
-        half, met = Half(group, synchronization), NO_STATE
+        rank, last_sync_step = HybridRank(group, synchronization), NO_STATE
     else:
-        half.group = group
-        half.strategy.join(group)
-        half.buddies.join(group)
-    went_on = half.buddies.recall(met, 0)
-    return went_on, half.train(range(BROKEN + 1, STEPS)).weights, expected
+        rank.group = group
+        rank.strategy.join(group)
+        rank.buddies.join(group)
+    restore = rank.buddies.recall(last_sync_step, 0)
+    return restore, rank.train(range(ABORTED_STEP + 1, STEPS)).weights, expected
 
 
-def best_while_a_part_is_written(join_group: JoinGroup, folder: str) -> tuple[bool, tuple[int, ...]]:
-    """The last rank's disk is slow with its part of step 1, and step 2 has the best evaluation. Whether that is held, and what is there at last."""
-    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
-    rank, world = run.group.rank, run.group.world_size
+def save_best_during_slow_write(join_group: JoinGroup, folder: str) -> tuple[bool, tuple[int, ...]]:
+    """Save step 2 as the best while the last rank is still writing its shard of step 1.
+
+    Returns:
+        Whether the checkpoint of step 2 exists right after that, and the steps on the volume at the end.
+    """
+    hooks = StrategyHooks(before_update=lambda: checkpoints.settle_copy())
+    strategy_config = StrategyConfig(parallelism=Parallelism(shard="full"))
+    trainer = RankTrainer(join_group, strategy_config, build_deterministic_task(), hooks=hooks)
+    rank, world = trainer.group.rank, trainer.group.world_size
     if rank == world - 1:
         writer_process.PROGRAM = WriterFault(at=1, fault="slow").program()
     config = WorkerConfig(
         rank_info=RankInfo(rank=rank, world_size=world),
         identity=JobIdentity(),
         job_dir=Path(folder),
-        run=RunConfig(entrypoint="a:b"),
+        trainer=RunConfig(entrypoint="a:b"),
     )
-    checkpoints = Checkpointer(config, run.order, run.strategy, Reporter(None, lambda _: None, time.monotonic))
-    checkpoints.join(run.group, config.identity)
+    checkpoints = Checkpointer(config, trainer.order, trainer.strategy, Reporter(None, lambda _: None, time.monotonic))
+    checkpoints.join(trainer.group, config.identity)
     checkpoints.restore(0.0)
-    run.strategy.before_update = checkpoints.settle_copy
-    run.train(range(1))
+    trainer.train(range(1))
     checkpoints.save(1, 0.0)
-    run.train(range(1, 2))
+    trainer.train(range(1, 2))
     checkpoints.spare([2], 2)
     checkpoints.save_best(2, 0.0)
-    held = checkpoints.holds(2)
+    exists = checkpoints.holds(2)
     checkpoints.settle(2, 0.0)
-    run.done()
-    return held, Volume(Path(folder)).steps()
+    trainer.done()
+    return exists, Volume(Path(folder)).steps()
 
 
-def bytes_held(join_group: JoinGroup, config: StrategyConfig) -> int:
-    """Of parameters, gradients and moments, on this rank behind a step."""
-    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(1))
-    parameters = list(run.strategy.model.parameters())
-    moments = [value for state in run.strategy.optimizer.state.values() for value in state.values()]
-    found = [t for t in (*parameters, *(p.grad for p in parameters), *moments) if isinstance(t, Tensor)]
-    run.done()
-    return sum((t.to_local() if isinstance(t, DTensor) else t).nbytes for t in found)
+def measure_state_bytes(join_group: JoinGroup, config: StrategyConfig) -> int:
+    """Return the bytes of parameters, gradients and optimizer state on this rank after a step."""
+    trainer = RankTrainer(join_group, config, build_deterministic_task()).train(range(1))
+    parameters = list(trainer.strategy.model.parameters())
+    moments = [value for state in trainer.strategy.optimizer.state.values() for value in state.values()]
+    tensors = [t for t in (*parameters, *(p.grad for p in parameters), *moments) if isinstance(t, Tensor)]
+    trainer.done()
+    return sum((t.to_local() if isinstance(t, DTensor) else t).nbytes for t in tensors)
 
 
-def _break() -> None:
-    raise InjectedAbort
-
-
-def some_copy(join_group: JoinGroup) -> bool:
-    """One rank's pod was made when copies were wished for, the other's behind an edit. Whether there are any."""
-    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
-    assert isinstance(run.strategy, FullyShard)
-    buddies = BuddyReplication(run.strategy, run.group.rank and None, time.monotonic)
-    buddies.join(run.group)
-    run.done()
+def is_buddy_copy_due_with_mixed_settings(join_group: JoinGroup) -> bool:
+    """Return whether a buddy copy is due if the copies are enabled on one rank and disabled on the other."""
+    trainer = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
+    buddies = BuddyReplication(trainer.strategy, trainer.group.rank and None, time.monotonic)
+    buddies.join(trainer.group)
+    trainer.done()
     return buddies.due(1, 0.0)

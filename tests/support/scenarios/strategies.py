@@ -1,16 +1,17 @@
-"""What ranks do in stories about strategies; see gloo_group.together."""
+"""`RankTrainer`, which drives a strategy without the training loop, and general scenarios for `run_on_ranks`."""
 
 from __future__ import annotations
 
 import ctypes
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -18,11 +19,12 @@ from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.abort import GroupSockets
-from disttrain_runtime.distributed.buckets import Sum
+from disttrain_runtime.distributed.buckets import WeightedSum
+from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.recovery.state_transfer import recv_state, send_state
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import training_batches
@@ -31,9 +33,8 @@ from support.tasks.basic import Points
 
 JoinGroup = Callable[[], tuple[Group, GroupSockets]]
 M_MMAP_THRESHOLD = -3
-"""Of glibc's mallopt."""
-LOOK_SECONDS = 0.0005
-"""Between two looks of who is late on purpose."""
+"""A parameter of glibc's mallopt."""
+POLL_SECONDS = 0.0005
 
 
 def build_deterministic_task(
@@ -44,7 +45,7 @@ def build_deterministic_task(
     learning_rate: float = 0.05,
     classes: int = 2,
 ) -> Task:
-    """Nothing random in it: what one rank trains, many must train."""
+    """Build a task without randomness, so that any number of ranks must train the same weights."""
     torch.manual_seed(3)
     return Task(
         model=nn.Sequential(nn.Linear(12, width), nn.Tanh(), nn.Linear(width, classes)),
@@ -58,15 +59,21 @@ def build_deterministic_task(
 
 
 class RankTrainer:
-    """One rank's strategy in a real group, step by step as the training loop would do it."""
+    """Runs one rank's strategy in a real process group, step by step like the training loop."""
 
     def __init__(
-        self, join_group: JoinGroup, config: StrategyConfig, task: Task, seed: int = 0, per_worker: int = 1
+        self,
+        join_group: JoinGroup,
+        config: StrategyConfig,
+        task: Task,
+        seed: int = 0,
+        per_worker: int = 1,
+        hooks: StrategyHooks | None = None,
     ) -> None:
-        leave_group()  # what it did before is over
+        leave_group()  # A previous scenario may have left one.
         self.task, self.order = task, SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
         device = torch.device("cpu")
-        self.strategy = make_strategy(config, task, device)
+        self.strategy = make_strategy(config, task, device, hooks)
         first = next(training_batches(task, self.order, [self.order.batch_slice(0, 0, 1)], device))
         with single_rank_group():
             self.strategy.warm_up(first)
@@ -76,48 +83,47 @@ class RankTrainer:
         self.strategy.broadcast_initial_state()
 
     def train(self, steps: range) -> RankTrainer:
-        """These steps of the task."""
         shares = (self.strategy.select_samples(self.order, step) for step in steps)
         for batch in training_batches(self.task, self.order, shares, self.group.device):
             self.strategy.step(batch)
         return self
 
     def done(self) -> RankTrainer:
-        """Nobody leaves before everybody is here."""
+        """Wait for all ranks, so that none closes its connections early."""
         self.group.barrier()
         return self
 
     @property
     def weights(self) -> Tensor:
-        """All parameters in one row."""
+        """All parameters as one vector."""
         return torch.cat([p.detach().reshape(-1) for p in self.strategy.replicated_tensors()]).clone()
 
 
 def run_each(
     join_group: JoinGroup, configs: Mapping[str, Any], scenario: Callable[..., Any], *args: Any
 ) -> dict[str, Any]:
-    """One story with every configuration, one after the other: starting processes takes longer than the stories."""
+    """Run a scenario with each configuration in the same processes, which are slower to start than a scenario."""
     return {name: scenario(join_group, config, *args) for name, config in configs.items()}
 
 
 def trained(join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int) -> list[float]:
-    """The weights after so many steps."""
+    """Return the weights after `steps` steps. `task` holds arguments of `build_deterministic_task`."""
     return RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps)).done().weights.tolist()
 
 
 def measure_bytes_per_step(join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int) -> float:
-    """What this rank's kernel has sent, without what comes once."""
-    run = RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps))
-    run.group.barrier()
-    before = run.connections.sent()
-    run.train(range(steps, 2 * steps))
-    sent = run.connections.sent() - before
-    run.done()
+    """Return the bytes per step that this rank sends according to the kernel, excluding one-time traffic."""
+    trainer = RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps))
+    trainer.group.barrier()
+    before = trainer.connections.sent()
+    trainer.train(range(steps, 2 * steps))
+    sent = trainer.connections.sent() - before
+    trainer.done()
     return sent / steps
 
 
-def deep(blocks: int = 12, batch_size: int = 4096, width: int = 32) -> Task:
-    """Small weights and large activations: of each block 2 × 16 · width numbers for each sample."""
+def build_deep_task(blocks: int = 12, batch_size: int = 4096, width: int = 32) -> Task:
+    """Build a model with small weights and large activations: 2 × 16 · width values per block and sample."""
     torch.manual_seed(3)
     block = partial(nn.Linear, width, 16 * width), nn.GELU, partial(nn.Linear, 16 * width, width)
     return Task(
@@ -130,131 +136,113 @@ def deep(blocks: int = 12, batch_size: int = 4096, width: int = 32) -> Task:
     )
 
 
-def peak_of_a_deep_model(join_group: JoinGroup, config: StrategyConfig) -> tuple[float, float]:
-    """Megabytes that a step needs beyond what is there before it, and the seconds that it computes."""
-    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)  # so that what is freed is gone at once
-    run = RankTrainer(join_group, config, deep()).train(range(1))
-    Path("/proc/self/clear_refs").write_text("5")  # forget the highest so far
-    before, began = _resident("VmRSS"), time.process_time()
-    run.train(range(1, 2))
-    seconds = time.process_time() - began
-    return _resident("VmHWM") - before, seconds
+def measure_peak_memory(join_group: JoinGroup, config: StrategyConfig) -> tuple[float, float]:
+    """Return the additional megabytes and the CPU seconds that one step of a deep model needs."""
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)  # Return freed memory to the kernel at once.
+    trainer = RankTrainer(join_group, config, build_deep_task()).train(range(1))
+    Path("/proc/self/clear_refs").write_text("5")  # Reset the peak.
+    before, start = _read_megabytes("VmRSS"), time.process_time()
+    trainer.train(range(1, 2))
+    seconds = time.process_time() - start
+    return _read_megabytes("VmHWM") - before, seconds
 
 
-def _resident(field: str) -> float:
-    """Megabytes."""
+def _read_megabytes(field: str) -> float:
     (line,) = (line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(field))
     return int(line.split()[1]) / 1000
 
 
-def again(join_group: JoinGroup, config: StrategyConfig, at: int, steps: int) -> tuple[RankTrainer, list[float]]:
-    """A run that was trained to the end in quiet, and then anew up to step `at`; the weights of that end."""
-    run = RankTrainer(join_group, config, build_deterministic_task())
-    state, own = deepcopy(run.strategy.state_dict()), deepcopy(run.strategy.rank_local_state())
-    expected = run.train(range(steps)).weights.tolist()
-    run.strategy.load_state_dict(state)
-    run.strategy.load_rank_local_state([own] * run.group.world_size)
-    return run.train(range(at)), expected
+def _train_twice(join_group: JoinGroup, config: StrategyConfig, at: int, steps: int) -> tuple[RankTrainer, list[float]]:
+    """Train to the end, reset, and train again up to step `at`. Return the trainer and the first run's weights."""
+    trainer = RankTrainer(join_group, config, build_deterministic_task())
+    state, rank_local = deepcopy(trainer.strategy.state_dict()), deepcopy(trainer.strategy.rank_local_state())
+    expected = trainer.train(range(steps)).weights.tolist()
+    trainer.strategy.load_state_dict(state)
+    trainer.strategy.load_rank_local_state([rank_local] * trainer.group.world_size)
+    return trainer.train(range(at)), expected
 
 
 def train_with_aborted_step(
     join_group: JoinGroup, config: StrategyConfig, at: int, steps: int
 ) -> tuple[list[float], list[float]]:
-    """Weights of a quiet run, and of one whose step `at` was begun twice: its gradients went round, then it was undone."""
-    quiet, expected = again(join_group, config, at, steps)
-    update, quiet.strategy.update = quiet.strategy.update, lambda: _break()  # type: ignore[attr-defined]
-    with suppress(InjectedAbort):
-        quiet.train(range(at, at + 1))
-    quiet.strategy.update = update  # type: ignore[attr-defined]
-    quiet.strategy.rollback()
-    return expected, quiet.train(range(at, steps)).done().weights.tolist()
+    """Return the weights of an undisturbed run, and of one that rolls back step `at` after its gradient exchange."""
+    trainer, expected = _train_twice(join_group, config, at, steps)
+    with patch.object(trainer.strategy, "update", side_effect=InjectedAbort), suppress(InjectedAbort):
+        trainer.train(range(at, at + 1))
+    trainer.strategy.rollback()
+    return expected, trainer.train(range(at, steps)).done().weights.tolist()
 
 
 def train_with_lagging_rank(
     join_group: JoinGroup, config: StrategyConfig, at: int, steps: int, method: str = "update"
 ) -> tuple[list[float], list[float]]:
-    """Weights of a quiet run, and of one in which the last rank had not finished step `at` when all others had: its strategy never came to
-    this `method`.
+    """Return the weights of an undisturbed run, and of one in which the last rank fails to finish step `at`.
 
-    It is given their state, and goes on with the residual of the step in which it took part.
+    That rank is aborted on entering `method`, a dotted path from its strategy. It then loads rank 0's state, and
+    continues with the residual of the step in which it took part.
     """
-    run, expected = again(join_group, config, at, steps)
-    late = run.group.rank == run.group.world_size - 1
-    rest = getattr(run.strategy, method)
+    trainer, expected = _train_twice(join_group, config, at, steps)
+    late = trainer.group.rank == trainer.group.world_size - 1
+    *path, name = method.split(".")
+    abort = patch.object(reduce(getattr, path, trainer.strategy), name, side_effect=InjectedAbort)
+    with abort if late else nullcontext(), suppress(InjectedAbort):
+        trainer.train(range(at, at + 1))
     if late:
-        setattr(run.strategy, method, lambda *_: _break())
-    with suppress(InjectedAbort):
-        run.train(range(at, at + 1))
-    setattr(run.strategy, method, rest)
-    if late:
-        run.strategy.load_state_dict(recv_state(run.group, 0))
+        trainer.strategy.load_state_dict(recv_state(trainer.group, 0))
     else:
-        run.strategy.rollback()
-    if run.group.is_rank_zero:
-        send_state(run.strategy.state_dict(), run.group, run.group.world_size - 1)
-    return expected, run.train(range(at + 1, steps)).done().weights.tolist()
+        trainer.strategy.rollback()
+    if trainer.group.is_rank_zero:
+        send_state(trainer.strategy.state_dict(), trainer.group, trainer.group.world_size - 1)
+    return expected, trainer.train(range(at + 1, steps)).done().weights.tolist()
 
 
-def stale(join_group: JoinGroup, config: StrategyConfig, steps: int) -> tuple[list[int], list[float], dict[str, float]]:
-    """How old the parameters of each step were while the last rank is slow; the weights at the end; the metrics."""
-    run = RankTrainer(join_group, config, build_deterministic_task())
-    ages: list[int] = []
-    for step in range(steps):
-        if run.group.rank == run.group.world_size - 1:
-            time.sleep(0.05)
-        run.train(range(step, step + 1))
-        ages.append(run.strategy._ages[-1])  # type: ignore[attr-defined]
-    return ages, run.done().weights.tolist(), dict(run.strategy.metrics())
+def overflowing(join_group: JoinGroup, config: StrategyConfig, steps_before: int) -> tuple[bool, bool, bool]:
+    """Overflow one step. Return whether the scale fell, and whether the weights and the residuals are unchanged."""
+    trainer = RankTrainer(join_group, config, build_deterministic_task()).train(range(steps_before))
+    strategy = trainer.strategy
+    weights, rank_local = trainer.weights, deepcopy(strategy.rank_local_state())
+    strategy.precision._scaler = torch.amp.GradScaler("cpu", init_scale=2.0**60)
+    trainer.train(range(steps_before, steps_before + 1)).done()
+    residuals = strategy.rank_local_state()["residual"]
+    same = all(torch.equal(value, residuals[name]) for name, value in rank_local["residual"].items())
+    return strategy.precision.scale < 2.0**60, torch.equal(trainer.weights, weights), same
 
 
-def overflowing(join_group: JoinGroup, config: StrategyConfig, quiet: int) -> tuple[bool, bool, bool]:
-    """After some steps one overflows: whether the scale fell; whether weights, and residuals, are as they were."""
-    run = RankTrainer(join_group, config, build_deterministic_task()).train(range(quiet))
-    strategy = run.strategy
-    weights, own = run.weights, deepcopy(strategy.rank_local_state())
-    strategy.precision._scaler = torch.amp.GradScaler("cpu", init_scale=2.0**60)  # type: ignore[attr-defined]
-    run.train(range(quiet, quiet + 1)).done()
-    left = strategy.rank_local_state()["residual"]
-    same = all(torch.equal(value, left[name]) for name, value in own["residual"].items())
-    return strategy.precision.scale < 2.0**60, torch.equal(run.weights, weights), same  # type: ignore[attr-defined]
-
-
-def accuracies(
+def measure_accuracies(
     join_group: JoinGroup, config: StrategyConfig, seeds: Sequence[int], epochs: int, late: bool = False
 ) -> tuple[list[float], Mapping[str, float]]:
-    """On digits that training has not seen, by seed; and what the strategy says of the last seed's run.
+    """Return the test accuracy on digits for each seed, and the strategy's metrics from the last run.
 
-    `late`: whatever may be late is as late as it may be.
+    If `late` is set, every update is delayed as long as the method allows.
     """
     if late:
-        be_late()
-    found = []
+        delay_all_updates()
+    accuracies = []
     for seed in seeds:
         task, images, labels = build_digits_task(seed, epochs)
-        run = RankTrainer(join_group, config, task, seed).train(range(task.total_steps)).done()
-        model = run.strategy.evaluation_model()
-        found.append(float((model(images).argmax(1) == labels).double().mean()))
-    return found, dict(run.strategy.metrics())
+        trainer = RankTrainer(join_group, config, task, seed).train(range(task.total_steps)).done()
+        model = trainer.strategy.evaluation_model()
+        accuracies.append(float((model(images).argmax(1) == labels).double().mean()))
+    return accuracies, dict(trainer.strategy.metrics())
 
 
-def be_late() -> None:
-    """In this process: rounds of the asynchronous ring never come back before they are waited for, and parameters from
-    servers are taken in only when the rank cannot go on without them. What is random otherwise, is not."""
-    arrived = SyncInterval._arrived
+def delay_all_updates() -> None:
+    """Make asynchronous methods deterministic in this process, by delivering each update only when it is needed."""
+    on_parameters = SyncInterval._on_parameters
 
-    def arrive_late(leg: SyncInterval, number: int, row: Tensor) -> None:
-        while leg._pushed - leg._updates[number] <= leg._staleness and leg._pushed < leg._length:
-            time.sleep(LOOK_SECONDS)
-        arrived(leg, number, row)
+    def deliver_late(interval: SyncInterval, index: int, message: Message) -> None:
+        while interval._pushed <= min(interval._versions[index] + interval._staleness, interval._length - 1):
+            time.sleep(POLL_SECONDS)
+        on_parameters(interval, index, message)
 
-    Sum.arrived = lambda self: False  # type: ignore[method-assign]
-    SyncInterval._arrived = arrive_late  # type: ignore[method-assign]
+    WeightedSum.is_done = lambda self: False  # type: ignore[method-assign]
+    SyncInterval._on_parameters = deliver_late  # type: ignore[method-assign,assignment]
 
 
 def build_digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
-    """Written digits, 8 × 8 (from scikit-learn): a task of 25 steps an epoch, and the images and labels that are kept apart.
+    """Return a task of 25 steps per epoch on scikit-learn's 8 × 8 digits, and the test images and labels.
 
-    The learning rate suits parameters that are 4 updates old: at twice of it they swing to and fro.
+    The learning rate suits a staleness of 4 updates. Training oscillates at twice this rate.
     """
     from sklearn.datasets import load_digits
 
@@ -273,8 +261,4 @@ def build_digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
 
 
 class InjectedAbort(Exception):
-    """The group is gone."""
-
-
-def _break() -> bool:
-    raise InjectedAbort
+    """Stands in for the error that a rank gets when its group is aborted."""

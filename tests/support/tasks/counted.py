@@ -1,4 +1,4 @@
-"""A metric that is no mean over samples, and what ranks make of it; see gloo_group.together."""
+"""Scenarios for `run_on_ranks` that evaluate `Counted` metrics, which are not means over samples."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from disttrain_runtime.strategies.strategy import DataParallelInfo
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo
 from disttrain_runtime.task import Counted, Task
 from disttrain_runtime.trainer.evaluate import evaluate
 from support.scenarios.strategies import JoinGroup
@@ -18,10 +18,10 @@ SCORES = (0.9, 0.8, 0.1, 0.7, 0.2, 0.6, 0.3)
 LABELS = (1, 0, 0, 0, 0, 1, 1)
 
 
-def hits(outputs: Tensor, targets: Tensor) -> Tensor:
-    """True positives, false positives, false negatives."""
-    said, true = outputs[:, 0] > 0.5, targets > 0.5
-    return torch.stack([(said & true).sum(), (said & ~true).sum(), (~said & true).sum()])
+def count_outcomes(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Count true positives, false positives and false negatives."""
+    predicted, true = outputs[:, 0] > 0.5, targets > 0.5
+    return torch.stack([(predicted & true).sum(), (predicted & ~true).sum(), (~predicted & true).sum()])
 
 
 def f1(counts: Tensor) -> Tensor:
@@ -29,16 +29,16 @@ def f1(counts: Tensor) -> Tensor:
 
 
 def measured(join_group: JoinGroup, samples: int) -> dict[str, float]:
-    """What an evaluation on the first samples says on this rank."""
+    """Return the accuracy and F1 score of the first `samples` samples."""
     return _evaluate(
         join_group,
         samples,
-        {"accuracy": lambda o, t: (o[:, 0] > 0.5) == (t > 0.5), "f1": Counted(counts=hits, value=f1)},
+        {"accuracy": lambda o, t: (o[:, 0] > 0.5) == (t > 0.5), "f1": Counted(counts=count_outcomes, value=f1)},
     )
 
 
 def classes(join_group: JoinGroup, padded: bool) -> dict[str, float]:
-    """Samples by label, one by one; and a division by nothing."""
+    """Evaluate a per-class count in batches of one, with a value function that divides by zero."""
     counted = Counted(
         counts=lambda o, t: torch.bincount(t.long(), minlength=2 if padded else 0),
         value=lambda total: total[0].item() / 0,

@@ -1,4 +1,4 @@
-"""Small tasks, and what a group that exchanges parameters should make of them: the same, one replica after the other, in one process."""
+"""A small task for the local SGD methods, and a single-process simulation of its replicas."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def build(
     rank: int = 1,
     at: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
-    """Two layers on fixed points. 50 samples in batches of 16: the last one of an epoch has 2."""
+    """Build an MLP on fixed points. With the defaults, the last batch of an epoch has 2 samples."""
     loss: Loss = nn.functional.cross_entropy
     if doors is not None:
         loss = At(loss, rank, at, partial(wait_at, doors))
@@ -54,7 +54,7 @@ def build(
 
 
 class SimulatedReplicas:
-    """What W ranks do, in one process and one after the other, for the formula of a method to be tried on."""
+    """Trains the replicas one after another in one process, so that a test can apply a method's formula to them."""
 
     def __init__(self, world: int, **arguments: object) -> None:
         reseed(0, RngStream.BUILD, 0, 0)
@@ -66,10 +66,10 @@ class SimulatedReplicas:
         assert self.task.schedule is not None
         self.schedules = [self.task.schedule(o) for o in self.optimizers]
         self.counts = np.zeros((world, 2))
-        """Samples of each rank, and of all, since somebody set them to zero."""
+        """For each rank, its own and the global number of samples since the counts were last reset."""
 
     def step(self, number: int) -> None:
-        """Every rank on its share; one without samples has a gradient of zero."""
+        """Take one local step on every replica. A replica without samples has a zero gradient."""
         for rank, (model, optimizer) in enumerate(zip(self.models, self.optimizers, strict=True)):
             share = self.order.batch_slice(number, rank, self.world)
             inputs, targets = zip(*(self.task.train_data[i] for i in share.indices), strict=True)
@@ -81,23 +81,23 @@ class SimulatedReplicas:
             self.counts[rank] += share.num_samples, share.global_batch_size
 
     def succeed(self, rank: int, values: Tensor) -> None:
-        """A rank died, and another one has its place: with these parameters, and an optimizer that has seen nothing."""
+        """Simulate a replacement for a rank, with these parameters and a fresh optimizer."""
         self.put(rank, values)
         self.optimizers[rank].state.clear()
         self.counts[rank] = 0
 
     def parameters(self, rank: int) -> Tensor:
-        """All of a rank's, as one vector."""
+        """Return a replica's parameters as one vector."""
         return nn.utils.parameters_to_vector(self.models[rank].parameters()).detach().double()
 
     def put(self, rank: int, values: Tensor) -> None:
-        """Its inverse."""
+        """Set a replica's parameters from one vector."""
         nn.utils.vector_to_parameters(values.float(), self.models[rank].parameters())
 
 
 def build_with_slow_ring(**arguments: Any) -> Task:
-    """Rounds of the asynchronous ring never come back before they are waited for: what is random otherwise, is not."""
-    from disttrain_runtime.distributed.buckets import Sum
+    """Build the task, and make the asynchronous ring deterministic by delaying each round until it is awaited."""
+    from disttrain_runtime.distributed.buckets import WeightedSum
 
-    Sum.arrived = lambda self: False  # type: ignore[method-assign]
+    WeightedSum.is_done = lambda self: False  # type: ignore[method-assign]
     return build(**arguments)

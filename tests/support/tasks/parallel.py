@@ -1,4 +1,4 @@
-"""A task whose model can be cut: between its layers, and inside them."""
+"""Tasks whose models support pipeline, tensor and sequence parallelism."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.tasks.basic import At, Points, wait_at
 
 
 class Block(nn.Module):
-    """Half a transformer's layer."""
+    """The MLP half of a transformer layer."""
 
     def __init__(self, width: int, dropout: float) -> None:
         super().__init__()
@@ -31,39 +31,39 @@ class Block(nn.Module):
 
 
 class Attention(nn.Module):
-    """The other half. The number of heads follows from the width that it sees."""
+    """The attention half of a transformer layer. It infers the number of heads from its local width."""
 
     def __init__(self, width: int, head: int = 4) -> None:
         super().__init__()
         self.norm, self.head = nn.LayerNorm(width), head
         self.query, self.value = nn.Linear(width, width), nn.Linear(width, width)
-        self.key = nn.Linear(
-            width, width, bias=False
-        )  # its gradient would be 0, and Adam makes steps of what rounding leaves
+        # A key bias has a gradient of 0, and Adam would turn its rounding error into full steps.
+        self.key = nn.Linear(width, width, bias=False)
         self.out = nn.Linear(width, width)
 
     @override
     def forward(self, x: Tensor) -> Tensor:
-        normal = self.norm(x)
-        parts = [layer(normal).unflatten(-1, (-1, self.head)).transpose(1, 2) for layer in (self.query, self.key, self.value)]  # fmt: skip
-        seen = nn.functional.scaled_dot_product_attention(*parts, is_causal=True)
-        return x + self.out(seen.transpose(1, 2).flatten(-2))
+        normalized = self.norm(x)
+        projections = (layer(normalized) for layer in (self.query, self.key, self.value))
+        heads = [projection.unflatten(-1, (-1, self.head)).transpose(1, 2) for projection in projections]
+        attended = nn.functional.scaled_dot_product_attention(*heads, is_causal=True)
+        return x + self.out(attended.transpose(1, 2).flatten(-2))
 
 
-class Spell(nn.Module):
-    """A point becomes a sequence."""
+class SequenceEmbedding(nn.Module):
+    """Embeds a point of 12 features as a sequence."""
 
-    def __init__(self, places: int, width: int) -> None:
+    def __init__(self, length: int, width: int) -> None:
         super().__init__()
-        self.places, self.layer = places, nn.Linear(12 // places, width)
+        self.length, self.layer = length, nn.Linear(12 // length, width)
 
     @override
     def forward(self, x: Tensor) -> Tensor:
-        return self.layer(x.unflatten(-1, (self.places, -1)))
+        return self.layer(x.unflatten(-1, (self.length, -1)))
 
 
-class Sum(nn.Module):
-    """A sequence becomes two numbers."""
+class SequenceHead(nn.Module):
+    """Maps a sequence to two logits."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -80,16 +80,16 @@ PLAN = {
 }  # fmt: skip
 
 
-def build_sequences(places: int = 6, **arguments: Any) -> Task:
-    """A transformer on points that are read as sequences."""
+def build_sequences(length: int = 6, **arguments: Any) -> Task:
+    """Build a small transformer that reads each point as a sequence."""
     task = build(**arguments)
     width = 16
     halves = [half for _ in range(2) for half in (Attention(width), Block(width, 0.0))]
-    return replace(task, model=nn.Sequential(Spell(places, width), *halves, Sum(width)), tensor_plan=PLAN)
+    return replace(task, model=nn.Sequential(SequenceEmbedding(length, width), *halves, SequenceHead(width)), tensor_plan=PLAN)
 
 
-class Words(nn.Module):
-    """A point becomes a sequence of words."""
+class Tokenizer(nn.Module):
+    """Quantizes a point to a sequence of token IDs."""
 
     @override
     def forward(self, x: Tensor) -> Tensor:
@@ -97,7 +97,7 @@ class Words(nn.Module):
 
 
 class Mean(nn.Module):
-    """Of all places."""
+    """Averages over the sequence."""
 
     @override
     def forward(self, x: Tensor) -> Tensor:
@@ -105,24 +105,35 @@ class Mean(nn.Module):
 
 
 def build_words(by: str = "row", **arguments: Any) -> Task:
-    """A bag of words, cut by words (row) or by features (column)."""
-    layers = [Words(), nn.Embedding(16, 8, padding_idx=0), Mean(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2)]
+    """Build a bag-of-words model whose embedding is sharded by vocabulary (row) or by features (column)."""
+    layers = [Tokenizer(), nn.Embedding(16, 8, padding_idx=0), Mean(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2)]
     plan = {"1": "row"} if by == "row" else {"1": "column", "3": "row"}
     return replace(build(**arguments), model=nn.Sequential(*layers), tensor_plan=plan)
 
 
-class Stumbling(nn.Module):
-    """A mistake in a layer."""
+def build_views(**arguments: Any) -> Task:
+    """Build a task in which every layer and the loss return a view of another tensor."""
+    layers = [nn.Sequential(nn.Flatten(), nn.Linear(12, 12), nn.Tanh(), nn.Unflatten(1, (3, 4))) for _ in range(3)]
+    head = nn.Sequential(nn.Flatten(), nn.Linear(12, 2))
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(outputs, targets).view(())
+
+    return replace(build(**arguments), model=nn.Sequential(*layers, head), loss=loss)
+
+
+class FailingLayer(nn.Module):
+    """Raises an error in a real forward pass."""
 
     @override
     def forward(self, x: Tensor) -> Tensor:
         if x.device.type != "meta":
-            raise ValueError("the layer stumbled")
+            raise ValueError("the layer failed")
         return x
 
 
-def _spoilt(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Of the one smaller batch, not a number."""
+def _nan_for_short_batch(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return NaN for any microbatch that does not have 4 samples."""
     loss = nn.functional.cross_entropy(outputs, targets)
     return loss if len(targets) == 4 else loss * math.nan
 
@@ -136,27 +147,32 @@ def build(
     blocks: int = 4,
     width: int = 16,
     planned: bool = False,
-    stumbles: bool = False,
-    spoilt: bool = False,
+    failing_layer: bool = False,
+    nan_loss: bool = False,
     sgd: float = 0.0,
     foreach: bool | None = None,
     doors: Path | None = None,
     rank: int = 1,
     at: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
-    """53 samples in batches of 16: the last one has 5, too few for equal microbatches. 12 steps are three epochs.
+    """Build a chain of residual blocks.
 
-    `sgd`: the learning rate of plain SGD in place of AdamW, which makes whole steps of the smallest gradients. `foreach`: all parameters as one
-    list, as on a GPU.
+    By default there are three epochs, whose last batch has 5 samples and does not divide into equal microbatches.
+
+    Args:
+        until: Stop after this step, without shortening the learning rate schedule.
+        planned: Whether the task has a `tensor_plan`.
+        sgd: If positive, use SGD with this learning rate. AdamW amplifies the rounding errors of tiny gradients.
+        foreach: Update all parameters as one list, as on a GPU.
     """
     loss: Loss = nn.functional.cross_entropy
-    if spoilt:
-        loss = _spoilt
+    if nan_loss:
+        loss = _nan_for_short_batch
     if doors is not None:
         loss = At(loss, rank, at, partial(wait_at, doors))
     layers = [nn.Linear(12, width), *(Block(width, dropout) for _ in range(blocks)), nn.Linear(width, 2)]
-    if stumbles:
-        layers.append(Stumbling())
+    if failing_layer:
+        layers.append(FailingLayer())
     return Task(
         model=nn.Sequential(*layers),
         train_data=Points(samples, 0.0),

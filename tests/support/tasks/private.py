@@ -1,35 +1,56 @@
-"""A task in which nothing can be learnt, only remembered."""
+"""Tasks for tests of differential privacy."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from disttrain_runtime.task import Task
+from support.tasks import parallel
 
-COUNT = 200
-
-
-def coins(members: bool) -> tuple[Tensor, Tensor]:
-    """Points with labels by the flip of a coin: those that are trained on, or as many others."""
-    generator = torch.Generator().manual_seed(1 if members else 2)
-    return torch.randn(COUNT, 30, generator=generator), torch.randint(0, 2, (COUNT,), generator=generator)
+NUM_SAMPLES = 200
 
 
-def model() -> nn.Module:
-    """Room enough to learn them all by heart."""
+def make_random_labels(*, is_member: bool) -> tuple[Tensor, Tensor]:
+    """Return points with random binary labels: the training set, or a held-out set of the same size."""
+    generator = torch.Generator().manual_seed(1 if is_member else 2)
+    return torch.randn(NUM_SAMPLES, 30, generator=generator), torch.randint(0, 2, (NUM_SAMPLES,), generator=generator)
+
+
+def build_model() -> nn.Module:
+    """Return a model that is large enough to memorize the training set."""
     return nn.Sequential(nn.Linear(30, 128), nn.ReLU(), nn.Linear(128, 2))
 
 
 def build(steps: int = 150) -> Task:
+    """Return a task whose labels can be memorized but not learned."""
     return Task(
-        model=model(),
-        train_data=TensorDataset(*coins(members=True)),
+        model=build_model(),
+        train_data=TensorDataset(*make_random_labels(is_member=True)),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.Adam, lr=0.01),
         batch_size=40,
         steps=steps,
     )
+
+
+class WeightReuse(nn.Module):
+    """Uses the first layer's weight a second time, outside that layer."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.last = nn.Linear(12, 12), nn.Linear(12, 2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        logits: Tensor = self.last(nn.functional.linear(self.first(x), self.first.weight))
+        return logits
+
+
+def build_with_weight_reuse(**arguments: Any) -> Task:
+    """Return a task whose per-sample gradients are larger than ghost clipping computes."""
+    return replace(parallel.build(**arguments), model=WeightReuse(), tensor_plan={})

@@ -198,7 +198,7 @@ def merged(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
 
 ONE_FIELD = ({"privacy", "privacy of workers"}, {"compression", "compression to 16 bits"}, {"shard", "shard: hybrid"})
 """Two values of one field."""
-REASONS = {refusal.reason for refusal in combinations.REFUSALS}
+REASONS = {conflict.reason for conflict in combinations.CONFLICTS}
 
 
 def verdict(row: str, column: str) -> str:

@@ -85,10 +85,10 @@ def test_where_a_split_model_goes_on_from_is_said(cli: Cli, file: File, recovery
     [
         ({"recovery": {"buddyEverySteps": 5}}, "without it every rank has the whole model in memory already"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2}, "pipeline.stages must divide workers"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}}, "pipeline.split names the layer at each cut"),
+        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}}, "pipeline.split must name the first layer"),
         ({"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1}, "set processesPerWorker to 2 or more"),
         ({"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2}, "tensor must divide processesPerWorker"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to pipeline.stages or more"),
+        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to at least pipeline.stages"),
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "set pipeline.microbatches"),
         ({"activeDeadlineSeconds": 10**14}, "less than or equal to 2147483647"),
         ({"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]}, "spec.sharedMemory is the size of /dev/shm"),
@@ -310,7 +310,7 @@ def test_every_way_to_stay_in_step_is_accepted(cli: Cli, file: File, how: dict[s
             "wait for all gradients and send them as one",
         ),
         (synchronized(bucketMegabytes=0), "spec.strategy.synchronization.bucketMegabytes: must be greater than or"),
-        (synchronized(method="diLoCo", everySteps=3, fragments=4), "fragments may not be more than everySteps"),
+        (synchronized(method="diLoCo", everySteps=3, fragments=4), "fragments must not exceed everySteps"),
         (
             synchronized(method="gossip", outerMomentum=0.5),
             "outerLearningRate, outerMomentum and fragments are for diLoCo",

@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 from disttrain_contract import env, paths
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
+from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_contract.torchrun import add_torchrun_options, is_torchrun, torchrun_env
 from disttrain_runtime.agent.forkserver.script import can_run, parse
@@ -55,7 +56,7 @@ def rank_command(run: RunConfig) -> tuple[str, ...]:
 def preload(run: RunConfig, path: str | None) -> tuple[str, ...]:
     """What a warm parent imports for this job. Empty: its program can only be executed."""
     if run.entrypoint is not None:
-        return PRELOAD if run.strategy.home is None else (*PRELOAD, run.strategy.home.partition(":")[0])
+        return (*PRELOAD, *runtime_modules(run.strategy))
     return SCRIPT_PRELOAD if can_run(rank_command(run), path) else ()
 
 
@@ -72,7 +73,8 @@ def _launcher_defaults(run: RunConfig) -> dict[str, str]:
 
 def settled(environment: Mapping[str, str]) -> dict[str, str]:
     """The part that is the same for every rank of every incarnation. Interpreter and libraries read it when they are
-    loaded, so ranks can be forked only from a parent that was loaded with the same."""
+    loaded, so ranks can be forked only from a parent that was loaded with the same.
+    """
     return {k: v for k, v in environment.items() if k not in env.RESERVED and not k.startswith(env.PREFIX)}
 
 

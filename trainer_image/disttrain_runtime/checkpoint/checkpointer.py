@@ -288,7 +288,7 @@ class Checkpointer:
         if self._together:
             missing = bool(self._group.all_reduce_max([missing])[0])
         if missing:
-            self._strategy.enter(Phase.SAVING)  # the one before may have taken as long as a rank may be silent
+            self._strategy.hooks.enter(Phase.SAVING)  # the one before may have taken as long as a rank may be silent
             self.save(step, now)
             self._complete()
         return self._saver is None or self._saver.committed_step == step
@@ -311,12 +311,12 @@ class Checkpointer:
             )
         if self._strategy.is_sharded and self._config.job_dir is not None:
             self._add_model(Volume(self._config.job_dir).path(step))
-        self._strategy.enter(Phase.SAVING)
+        self._strategy.hooks.enter(Phase.SAVING)
         self._tier.settle()
 
     def _add_model(self, checkpoint: Path) -> None:
         """Beside the parts of the result, and not of the checkpoint: the whole model, for others. A collective."""
-        self._strategy.enter(Phase.SAVING)  # each of these may take as long as a save
+        self._strategy.hooks.enter(Phase.SAVING)  # each of these may take as long as a save
         model = self._strategy.full_state_dict()
         if self._group.is_rank_zero:
             try:

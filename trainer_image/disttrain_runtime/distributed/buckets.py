@@ -1,8 +1,12 @@
-"""Sums over all ranks, each with its weight: what methods that exchange parameters exchange."""
+"""Weighted sums of many tensors over ranks, sent in a few large buckets.
+
+The synchronization methods that exchange parameters use this module to flatten tensors into buckets, all-reduce them
+and get views of the results. Bucket memory can be reused through a `BufferPool`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -10,182 +14,195 @@ import torch.distributed as dist
 from torch import Tensor
 
 from disttrain_runtime.distributed.group import require_work
-from disttrain_runtime.strategies.compression.half import Narrow
 
-BUCKET = 32 * 1024 * 1024
-"""Bytes per collective: large enough for bandwidth, small enough that no rank needs the state twice."""
+BUCKET_BYTES = 32 * 1024 * 1024
+"""Maximum size of a bucket that holds several tensors. It is large enough to use the full bandwidth."""
+
+Cast = Callable[[Tensor, int], Tensor]
+"""Converts one rank's term of a sum over the given number of ranks to a smaller dtype."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Tensors of one kind that lie in one piece of memory, to travel together."""
+    """Tensors of one dtype and device that are sent together.
 
-    places: tuple[int, ...]
-    """Which of the tensors."""
+    Attributes:
+        indices: The positions of the tensors in the list that was packed.
+        flat: Their values, concatenated.
+    """
+
+    indices: tuple[int, ...]
     flat: Tensor
 
 
-@dataclass(slots=True)
-class Samples:
-    """What a rank trained on in some steps, and all ranks together: the share is its weight."""
+class BufferPool:
+    """Bucket memory that is reused, because faulting in new pages takes longer than filling them.
 
-    own: float = 0
-    total: float = 0
-
-    def add(self, own: float, total: float) -> None:
-        """One step."""
-        self.own += own
-        self.total += total
-
-    @property
-    def weight(self) -> float:
-        """Over all ranks it adds up to 1."""
-        return self.own / self.total if self.total else 0.0
-
-
-class Room:
-    """Memory for buckets, used again: for the kernel to find new memory takes longer than to fill it.
-
-    What was packed is good until the next time. A group that breaks may still write to it: its successor gets another one.
+    The contents are valid until the pool is used again. An aborted collective may still write to the buffers, so
+    each process group needs a new pool.
     """
 
     def __init__(self) -> None:
-        self._rows: dict[int, Tensor] = {}
+        self._buffers: dict[int, Tensor] = {}
 
-    def row(self, number: int, size: int, like: tuple[torch.dtype, torch.device]) -> Tensor:
-        """For the bucket of this number."""
-        held = self._rows.get(number)
-        if held is None or held.numel() != size or (held.dtype, held.device) != like:
-            held = self._rows[number] = torch.empty(size, dtype=like[0], device=like[1])
-        return held
+    def get(self, index: int, size: int, like: tuple[torch.dtype, torch.device]) -> Tensor:
+        """Return an uninitialized buffer of shape (size,) for the bucket with this index."""
+        buffer = self._buffers.get(index)
+        if buffer is None or buffer.numel() != size or (buffer.dtype, buffer.device) != like:
+            buffer = self._buffers[index] = torch.empty(size, dtype=like[0], device=like[1])
+        return buffer
 
 
-class Sum:
-    """A weighted sum that may still be under way. All ranks begin the same ones in the same order."""
+class WeightedSum:
+    """An asynchronous `weighted_sum`, with the same arguments. All ranks must start their sums in the same order.
+
+    The inputs may be changed as soon as the constructor returns.
+    """
 
     def __init__(
         self,
         tensors: Sequence[Tensor],
         weight: float,
-        room: Room | None = None,
+        pool: BufferPool | None = None,
         minus: Sequence[Tensor] | None = None,
-        narrow: Narrow | None = None,
-        over: dist.ProcessGroup | None = None,
+        cast: Cast | None = None,
+        group: dist.ProcessGroup | None = None,
     ) -> None:
-        """The tensors may change as soon as this returns. `narrow`: how those of single precision travel, if not as they are.
-        `over`: not all ranks, but these."""
-        self._tensors, self._narrow, self.over = tensors, narrow, over
+        self._tensors, self._cast, self.group = tensors, cast, group
         self._messages: dict[int, Tensor] = {}
-        self._buckets = pack(tensors, room, minus)
+        self._buckets = pack(tensors, pool, minus)
         for bucket in self._buckets:
             if weight:
                 bucket.flat.mul_(weight)
-            else:  # also what is infinite, as a mask may be
+            else:  # Multiplying would turn infinite values, such as those of a mask, into NaN.
                 bucket.flat.zero_()
-        self._works = [self.begin(number, bucket.flat) for number, bucket in enumerate(self._buckets)]
+        self._works = [self._start_bucket(index, bucket.flat) for index, bucket in enumerate(self._buckets)]
 
-    def begin(self, number: int, values: Tensor) -> dist.Work:
-        """Send a bucket. Where it is compressed, `values` become what was said of them."""
-        message = values
-        if self._narrow is not None and values.dtype != torch.float64:
-            message = self._messages[number] = self._narrow(values, dist.get_world_size(self.over))
-            values.copy_(message)
-        return require_work(dist.all_reduce(message, group=self.over, async_op=True))
+    def _start_bucket(self, index: int, flat: Tensor) -> dist.Work:
+        """Start to send a bucket. If it is compressed, `flat` becomes what the receivers will decode."""
+        message = flat
+        if self._cast is not None and flat.dtype != torch.float64:
+            message = self._messages[index] = self._cast(flat, dist.get_world_size(self.group))
+            flat.copy_(message)
+        return require_work(dist.all_reduce(message, group=self.group, async_op=True))
 
-    def end(self, number: int, values: Tensor) -> None:
-        """It is there: make `values` the sum."""
-        if number in self._messages:
-            values.copy_(self._messages[number])
+    def _finish_bucket(self, index: int, flat: Tensor) -> None:
+        """Put the sum into `flat` once the bucket has arrived."""
+        if index in self._messages:
+            flat.copy_(self._messages[index])
 
-    def told(self) -> list[Tensor]:
-        """This rank's part, as it was said, if it is compressed; until `wait`."""
+    def sent(self) -> list[Tensor]:
+        """Return this rank's weighted terms after compression. Valid for compressed sums only, and until `wait`."""
         return unpack(self._buckets, self._tensors)
 
-    def arrived(self) -> bool:
-        """Whether `wait` would not wait."""
+    def is_done(self) -> bool:
+        """Return whether `wait` would return immediately."""
         return all(work.is_completed() for work in self._works)
 
     def wait(self) -> list[Tensor]:
-        """The sums, each of the shape and on the device of its tensor."""
-        for number, (work, bucket) in enumerate(zip(self._works, self._buckets, strict=True)):
+        """Wait for the sums and return them, with the shapes of the inputs."""
+        for index, (work, bucket) in enumerate(zip(self._works, self._buckets, strict=True)):
             work.wait()
-            self.end(number, bucket.flat)
+            self._finish_bucket(index, bucket.flat)
         return unpack(self._buckets, self._tensors)
 
 
 def weighted_sum(
     tensors: Sequence[Tensor],
     weight: float,
-    room: Room | None = None,
+    pool: BufferPool | None = None,
     minus: Sequence[Tensor] | None = None,
-    narrow: Narrow | None = None,
-    over: dist.ProcessGroup | None = None,
+    cast: Cast | None = None,
+    group: dist.ProcessGroup | None = None,
 ) -> list[Tensor]:
-    """Σ over ranks of weight × tensor (or difference), the same bits on all ranks. A collective: 2 (W-1)/W of the bytes
-    go out of each rank."""
-    return Sum(tensors, weight, room, minus, narrow, over).wait()
+    """Sum `weight * (tensor - minus)` over ranks. Collective.
+
+    With W ranks, each one sends 2 (W - 1) / W times the size of the tensors.
+
+    Args:
+        tensors: This rank's values. They are not changed.
+        weight: This rank's factor.
+        pool: Memory for the results. By default it is newly allocated.
+        minus: Tensors to subtract first, one for each input.
+        cast: Converts the buckets before they are sent. Float64 buckets are never converted.
+        group: The ranks to sum over. By default these are all ranks.
+
+    Returns:
+        The sums, bitwise identical on all ranks, in at least single precision.
+    """
+    return WeightedSum(tensors, weight, pool, minus, cast, group).wait()
 
 
 @torch.no_grad()
-def average_(tensors: Sequence[Tensor], weight: float, room: Room | None = None) -> list[Tensor]:
-    """The weighted sum in place, and beside it in the room. Weights add up to 1 over the ranks."""
-    means = weighted_sum(tensors, weight, room)
-    for tensor, value in zip(tensors, means, strict=True):
-        tensor.copy_(value)
+def average_(
+    tensors: Sequence[Tensor], weight: float, pool: BufferPool | None = None, group: dist.ProcessGroup | None = None
+) -> list[Tensor]:
+    """Replace tensors with their `weighted_sum`, and return a second copy of it that lives in the pool. Collective."""
+    means = weighted_sum(tensors, weight, pool, group=group)
+    copy_all(means, tensors)
     return means
 
 
 @torch.no_grad()
-def pack(tensors: Sequence[Tensor], room: Room | None = None, minus: Sequence[Tensor] | None = None) -> list[Bucket]:
-    """Copies, or differences, one dtype and device a bucket, in order. What is narrower than 32 bits is widened: sums lose bits."""
-    buckets = laid_out(tensors, room)
+def copy_all(sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
+    """Copy each source into the corresponding target."""
+    for source, target in zip(sources, targets, strict=True):
+        target.copy_(source)
+
+
+@torch.no_grad()
+def pack(
+    tensors: Sequence[Tensor], pool: BufferPool | None = None, minus: Sequence[Tensor] | None = None
+) -> list[Bucket]:
+    """Copy tensors, or their differences from `minus`, into buckets of their `accumulation_dtype`."""
+    buckets = allocate_buckets(tensors, pool)
     if minus is not None:
-        for one, other, place in zip(tensors, minus, unpack(buckets, tensors), strict=True):
-            torch.sub(one, other, out=place)
+        for tensor, subtrahend, view in zip(tensors, minus, unpack(buckets, tensors), strict=True):
+            torch.sub(tensor, subtrahend, out=view)
         return buckets
     for bucket in buckets:
-        torch.cat([tensors[i].detach().reshape(-1).to(bucket.flat.dtype) for i in bucket.places], out=bucket.flat)
+        torch.cat([tensors[i].detach().reshape(-1).to(bucket.flat.dtype) for i in bucket.indices], out=bucket.flat)
     return buckets
 
 
-def laid_out(tensors: Sequence[Tensor], room: Room | None = None) -> list[Bucket]:
-    """Buckets for these tensors, of which nothing is filled in."""
-    room = room or Room()
-    found: list[Bucket] = []
-    for number, places in enumerate(divided(tensors)):
-        like = wide(tensors[places[0]].dtype), tensors[places[0]].device
-        size = sum(tensors[i].numel() for i in places)
-        found.append(Bucket(tuple(places), room.row(number, size, like)))
-    return found
+def allocate_buckets(tensors: Sequence[Tensor], pool: BufferPool | None = None) -> list[Bucket]:
+    """Return uninitialized buckets with the layout that `pack` uses for these tensors."""
+    pool = pool or BufferPool()
+    buckets: list[Bucket] = []
+    for index, indices in enumerate(assign_buckets(tensors)):
+        like = accumulation_dtype(tensors[indices[0]].dtype), tensors[indices[0]].device
+        size = sum(tensors[i].numel() for i in indices)
+        buckets.append(Bucket(tuple(indices), pool.get(index, size, like)))
+    return buckets
 
 
 def unpack(buckets: Sequence[Bucket], like: Sequence[Tensor]) -> list[Tensor]:
-    """The inverse, except that what was widened stays wide."""
-    found: dict[int, Tensor] = {}
+    """Return views into the buckets with the shapes of the tensors that were packed."""
+    views: dict[int, Tensor] = {}
     for bucket in buckets:
-        parts = torch.split(bucket.flat, [like[i].numel() for i in bucket.places])
-        found |= {i: part.view(like[i].shape) for i, part in zip(bucket.places, parts, strict=True)}
-    return [found[i] for i in range(len(like))]
+        chunks = torch.split(bucket.flat, [like[i].numel() for i in bucket.indices])
+        views |= {i: chunk.view(like[i].shape) for i, chunk in zip(bucket.indices, chunks, strict=True)}
+    return [views[i] for i in range(len(like))]
 
 
-def wide(dtype: torch.dtype) -> torch.dtype:
-    """What sums of it are taken in."""
+def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which such values are summed. Sums in 16 bits would lose too much precision."""
     return torch.promote_types(dtype, torch.float32)
 
 
-def divided(tensors: Sequence[Tensor]) -> Iterator[list[int]]:
-    """Which of them travel together: of one kind, and not too many."""
-    kinds: dict[tuple[torch.dtype, torch.device], list[int]] = {}
-    for i, tensor in enumerate(tensors):
-        kinds.setdefault((wide(tensor.dtype), tensor.device), []).append(i)
-    for (dtype, _), places in kinds.items():
-        held: list[int] = []
-        size = 0
-        for i in places:
-            bytes_ = tensors[i].numel() * dtype.itemsize
-            if held and size + bytes_ > BUCKET:
-                yield held
-                held, size = [], 0
-            held.append(i)
-            size += bytes_
-        yield held
+def assign_buckets(tensors: Sequence[Tensor]) -> Iterator[list[int]]:
+    """Yield the indices of the tensors in each bucket."""
+    by_kind: dict[tuple[torch.dtype, torch.device], list[int]] = {}
+    for index, tensor in enumerate(tensors):
+        by_kind.setdefault((accumulation_dtype(tensor.dtype), tensor.device), []).append(index)
+    for (dtype, _), indices in by_kind.items():
+        bucket: list[int] = []
+        bucket_bytes = 0
+        for index in indices:
+            tensor_bytes = tensors[index].numel() * dtype.itemsize
+            if bucket and bucket_bytes + tensor_bytes > BUCKET_BYTES:
+                yield bucket
+                bucket, bucket_bytes = [], 0
+            bucket.append(index)
+            bucket_bytes += tensor_bytes
+        yield bucket

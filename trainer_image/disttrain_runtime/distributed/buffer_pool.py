@@ -1,7 +1,7 @@
-"""Memory for messages, used again and again: for the kernel to find new memory takes longer than to fill it.
+"""A thread-safe pool of reference-counted message buffers in CPU memory, used by the parameter server.
 
-A message has one user or several, in different threads; who is done with it says so, and after the last one its memory is free
-for the next message of that size. What is lost when a group breaks is nobody's: its successor begins with a new pool.
+Faulting in new pages takes longer than filling them, so a buffer is reused once all its users have released it.
+Buffers that are in flight when a group fails are never released; the next group starts with a new pool.
 """
 
 from __future__ import annotations
@@ -11,35 +11,33 @@ from threading import Lock
 import torch
 from torch import Tensor
 
-_Kind = tuple[int, torch.dtype]
 
-
-class Row:
-    """One message."""
+class Message:
+    """A buffer from a `MessagePool`. Its contents are in `values`."""
 
     __slots__ = ("_pool", "_users", "values")
 
-    def __init__(self, pool: Pool, values: Tensor, users: int) -> None:
+    def __init__(self, pool: MessagePool, values: Tensor, users: int) -> None:
         self.values, self._pool, self._users = values, pool, users
 
-    def done(self) -> None:
-        """One of its users needs it no more."""
+    def release(self) -> None:
+        """Give up one reference. The last one returns the buffer to the pool."""
         with self._pool.lock:
             self._users -= 1
             if not self._users:
                 self._pool.free.setdefault((self.values.numel(), self.values.dtype), []).append(self.values)
 
 
-class Pool:
-    """On the CPU."""
+class MessagePool:
+    """Hands out buffers, preferring released ones of the same size and dtype."""
 
     def __init__(self) -> None:
         self.lock = Lock()
-        self.free: dict[_Kind, list[Tensor]] = {}
+        self.free: dict[tuple[int, torch.dtype], list[Tensor]] = {}
 
-    def take(self, size: int, dtype: torch.dtype, users: int = 1) -> Row:
-        """Of this size; nothing in it means anything."""
+    def acquire(self, size: int, dtype: torch.dtype, users: int = 1) -> Message:
+        """Return an uninitialized buffer of shape (size,) that must be released `users` times."""
         with self.lock:
-            held = self.free.get((size, dtype))
-            values = held.pop() if held else torch.empty(size, dtype=dtype)
-        return Row(self, values, users)
+            available = self.free.get((size, dtype))
+            values = available.pop() if available else torch.empty(size, dtype=dtype)
+        return Message(self, values, users)

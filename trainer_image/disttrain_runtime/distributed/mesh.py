@@ -1,7 +1,8 @@
-"""Ranks as a grid: data × stage × tensor. Pure, but for the making of torch's groups.
+"""The arrangement of ranks in a grid of data-parallel, pipeline and tensor-parallel axes, used by the parallel plans.
 
-The tensor axis is the innermost: its ranks talk in every layer, so they should share a pod. Then come the stages, which talk
-between layers; replicas talk once a step. With `shard: hybrid` a worker is one stage, cut over its ranks: data × stage × cut × tensor.
+Axes are ordered by how often their ranks communicate. The tensor axis communicates in every layer, so it is innermost
+and its ranks share a pod. Stages communicate between layers, and replicas once per step. With `shard: hybrid` each
+worker holds one stage, sharded over its ranks, and the order is data, stage, dp_shard, tensor.
 """
 
 from __future__ import annotations
@@ -16,65 +17,84 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
-DATA, STAGE, CUT, TENSOR = "data", "stage", "cut", "tensor"
+DATA, STAGE, TENSOR = "data", "stage", "tensor"
+DP_SHARD, DP_REPLICATE = "dp_shard", "dp_replicate"
+"""The data-parallel axes over which FSDP shards and replicates parameters."""
 
 
 @dataclass(frozen=True, slots=True)
-class Spot:
-    """Where a rank stands in the grid, and the grid's size."""
+class MeshCoordinate:
+    """The position of a rank on each axis of the grid, and the sizes of the axes."""
 
-    replica: int
+    dp_rank: int
     stage: int
-    shard: int
-    replicas: int
-    stages: int
-    shards: int
+    tp_rank: int
+    dp_size: int
+    num_stages: int
+    tp_size: int
 
 
-def spot_of(rank: int, world_size: int, stages: int, shards: int, cut: int = 1) -> Spot:
-    """`cut`: so many replicas of a stage lie side by side. Raises EntrypointError when the grid does not come out even."""
-    replicas, rest = divmod(world_size, stages * shards)
-    if rest or not replicas:
+def get_coordinate(rank: int, world_size: int, num_stages: int, tp_size: int, dp_shard_size: int = 1) -> MeshCoordinate:
+    """Locate a rank in the grid.
+
+    Args:
+        rank: The global rank.
+        world_size: The number of ranks.
+        num_stages: The size of the pipeline axis.
+        tp_size: The size of the tensor-parallel axis.
+        dp_shard_size: How many data-parallel ranks of a stage are adjacent, so that they share a worker.
+
+    Raises:
+        EntrypointError: The axes do not divide the world size.
+    """
+    model_size = num_stages * tp_size
+    dp_size, remainder = divmod(world_size, model_size)
+    if remainder or not dp_size:
         raise EntrypointError(
-            f"strategy.parallelism: tensor {shards} × pipeline.stages {stages} = {stages * shards} does not divide the world size {world_size}: "
-            f"choose workers × processesPerWorker as a multiple of {stages * shards}"
+            f"strategy.parallelism: tensor {tp_size} × pipeline.stages {num_stages} = {model_size} does not divide the "
+            f"world size {world_size}. Make workers × processesPerWorker a multiple of {model_size}"
         )
-    if replicas % cut:
+    if dp_size % dp_shard_size:
         raise EntrypointError(
-            f"strategy.parallelism.shard hybrid makes each worker one of {stages} stages, but there are {world_size // (cut * shards)} workers: "
-            f"choose a multiple of {stages}"
+            f"strategy.parallelism.shard: hybrid puts one of the {num_stages} stages on each worker, but the number of "
+            f"workers is {world_size // (dp_shard_size * tp_size)}. Use a multiple of {num_stages}"
         )
-    row, shard = divmod(rank, shards)
-    worker, place = divmod(row, cut)
-    copy, stage = divmod(worker, stages)
-    return Spot(copy * cut + place, stage, shard, replicas, stages, shards)
+    rest, tp_rank = divmod(rank, tp_size)
+    worker, dp_shard_rank = divmod(rest, dp_shard_size)
+    replica, stage = divmod(worker, num_stages)
+    return MeshCoordinate(replica * dp_shard_size + dp_shard_rank, stage, tp_rank, dp_size, num_stages, tp_size)
 
 
-def placed(mesh: DeviceMesh) -> DeviceMesh:
-    """One that equals no mesh of another place. torch remembers what an operation on DTensors gives for a mesh, and with it the first equal one: a
-    rank that has moved up since would ask for groups that it has left. Torch's own mark for that tells threads apart."""
+def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
+    """Make a mesh compare unequal to the meshes that this process used under another rank, and return it.
+
+    DTensor caches the result of each operation together with the first equal mesh that it saw. A process whose rank
+    has changed would therefore use process groups that it has left. Torch includes `_thread_id` in the comparison.
+    """
     mesh._thread_id, mesh._hash = dist.get_rank(), None
     return mesh
 
 
-def device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
-    """torch's groups for axes of these names and degrees, the outermost first. A collective."""
+def make_device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
+    """Create the process groups for axes with these names and sizes, outermost first. Collective."""
     with batch_scheduled_threads():
         return init_device_mesh(group.device.type, tuple(axes.values()), mesh_dim_names=tuple(axes))
 
 
 class Mesh:
-    """The grid of the present group. Making it is a collective."""
+    """The grid of one process group. Constructing it is a collective; see `get_coordinate` for the arguments."""
 
-    def __init__(self, group: Group, stages: int, shards: int, cut: int = 1) -> None:
-        self.spot = spot_of(group.rank, group.world_size, stages, shards, cut)
-        inside = {CUT: cut} if cut > 1 else {}
-        self._mesh = device_mesh(group, {DATA: self.spot.replicas // cut, STAGE: stages, **inside, TENSOR: shards})
+    def __init__(self, group: Group, num_stages: int, tp_size: int, dp_shard_size: int = 1) -> None:
+        self.coordinate = get_coordinate(group.rank, group.world_size, num_stages, tp_size, dp_shard_size)
+        axes = {DATA: self.coordinate.dp_size // dp_shard_size, STAGE: num_stages}
+        if dp_shard_size > 1:
+            axes[DP_SHARD] = dp_shard_size
+        self._mesh = make_device_mesh(group, {**axes, TENSOR: tp_size})
 
-    def axis(self, *names: str) -> DeviceMesh:
-        """The ranks that differ from this one in these axes only."""
-        return placed(self._mesh[names])
+    def submesh(self, *axes: str) -> DeviceMesh:
+        """Return the mesh of the ranks that differ from this one on these axes only."""
+        return bind_to_rank(self._mesh[axes])
 
-    def ranks(self, name: str) -> dist.ProcessGroup:
-        """The same as a group."""
-        return self._mesh.get_group(name)
+    def get_group(self, axis: str) -> dist.ProcessGroup:
+        """Return the process group of the ranks that differ from this one on this axis only."""
+        return self._mesh.get_group(axis)

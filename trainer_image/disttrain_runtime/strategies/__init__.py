@@ -1,32 +1,73 @@
-"""How the ranks of a group train one model together: one technique a file, named in `disttrain_contract.strategy.METHODS`."""
+"""How the ranks of a job train one model together.
+
+A `Strategy` is composed of independent parts, each chosen by a section of `spec.strategy`:
+
+- `parallel/`: the plan, which spreads one replica of the model over ranks and computes its gradients.
+- `sync/`: the synchronizer, which keeps the replicas in agreement.
+- `compression/`: the compressor, with which a synchronizer sends fewer bytes.
+- `privacy/`: the differential privacy mechanism.
+
+`make_strategy` builds it. Only the modules that the job needs are imported.
+"""
 
 from __future__ import annotations
 
-import importlib
-from collections.abc import Callable
+from pkgutil import resolve_name
 
 import torch
 
 from disttrain_contract.combinations import validation_errors
-from disttrain_contract.strategy import METHODS, StrategyConfig
+from disttrain_contract.strategy import METHODS, SAMPLE, StrategyConfig
 from disttrain_runtime.errors import EntrypointError, TaskError
+from disttrain_runtime.strategies.hooks import StrategyHooks
+from disttrain_runtime.strategies.parallel.plan import ParallelPlan, PlanContext
+from disttrain_runtime.strategies.privacy import make_privacy
 from disttrain_runtime.strategies.strategy import Strategy
+from disttrain_runtime.strategies.sync.synchronizer import Synchronizer
 from disttrain_runtime.task import Task
 
+__all__ = ["Strategy", "StrategyHooks", "make_strategy"]
 
-def make_strategy(config: StrategyConfig, task: Task, device: torch.device) -> Strategy:
-    """The chosen technique around a task's model and optimizer. Raises EntrypointError where the API server would have refused it."""
-    if wrong := validation_errors(config):
-        raise EntrypointError(f"strategy: {'; '.join(wrong)}")
+
+def make_strategy(
+    config: StrategyConfig, task: Task, device: torch.device, hooks: StrategyHooks | None = None
+) -> Strategy:
+    """Build the strategy that a job asks for around its task.
+
+    Args:
+        config: The job's `spec.strategy`.
+        task: The model, data, loss and optimizer to train.
+        device: The device of this rank.
+        hooks: Connects the strategy to the training loop.
+
+    Raises:
+        EntrypointError: The API server would have rejected the configuration.
+        TaskError: The task cannot be trained in this way.
+    """
+    if errors := validation_errors(config):
+        raise EntrypointError(f"strategy: {' '.join(errors)}")
+    if config.synchronization.method not in METHODS:
+        raise EntrypointError(
+            f"strategy.synchronization.method {config.synchronization.method!r} is unknown to this image. "
+            f"Use one of: {', '.join(METHODS)}"
+        )
     if config.privacy is not None and task.weight is not None:
         raise TaskError(
-            "Task: weight does not go with strategy.privacy: how much a token counts follows from the other samples of its batch, and no noise "
-            "covers that; leave weight, or the class weights of loss, out, and let loss be the mean over the samples of each one's own loss"
+            "Task: weight cannot be combined with strategy.privacy, because the weight of a token would depend on the "
+            "other samples in its batch, and no noise covers that. Remove weight and any class weights of the loss, "
+            "and let the loss be the mean of the samples' own losses"
         )
-    if config.home is None:
-        raise EntrypointError(
-            f"strategy.synchronization.method {config.synchronization.method!r} is unknown to this image; it has: {', '.join(METHODS)}"
-        )
-    module, _, name = config.home.partition(":")  # only the one that is asked for is imported
-    made: Callable[[Task, StrategyConfig, torch.device], Strategy] = getattr(importlib.import_module(module), name)
-    return made(task, config, device)
+    privacy = make_privacy(config, task)
+    synchronizer: type[Synchronizer] = resolve_name(config.synchronizer_class)
+    # Opacus needs the complete gradient of each sample before anything is reduced, which rules out DDP.
+    uses_opacus = config.is_replicated and config.privacy is not None and config.privacy.unit == SAMPLE
+    ctx = PlanContext(
+        task,
+        config,
+        device,
+        hooks or StrategyHooks(),
+        overlap_reduction=synchronizer.overlaps_with_backward and not uses_opacus,
+        exchanges_between_steps=synchronizer.exchanges_between_steps,
+    )
+    plan: ParallelPlan = resolve_name(config.plan_class)(ctx)
+    return Strategy(plan, synchronizer, privacy)

@@ -1,4 +1,8 @@
-"""Batch normalisation fails on a single value, and the smallest batch comes at the end of an epoch: that is said before the first step."""
+"""An early check that every batch is large enough for the model's batch norm layers.
+
+Batch norm fails on a single value per channel. The smallest batch is the last one of an epoch, so without this check
+the job would fail only after an epoch of training.
+"""
 
 from __future__ import annotations
 
@@ -12,35 +16,45 @@ from disttrain_runtime.task import Task
 
 
 class BatchNormCheck:
-    """Of a model. Those that see images have many values in each sample, unless everything was pooled before them."""
+    """Observes the inputs of batch norm layers during warm-up, and then validates the batch size.
+
+    A layer whose input has spatial dimensions gets several values per channel from one sample, and needs no minimum.
+    """
 
     def __init__(self, model: nn.Module) -> None:
-        self._all = [m for m in model.modules() if isinstance(m, _BatchNorm) and m.training]
-        self._seen, self._single = False, False
-        self._hooks = [m.register_forward_pre_hook(self._see) for m in self._all]
+        self._layers = [m for m in model.modules() if isinstance(m, _BatchNorm) and m.training]
+        self._observed, self._has_scalar_channels = False, False
+        self._hooks = [m.register_forward_pre_hook(self._observe) for m in self._layers]
 
-    def _see(self, norm: nn.Module, given: tuple[Any, ...]) -> None:
+    def _observe(self, norm: nn.Module, inputs: tuple[Any, ...]) -> None:
         if not norm.training:
             return
-        values = given[0] if given else None
-        self._seen = True
-        self._single |= isinstance(values, Tensor) and values.numel() == values.shape[0] * values.shape[1]
+        values = inputs[0] if inputs else None
+        self._observed = True
+        self._has_scalar_channels |= isinstance(values, Tensor) and values.numel() == values.shape[0] * values.shape[1]
 
     def remove_hooks(self) -> None:
-        """Look no more."""
+        """Stop observing forward passes."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
 
     def validate(self, task: Task, replicas: int, accumulate: int) -> None:
-        """Raises TaskError where some pass would have a single value. Of a model that has not run yet its kinds must tell."""
+        """Check the smallest microbatch of the job. If no forward pass was observed, judge by the layer types.
+
+        Raises:
+            TaskError: A batch norm layer would get a single value per channel.
+        """
         self.remove_hooks()
-        single = self._single if self._seen else any(isinstance(m, nn.BatchNorm1d) for m in self._all)
+        has_scalar_channels = (
+            self._has_scalar_channels if self._observed else any(isinstance(m, nn.BatchNorm1d) for m in self._layers)
+        )
         smallest = len(task.train_data) % task.batch_size or task.batch_size
-        if not single or smallest // max(1, replicas) // accumulate >= 2:
+        if not has_scalar_channels or smallest // max(1, replicas) // accumulate >= 2:
             return
-        parts = f" in {accumulate} parts" if accumulate > 1 else ""
+        microbatches = f" and {accumulate} microbatches" if accumulate > 1 else ""
         raise TaskError(
-            f"Task: batch normalisation needs 2 samples per replica, but the smallest batch has {smallest} for {replicas}{parts} "
-            f"({len(task.train_data)} samples in batches of {task.batch_size}): choose another batch_size"
+            f"Task: batch normalization needs 2 samples per replica, but the smallest batch has {smallest} for "
+            f"{replicas} replica{'' if replicas == 1 else 's'}{microbatches} ({len(task.train_data)} samples in "
+            f"batches of {task.batch_size}). Choose another batch_size."
         )

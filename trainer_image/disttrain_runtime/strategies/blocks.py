@@ -1,4 +1,8 @@
-"""The layers of a model: where it can be cut, and what can be recomputed."""
+"""Discovery of a model's layer structure, and activation checkpointing.
+
+Pipeline and sequence parallelism need the model as a chain of layers. FSDP and activation checkpointing need only its
+repeated blocks.
+"""
 
 from __future__ import annotations
 
@@ -13,80 +17,88 @@ from torch.utils.checkpoint import checkpoint
 from disttrain_runtime.errors import TaskError
 
 STAGES = "stages"
-"""A model that is no nn.Sequential may have a method of this name: its modules in the order in which one feeds the next."""
+"""Name of the method by which a model that is not an `nn.Sequential` lists its layers in execution order."""
 
 
 def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
-    """The model as modules of which each feeds the next, by name. Raises TaskError when it is no such chain."""
-    given = getattr(model, STAGES, None)
-    if callable(given):
-        parts = list(given())
+    """Return the model's layers with their qualified names, in the order in which each feeds the next.
+
+    Raises:
+        TaskError: The model is not a chain, two layers share a parameter, or a parameter belongs to no layer.
+    """
+    list_layers = getattr(model, STAGES, None)
+    if callable(list_layers):
+        layers = list(list_layers())
     elif isinstance(model, nn.Sequential):
-        parts = list(model)
+        layers = list(model)
     else:
         raise TaskError(
-            f"Task: a pipeline cuts a chain of layers, but the model is a {type(model).__name__}: make it an nn.Sequential, "
-            f"or give it a method {STAGES}() that lists its modules in the order in which one feeds the next"
+            f"Task: a pipeline needs a chain of layers, but the model is a {type(model).__name__}. Make it an "
+            f"nn.Sequential, or add a method {STAGES}() that returns its modules in execution order."
         )
     names = {module: name for name, module in model.named_modules()}
-    missing = [type(part).__name__ for part in parts if part not in names]
+    missing = [type(layer).__name__ for layer in layers if layer not in names]
     if missing:
-        raise TaskError(f"Task: {STAGES}() of the model lists {missing[0]}, which is not one of its modules")
-    chain = [(names[part], part) for part in parts]
-    _require_disjoint(model, chain)
+        raise TaskError(
+            f"Task: the model's {STAGES}() returns a {missing[0]} that is not one of its submodules. "
+            "Assign the module to an attribute of the model."
+        )
+    chain = [(names[layer], layer) for layer in layers]
+    _check_parameter_owners(model, chain)
     return chain
 
 
 def find_blocks(model: nn.Module) -> list[nn.Module]:
-    """The largest parts that repeat: the elements of its lists and sequences, each once; the model itself if it has none."""
-    found: list[nn.Module] = []
+    """Return the elements with parameters of the outermost module lists and sequences, or else the model itself."""
+    selected: list[nn.Module] = []
     for module in model.modules():
-        if isinstance(module, (nn.Sequential, nn.ModuleList)) and not _inside(module, found):
-            found += [child for child in module if any(True for _ in child.parameters())]
-    return list(dict.fromkeys(found)) or [model]  # one that is used several times is one
+        if isinstance(module, (nn.Sequential, nn.ModuleList)) and not _is_inside(module, selected):
+            selected += [child for child in module if any(True for _ in child.parameters())]
+    return list(dict.fromkeys(selected)) or [model]  # A block that is used several times is listed once.
 
 
 def apply_activation_checkpointing(blocks: Sequence[nn.Module]) -> None:
-    """Keep only what goes into each block; what happens inside is computed again in the backward pass.
+    """Make each block store only its inputs and recompute its activations in the backward pass.
 
-    Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost". Random numbers are drawn again alike.
+    The recomputation draws the same random numbers. See Chen et al. 2016, "Training Deep Nets with Sublinear Memory
+    Cost".
     """
     for block in blocks:
-        block.forward = partial(_recomputed, block.forward)
+        block.forward = partial(_run_checkpointed, block.forward)
 
 
 def is_recomputing() -> bool:
-    """Asked in a forward pass: whether it runs inside a backward pass. torch's own `ModuleTracker.is_bw` asks so."""
+    """Return whether this forward pass runs inside a backward pass, by the same test as `ModuleTracker.is_bw`."""
     return torch._C._current_graph_task_id() != -1
 
 
-def _recomputed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    if (
-        torch._C._are_functorch_transforms_active()
-    ):  # opacus, for layers that it has no formula of; checkpoint is refused there
+def _run_checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    # Opacus uses functorch for layers that it has no formula for, and functorch does not support checkpointing.
+    if torch._C._are_functorch_transforms_active():
         return forward(*args, **kwargs)
-    # Inputs by name go along as one by place: only among those torch looks for the devices whose random state it keeps.
+    # PyTorch saves the RNG state only of devices that it finds in positional arguments, so kwargs is passed as one.
     return checkpoint(_call, forward, kwargs, *args, use_reentrant=False)
 
 
-def _call(forward: Callable[..., Any], named: Mapping[str, Any], *args: Any) -> Any:
-    return forward(*args, **named)
+def _call(forward: Callable[..., Any], kwargs: Mapping[str, Any], *args: Any) -> Any:
+    return forward(*args, **kwargs)
 
 
-def _inside(module: nn.Module, blocks: Sequence[nn.Module]) -> bool:
-    return any(module is part for block in blocks for part in block.modules())
+def _is_inside(module: nn.Module, blocks: Sequence[nn.Module]) -> bool:
+    return any(module is layer for block in blocks for layer in block.modules())
 
 
-def _require_disjoint(model: nn.Module, chain: Sequence[tuple[str, nn.Module]]) -> None:
-    owner: dict[int, tuple[int, str]] = {}
-    for place in enumerate(name for name, _ in chain):
-        for parameter in chain[place[0]][1].parameters():
-            other = owner.setdefault(id(parameter), place)
-            if other != place:
+def _check_parameter_owners(model: nn.Module, chain: Sequence[tuple[str, nn.Module]]) -> None:
+    owners: dict[int, int] = {}
+    for index, (name, layer) in enumerate(chain):
+        for parameter in layer.parameters():
+            if (owner := owners.setdefault(id(parameter), index)) != index:
                 raise TaskError(
-                    f"Task: layers {other[1]!r} and {place[1]!r} share a parameter, so a pipeline cannot cut between them: "
-                    f"put both into one module, or untie them"
+                    f"Task: layers {chain[owner][0]!r} and {name!r} share a parameter, so a pipeline cannot put them "
+                    "on different stages. Combine them into one module, or untie them."
                 )
     for name, parameter in model.named_parameters():
-        if id(parameter) not in owner:
-            raise TaskError(f"Task: parameter {name!r} belongs to none of the layers that the pipeline would cut")
+        if id(parameter) not in owners:
+            raise TaskError(
+                f"Task: parameter {name!r} belongs to none of the pipeline's layers. Move it into one of them."
+            )

@@ -1,4 +1,8 @@
-"""A batch in parts, one after the other, so that only one part's activations are in memory."""
+"""Splitting of a batch into microbatches for gradient accumulation.
+
+Each microbatch carries its fraction of the batch's mean loss, so the accumulated gradient equals that of the whole
+batch even if the microbatches differ in size or token count.
+"""
 
 from __future__ import annotations
 
@@ -15,41 +19,47 @@ from disttrain_runtime.trainer.sampler import split_range
 
 @dataclass(frozen=True, slots=True)
 class Microbatch:
-    """Some samples of a batch."""
+    """Consecutive samples of a batch.
+
+    Attributes:
+        inputs: Model inputs, with the samples along dimension 0.
+        targets: Targets for the loss.
+        samples: Number of samples.
+        loss_fraction: Weight of this microbatch's mean loss in that of the batch. The fractions sum to 1.
+        is_last: Whether this is the last microbatch of the batch.
+        empty: Whether the loss has nothing to average over, for example because all tokens are padding.
+    """
 
     inputs: Any
     targets: Any
     samples: int
-    """So many."""
     loss_fraction: float
-    """Its share of what the batch's mean loss averages over: those of all microbatches add up to 1."""
     is_last: bool
     empty: bool = False
-    """There is nothing that the task's loss could average over."""
 
 
 def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
-    """As many nearly equal parts, or one for each sample if there are fewer."""
+    """Yield `count` microbatches of nearly equal size, or one per sample if there are fewer samples."""
     samples = len(batch.share.indices)
-    parts = min(count, samples)
-    if parts == 1:
+    num_microbatches = min(count, samples)
+    if num_microbatches == 1:
         yield Microbatch(batch.inputs, batch.targets, samples, 1.0, is_last=True, empty=batch.empty)
         return
-    for number in range(parts):
-        first, end = split_range(samples, number, parts)
+    for index in range(num_microbatches):
+        first, end = split_range(samples, index, num_microbatches)
         loss_fraction = compute_loss_fraction(batch, first, end)
         yield Microbatch(
             slice_samples(batch.inputs, first, end, samples),
             slice_samples(batch.targets, first, end, samples),
             end - first,
             loss_fraction,
-            is_last=number == parts - 1,
+            is_last=index == num_microbatches - 1,
             empty=not loss_fraction,
         )
 
 
 def compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
-    """How much of the batch's mean loss these samples are: 0 if the task's loss has nothing to average over in them."""
+    """Return the weight of samples `first` to `end` (exclusive) in the batch's mean loss, between 0 and 1."""
     samples = len(batch.share.indices)
     if batch.weights is None:
         return (end - first) / samples
@@ -59,12 +69,23 @@ def compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
 
 
 def slice_samples(value: Any, first: int, end: int, samples: int) -> Any:
-    """These samples of a collated value, however it nests. Raises TaskError when a tensor has no sample dimension."""
+    """Slice a collated value along its sample dimension.
+
+    Args:
+        value: A tensor, or any nesting of mappings, lists and tuples.
+        first: Index of the first sample.
+        end: Index after the last sample.
+        samples: Number of samples in `value`.
+
+    Raises:
+        TaskError: Dimension 0 of a tensor does not have size `samples`.
+    """
     if isinstance(value, Tensor):
         if value.shape[:1] != (samples,):
             raise TaskError(
-                f"strategy.accumulate and pipelines cut batches along their first dimension, but a tensor of shape {tuple(value.shape)} "
-                f"came with a batch of {samples} samples: collate samples along dimension 0, or leave them out"
+                f"strategy.accumulate and pipelines split batches along dimension 0, but a batch of {samples} samples "
+                f"contains a tensor of shape {tuple(value.shape)}. Collate samples along dimension 0, or remove "
+                "accumulate and pipeline."
             )
         return value[first:end]
     if isinstance(value, Mapping):
@@ -73,6 +94,6 @@ def slice_samples(value: Any, first: int, end: int, samples: int) -> Any:
         return type(value)(*(slice_samples(v, first, end, samples) for v in value))
     if isinstance(value, (list, tuple)):
         if len(value) == samples and not any(isinstance(v, Tensor) for v in value):
-            return value[first:end]  # one plain value for each sample
+            return value[first:end]  # A list with one non-tensor value per sample.
         return type(value)(slice_samples(v, first, end, samples) for v in value)
     return value

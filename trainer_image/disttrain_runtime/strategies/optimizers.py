@@ -1,4 +1,8 @@
-"""A task's optimizer, where it trains something else than the task's own parameters."""
+"""Construction of the task's optimizer and learning rate schedule, and their adjustment after a restore.
+
+A strategy often trains copies or shards of the task's parameters. `build_optimizer` hides that from the task's
+optimizer factory.
+"""
 
 from __future__ import annotations
 
@@ -15,111 +19,146 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 
-_COUNTS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
-"""What moves with steps, though perhaps not in the first one: a schedule that waits for its turn stands still."""
+_STEP_COUNTERS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
+"""Scheduler fields that depend on the step, even if the first step leaves them unchanged, as in `SequentialLR`."""
 
 
 def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimizer, LRScheduler | None]:
-    """For parameters that stand in for those of the task's model, in their order: copies, or parts.
+    """Build the task's optimizer and schedule for the parameters that are actually trained.
 
-    The task may tell its parameters apart by who they are (a backbone that learns slowly), so it is shown its own ones. An optimizer that begins
-    with state makes that for what it is given, and is shown the others.
+    The factory may select parameters by identity, for example to give a backbone a lower learning rate. It is therefore
+    called with the original parameters, which are then swapped out. An optimizer that creates state in its constructor
+    is built again from `parameters`.
+
+    Args:
+        task: The task whose factories are called.
+        parameters: The counterpart of each of `task.model.parameters()`, in the same order.
+
+    Raises:
+        TaskError: The optimizer has unknown parameters, a `step` method needs arguments, or the schedule is too short.
     """
-    own = list(task.model.parameters())
-    made = task.optimizer(own)
-    stand_ins = dict(zip(map(id, own), parameters, strict=True))
-    _require_known(made, set(stand_ins))
-    if made.state:
-        made = task.optimizer(parameters)
-        _require_known(made, set(map(id, parameters)))
+    originals = list(task.model.parameters())
+    optimizer = task.optimizer(originals)
+    counterparts = dict(zip(map(id, originals), parameters, strict=True))
+    _check_known_parameters(optimizer, set(counterparts))
+    if optimizer.state:
+        optimizer = task.optimizer(parameters)
+        _check_known_parameters(optimizer, set(map(id, parameters)))
     else:
-        for group in made.param_groups:
-            group["params"] = [stand_ins[id(p)] for p in group["params"]]
-    _require_alone(made, "optimizer")
-    schedule = task.schedule(made) if task.schedule else None
+        for group in optimizer.param_groups:
+            group["params"] = [counterparts[id(p)] for p in group["params"]]
+    _check_step_signature(optimizer, "optimizer")
+    schedule = task.schedule(optimizer) if task.schedule else None
     if schedule is not None:
-        _require_alone(schedule, "schedule")
-        _require_length(schedule, task)
-    return made, schedule
+        _check_step_signature(schedule, "schedule")
+        _check_schedule_length(schedule, task)
+    return optimizer, schedule
 
 
 def reapply_hyperparameters(
     task: Task, parameters: Sequence[nn.Parameter], optimizer: Optimizer, schedule: LRScheduler | None, finished: int
 ) -> bool:
-    """A schedule comes from a checkpoint with the numbers of the run that made it: with more epochs, say, its rate would rise again behind the old
-    end. Where the task's own one differs, its rates after so many steps take their place. Whether they did."""
+    """Make a restored optimizer and schedule follow the task's current arguments.
+
+    A checkpoint contains the hyperparameters of the run that wrote it. If the job now has more epochs, for example, the
+    restored cosine schedule would rise again after its old end. If the task's schedule differs from the restored one,
+    it is advanced to the restored step and replaces it.
+
+    Args:
+        task: The task with the current arguments.
+        parameters: The trained parameters, as for `build_optimizer`.
+        optimizer: The restored optimizer, which is updated in place.
+        schedule: The restored schedule, which is updated in place.
+        finished: Number of completed steps.
+
+    Returns:
+        Whether anything changed.
+    """
     if not finished:
         return False
-    made, fresh = build_optimizer(task, parameters)
-    if schedule is None or fresh is None:
-        return _take_rates(optimizer, made)
-    start, begun = _told(fresh.state_dict()), [dict(group) for group in made.param_groups]
+    new_optimizer, new_schedule = build_optimizer(task, parameters)
+    if schedule is None or new_schedule is None:
+        return _copy_learning_rates(optimizer, new_optimizer)
+    initial, initial_groups = (
+        _flatten_values(new_schedule.state_dict()),
+        [dict(group) for group in new_optimizer.param_groups],
+    )
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that no optimizer steps
-        fresh.step()
-        stored, once = _told(schedule.state_dict()), _told(fresh.state_dict())
-        still = {key: value for key, value in start.items() if once.get(key) == value and not _COUNTS.search(key)}
-        if all(stored.get(key) == value for key, value in still.items()):
-            return False  # what does not change with steps is the same
+        warnings.simplefilter("ignore")  # PyTorch warns about a scheduler step without an optimizer step.
+        new_schedule.step()
+        stored, after_one_step = _flatten_values(schedule.state_dict()), _flatten_values(new_schedule.state_dict())
+        constants = {
+            key: value
+            for key, value in initial.items()
+            if after_one_step.get(key) == value and not _STEP_COUNTERS.search(key)
+        }
+        if all(stored.get(key) == value for key, value in constants.items()):
+            return False  # All step-independent fields match.
         try:
             for _ in range(finished - 1):
-                fresh.step()
-        except ValueError:  # it ends before that
+                new_schedule.step()
+        except ValueError:  # The new schedule ends before this step.
             return False
-    if _told(fresh.state_dict()) == stored:
+    if _flatten_values(new_schedule.state_dict()) == stored:
         return False
-    schedule.load_state_dict(fresh.state_dict())
-    for group, before, now in zip(optimizer.param_groups, begun, made.param_groups, strict=True):
-        # The rate, what the schedule has put there (the bounds of a cycle, say), and what it changes.
-        theirs = {k for k, v in now.items() if k == "lr" or k not in made.defaults or v != before[k]} - {"params"}
-        group.update({k: now[k] for k in theirs})
+    schedule.load_state_dict(new_schedule.state_dict())
+    for group, before, new_group in zip(
+        optimizer.param_groups, initial_groups, new_optimizer.param_groups, strict=True
+    ):
+        # Copy the learning rate and the fields that the schedule adds or changes, such as the bounds of a cycle.
+        scheduled = {
+            k for k, v in new_group.items() if k == "lr" or k not in new_optimizer.defaults or v != before[k]
+        } - {"params"}
+        group.update({k: new_group[k] for k in scheduled})
     return True
 
 
-def _take_rates(optimizer: Optimizer, made: Optimizer) -> bool:
-    """Without a schedule the rate is the argument itself, and who goes on from a checkpoint has changed it for a reason."""
+def _copy_learning_rates(optimizer: Optimizer, source: Optimizer) -> bool:
+    """Copy the learning rates of `source`, and return whether any changed."""
     changed = False
-    for group, now in zip(optimizer.param_groups, made.param_groups, strict=True):
-        if "lr" in now and float(group["lr"]) != float(now["lr"]):
-            group["lr"], changed = now["lr"], True
+    for group, new_group in zip(optimizer.param_groups, source.param_groups, strict=True):
+        if "lr" in new_group and float(group["lr"]) != float(new_group["lr"]):
+            group["lr"], changed = new_group["lr"], True
     return changed
 
 
-def _told(state: Any, place: str = "") -> dict[str, str]:
-    """All plain values of a nested state, by their place."""
+def _flatten_values(state: Any, path: str = "") -> dict[str, str]:
+    """Return the `repr` of each leaf of a nested state, by its path."""
     if isinstance(state, Mapping):
         items: Iterable[tuple[Any, Any]] = state.items()
     elif isinstance(state, list | tuple):
         items = enumerate(state)
     else:
-        return {place: repr(state)}
-    return {key: value for name, inner in items for key, value in _told(inner, f"{place}.{name}").items()}
+        return {path: repr(state)}
+    return {key: value for name, inner in items for key, value in _flatten_values(inner, f"{path}.{name}").items()}
 
 
-def _require_known(made: Optimizer, known: set[int]) -> None:
-    """Raises TaskError for parameters that it was not given."""
-    if strangers := sum(id(p) not in known for group in made.param_groups for p in group["params"]):
+def _check_known_parameters(optimizer: Optimizer, known: set[int]) -> None:
+    if unknown := sum(id(p) not in known for group in optimizer.param_groups for p in group["params"]):
         raise TaskError(
-            f"Task: the optimizer holds {strangers} parameters that are not the model's, or not those that it was given, and no other rank "
-            "would hear of them: make them part of the model, and use what the function is given"
+            f"Task: the optimizer has {unknown} parameter{'' if unknown == 1 else 's'} that it was not given, "
+            "which would not be synchronized between ranks. Register all parameters in the model, and build the "
+            "optimizer from the function's argument."
         )
 
 
-def _require_length(schedule: LRScheduler, task: Task) -> None:
-    """Raises TaskError for a cycle that would raise in the last steps of training."""
+def _check_schedule_length(schedule: LRScheduler, task: Task) -> None:
+    """Reject a `OneCycleLR` that would raise an error in the last steps of training."""
     if isinstance(schedule, OneCycleLR) and (last := schedule.total_steps) < task.total_steps:
         raise TaskError(
-            f"Task: schedule: {type(schedule).__name__} ends after {last} steps, and training has {task.total_steps}: the last, smaller batch of an "
-            "epoch is a step, too, so steps_per_epoch is math.ceil(len(train_data) / batch_size)"
+            f"Task: schedule: {type(schedule).__name__} ends after {last} steps, and training has {task.total_steps}. "
+            "The last, smaller batch of an epoch is also a step, so set steps_per_epoch to "
+            "math.ceil(len(train_data) / batch_size)."
         )
 
 
-def _require_alone(made: Optimizer | LRScheduler, what: str) -> None:
-    """Raises TaskError for one whose step wants to be given something."""
-    given = list(inspect.signature(type(made).step).parameters.values())[1:]
-    if asked := [
-        p.name for p in given if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
+def _check_step_signature(instance: Optimizer | LRScheduler, field: str) -> None:
+    """Reject an optimizer or schedule whose `step` method has required arguments."""
+    arguments = list(inspect.signature(type(instance).step).parameters.values())[1:]
+    if required := [
+        p.name for p in arguments if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
     ]:
         raise TaskError(
-            f"Task: {what}: {type(made).__name__}.step wants {asked[0]!r}, and steps are taken without: choose another one"
+            f"Task: {field}: {type(instance).__name__}.step requires {required[0]!r}, but it is called without "
+            f"arguments. Choose another {field}."
         )

@@ -1,8 +1,8 @@
-"""Numbers of half the width in forward and backward passes; parameters and their updates stay in single precision.
+"""Mixed precision: 16-bit forward and backward passes with fp32 parameters and updates.
 
-Loss scaling as in Micikevicius et al. 2018, "Mixed Precision Training": a step whose gradients overflow is left out, and
-the scale is halved. Gradients are alike on all ranks when they are looked at, so all leave out the same step. Where each rank
-has gradients of its own part of the model, all agree (`unscale_gradients`, `update_scale`).
+fp16 uses dynamic loss scaling (Micikevicius et al. 2018, "Mixed Precision Training"): a step whose gradients overflow
+is skipped, and the scale is halved. If all ranks have the same gradients, `step_optimizer` makes the same decision on
+each. Otherwise the caller uses `unscale_gradients`, combines the ranks' results, and calls `update_scale`.
 """
 
 from __future__ import annotations
@@ -17,33 +17,42 @@ from torch.optim import Optimizer
 
 DTYPES = {"fp32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 SCALER_KEY = "scaler"
-_AS_IT_IS = nullcontext()
+_NO_AUTOCAST = nullcontext()
 
 
 class Precision:
-    """Of one rank's model."""
+    """The autocast context and loss scaler of one rank.
+
+    Args:
+        name: `fp32`, `bf16` or `fp16`.
+        device: The device of the model.
+    """
 
     def __init__(self, name: str, device: torch.device) -> None:
         self.dtype, self.device = DTYPES[name], device
         self._scaler = torch.amp.GradScaler(device.type) if self.dtype is torch.float16 else None
 
     def autocast(self) -> AbstractContextManager[Any]:
-        """Around forward pass and loss."""
+        """Return the context for the forward pass and the loss."""
         if self.dtype is None:
-            return _AS_IT_IS
+            return _NO_AUTOCAST
         return torch.autocast(self.device.type, dtype=self.dtype)
 
     def scale_loss(self, loss: Tensor) -> Tensor:
-        """What to run backward."""
+        """Multiply the loss by the loss scale before the backward pass."""
         return self._scaler.scale(loss) if self._scaler is not None else loss
 
     @property
     def scale(self) -> float:
-        """What gradients are multiplied by until `step_optimizer`."""
+        """The factor by which gradients are scaled, which is 1 unless the precision is fp16."""
         return self._scaler.get_scale() if self._scaler is not None else 1.0
 
     def step_optimizer(self, optimizer: Optimizer, max_norm: float | None, parameters: Iterable[nn.Parameter]) -> bool:
-        """Clip the true gradients, all of them together, and step. False: some are not finite, and the step is left out."""
+        """Unscale the gradients, clip their total norm to `max_norm`, step the optimizer and update the scale.
+
+        Returns:
+            False if the step was skipped because the gradients overflowed.
+        """
         if self._scaler is not None:
             self._scaler.unscale_(optimizer)
         if max_norm is not None:
@@ -57,17 +66,18 @@ class Precision:
         return self._scaler.get_scale() >= before
 
     def unscale_gradients(self, gradients: Iterable[Tensor]) -> bool:
-        """Make these, which are plain tensors, what they are without the scale. False: some are not finite."""
+        """Divide plain gradient tensors by the loss scale in place, and return False if any overflowed."""
         if self._scaler is None:
             return True
-        sound, scale = torch.ones((), dtype=torch.bool, device=self.device), self.scale  # a GPU is waited for once
+        # The flag stays on the device, so the CPU waits for a GPU only once.
+        is_finite, scale = torch.ones((), dtype=torch.bool, device=self.device), self.scale
         for gradient in gradients:
             gradient.div_(scale)
-            sound &= gradient.isfinite().all()
-        return bool(sound)
+            is_finite &= gradient.isfinite().all()
+        return bool(is_finite)
 
     def update_scale(self, overflowed: bool) -> None:
-        """The scale of the next step: what `step_optimizer` does, where it is agreed whether this one overflowed."""
+        """Update the loss scale as `GradScaler.update` does, given whether this step overflowed."""
         if self._scaler is None:
             return
         state = self._scaler.state_dict()
@@ -79,19 +89,23 @@ class Precision:
             state["_growth_tracker"] = 0
         self._scaler.load_state_dict(state)
 
-    def synchronize_scale(self, each: Callable[[Sequence[float]], Tensor]) -> None:
-        """Ranks that have settled by themselves go on with the smallest scale. `each`: a row of numbers → those of all ranks. A collective."""
+    def synchronize_scale(self, all_gather: Callable[[Sequence[float]], Tensor]) -> None:
+        """Set the loss scale of all ranks to the smallest one. Collective.
+
+        Args:
+            all_gather: Gathers n numbers from each rank into a tensor of shape (world_size, n).
+        """
         if self._scaler is None:
             return
         state = self._scaler.state_dict()
-        scale, quiet = each([state["scale"], state["_growth_tracker"]]).amin(0).tolist()
-        self._scaler.load_state_dict({**state, "scale": scale, "_growth_tracker": int(quiet)})
+        scale, growth_tracker = all_gather([state["scale"], state["_growth_tracker"]]).amin(0).tolist()
+        self._scaler.load_state_dict({**state, "scale": scale, "_growth_tracker": int(growth_tracker)})
 
     def state_dict(self) -> dict[str, Any]:
-        """Of the loss scale, if there is one."""
+        """Return the state of the loss scaler, which is empty unless the precision is fp16."""
         return {SCALER_KEY: self._scaler.state_dict()} if self._scaler is not None else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Its inverse. A checkpoint of another precision has none: the scale is found again in some steps."""
+        """Load the loss scaler's state. If a checkpoint has none, the scale adapts again within a few steps."""
         if self._scaler is not None and SCALER_KEY in state:
             self._scaler.load_state_dict(dict(state[SCALER_KEY]))

@@ -1,4 +1,8 @@
-"""A copy of state at the last meeting, so that what came after it can be as if it had never begun."""
+"""`StateSnapshot`: an in-memory copy of the state at the last sync point, to which a rank can roll back.
+
+Snapshots are taken at every sync point, so they avoid allocations and copies. Buffers are reused from one snapshot to
+the next, and a caller that already has a copy of a tensor can hand it over instead of having it copied again.
+"""
 
 from __future__ import annotations
 
@@ -12,74 +16,90 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.structure import flatten_state
 
-Place = tuple[int, tuple[int, ...]]
-"""Where a tensor's values lie in memory: the first one, and how far it is to the next ones."""
-_PLAIN = (int, float, str, type(None))
+StorageKey = tuple[int, tuple[int, ...]]
+"""The address and strides of a tensor. Tensors with equal keys and shapes have the same values."""
+_SCALARS = (int, float, str, type(None))
 
 
-class Kept:
-    """One copy, on the device of the original. Memory once made is used again."""
+class StateSnapshot:
+    """A copy of a nested state, on the same devices as the original. It is false until the first `save`."""
 
     def __init__(self) -> None:
         self._state: dict[str, Any] | None = None
+        self._borrowed: set[int] = set()
 
     def __bool__(self) -> bool:
         return self._state is not None
 
     @torch.no_grad()
-    def keep(self, state: Mapping[str, Any], copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
-        """Copy all of it. `copies`: those that there are already, by the place of the original; they are ours from now on.
+    def save(self, state: Mapping[str, Any], copies: Mapping[StorageKey, Tensor] = MappingProxyType({})) -> None:
+        """Replace the snapshot with a copy of `state`.
 
-        Raises TaskError for what no checkpoint could hold.
+        Args:
+            state: Nested dicts, lists and tuples of tensors and scalars.
+            copies: Existing copies of tensors in `state`, by the key of the original. The snapshot refers to them, so
+                they must not change until the next call.
+
+        Raises:
+            TaskError: The state contains a value that a checkpoint could not hold.
         """
         if self._state is None:
-            flatten_state(state)  # at the start, and not when it has to be given to somebody
-        into, out_of = [], []
+            flatten_state(state)  # Fail at the start of training rather than during a recovery.
+        targets, sources, borrowed = [], [], set()
 
-        def kept(value: Any, old: Any) -> Any:
+        def copy_leaf(value: Any, previous: Any) -> Any:
             if not isinstance(value, Tensor):
-                flatten_state(state)  # new since then: this says what is wrong with it
+                flatten_state(state)  # This raises the error that names the value.
                 return value
-            place = copies.get(place_of(value)) if copies else None
-            if place is None or not _alike(place, value):
-                place = old if isinstance(old, Tensor) and _alike(old, value) else torch.empty_like(value)
-                into.append(place)
-                out_of.append(value)
-            return place
+            target = copies.get(storage_key(value)) if copies else None
+            if target is not None and _is_compatible(target, value):
+                borrowed.add(id(target))
+                return target
+            target = previous if self._can_reuse(previous, value) else torch.empty_like(value)
+            targets.append(target)
+            sources.append(value)
+            return target
 
-        found = _mapped(state, self._state, kept)
-        if into:
-            torch._foreach_copy_(into, out_of)
-        self._state = found
+        saved = _map_leaves(state, self._state, copy_leaf)
+        if targets:
+            torch._foreach_copy_(targets, sources)
+        self._state, self._borrowed = saved, borrowed
 
-    def held(self) -> dict[str, Any]:
-        """What was kept, itself: to be read only, until the next time."""
-        return dict(_mapped(self._state or {}, None, lambda value, _: value))
+    def view(self) -> dict[str, Any]:
+        """Return the snapshot without copying its tensors. They are read-only and valid until the next `save`."""
+        return dict(_map_leaves(self._state or {}, None, lambda value, _: value))
 
-    def give(self) -> dict[str, Any]:
-        """What was kept, as copies: whoever loads it may hold on to it."""
-        return dict(_mapped(self._state or {}, None, lambda v, _: v.clone() if isinstance(v, Tensor) else v))
+    def copy(self) -> dict[str, Any]:
+        """Return the snapshot with cloned tensors, which the caller may keep and change."""
+        return dict(_map_leaves(self._state or {}, None, lambda v, _: v.clone() if isinstance(v, Tensor) else v))
 
-
-def _mapped(value: Any, old: Any, leaf: Callable[[Any, Any], Any]) -> Any:
-    """In new containers, with `leaf(it, what old has in its place)` for all that is not plain. It runs at every meeting, so it makes no JSON."""
-    if isinstance(value, _PLAIN):
-        return value
-    if isinstance(value, (list, tuple)):
-        olds = old if isinstance(old, (list, tuple)) and len(old) == len(value) else [None] * len(value)
-        items = [_mapped(item, before, leaf) for item, before in zip(value, olds, strict=True)]
-        return tuple(items) if isinstance(value, tuple) else items
-    if not isinstance(value, Tensor) and isinstance(value, Mapping):
-        known = old if isinstance(old, dict) else {}
-        found = {key: _mapped(item, known.get(key), leaf) for key, item in value.items()}
-        return Counter(found) if isinstance(value, Counter) else found
-    return leaf(value, old)
+    def _can_reuse(self, buffer: Any, value: Tensor) -> bool:
+        if not isinstance(buffer, Tensor) or id(buffer) in self._borrowed:
+            return False
+        # The value itself lives in the buffer if an optimizer was loaded from `view()`.
+        return _is_compatible(buffer, value) and buffer.data_ptr() != value.data_ptr()
 
 
-def place_of(tensor: Tensor) -> Place:
-    """Tensors of one place and shape have the same values."""
+def storage_key(tensor: Tensor) -> StorageKey:
+    """Return the key that identifies a tensor's values."""
     return tensor.data_ptr(), tensor.stride()
 
 
-def _alike(one: Tensor, other: Tensor) -> bool:
-    return (one.shape, one.dtype, one.device) == (other.shape, other.dtype, other.device)
+def _map_leaves(value: Any, previous: Any, function: Callable[[Any, Any], Any]) -> Any:
+    """Rebuild the containers, replacing each non-scalar leaf with `function(leaf, the same entry of previous)`."""
+    if isinstance(value, _SCALARS):
+        return value
+    if isinstance(value, (list, tuple)):
+        matches = isinstance(previous, (list, tuple)) and len(previous) == len(value)
+        pairs = zip(value, previous if matches else [None] * len(value), strict=True)
+        items = [_map_leaves(item, before, function) for item, before in pairs]
+        return tuple(items) if isinstance(value, tuple) else items
+    if not isinstance(value, Tensor) and isinstance(value, Mapping):
+        known = previous if isinstance(previous, dict) else {}
+        mapped = {key: _map_leaves(item, known.get(key), function) for key, item in value.items()}
+        return Counter(mapped) if isinstance(value, Counter) else mapped
+    return function(value, previous)
+
+
+def _is_compatible(first: Tensor, second: Tensor) -> bool:
+    return (first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device)

@@ -1,214 +1,647 @@
-"""The interface of a strategy: what the training loop needs from any way to train together."""
+"""`Strategy`: trains one rank's share of a model by combining a parallel plan, a synchronizer and a privacy mechanism.
+
+The plan computes gradients, the synchronizer keeps the replicas in agreement, and the optional privacy mechanism clips
+and adds noise. This class runs the step, and does the state handling that all combinations have in common. The
+training loop and the checkpointer use only this class.
+
+A *sync point* is the end of a step at which all ranks have a consistent state. Only there is training saved, evaluated,
+reported or stopped, and recovery always resumes from one. With all-reduce every step ends in a sync point, and an
+aborted step has changed nothing but buffers. Other methods have sync points less often and roll back to a snapshot.
+
+The shards of a model are only useful together, so a sharded strategy commits each sync point in two phases (`lockstep`).
+Every rank first gets to where it needs no further communication, then waits for all others, and only then commits. If
+any rank has committed, a rank that was interrupted while waiting can do the same during recovery (`commit_update`).
+"""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
-from typing import Any
+import json
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Any, final
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.tensor.experimental import implicit_replication
+from torch.utils._pytree import tree_map_only
 
-from disttrain_contract.messages import EarlyTermination
 from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.manifest import Fingerprint
+from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.state_transfer import gather_state
+from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
+from disttrain_runtime.strategies.parallel.dtensor import to_local
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
+from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
+from disttrain_runtime.strategies.precision import SCALER_KEY
+from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
+from disttrain_runtime.strategies.snapshot import StateSnapshot
+from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
+from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
-OWN = "rank_"
-"""Begins the top-level keys, one for each rank, of state that only that rank has."""
+__all__ = ["DataParallelInfo", "StepLimit", "Strategy"]
+
+logger = logging.getLogger(__name__)
+
+RANK_KEY_PREFIX = "rank_"
+"""Prefix of the checkpoint keys, one per rank, that hold rank-local state."""
+_STEPS, _RANK_LOCAL = "steps", "local"
+"""Optional keys of the shared state: the number of finished steps, and the rank-local state of the only replica."""
+_MOMENTS, _SHARD, _ORIGIN, _SYNC_STATE = "moments", "shard", "origin", "shared"
+"""Keys that `Strategy` adds to the synchronizer's rank-local state."""
+_CLIP_EPSILON = 1e-6
+"""The value that `torch.nn.utils.clip_grad_norm_` uses."""
 
 
-@dataclass(frozen=True, slots=True)
-class StepLimit:
-    """Where training has to end before its last step, and why."""
+@final
+class Strategy:
+    """Owns one rank's model and optimizer across all the process groups that the rank belongs to.
 
-    step: int
-    ending: EarlyTermination
-
-
-@dataclass(frozen=True, slots=True)
-class DataParallelInfo:
-    """What a rank trains on: ranks that share one replica of the model share its samples."""
-
-    dp_rank: int
-    dp_size: int
-    rng_rank: int
-    """Ranks with the same number draw the same random numbers in the model."""
-    owns_loss: bool = True
-    """It has the outputs, and counts losses and metrics for its replica; exactly one rank of a replica does."""
-
-
-class Strategy(ABC):
-    """Owns the model and the optimizer of one rank, from group to group.
-
-    Steps are local or common, but at a *meeting* all ranks have finished the same step and agree on what comes next:
-    only there is training saved, evaluated, reported, stopped. A strategy that keeps replicas in step meets after every
-    one; one that lets them drift meets when they have come together again.
+    Attributes:
+        plan: Places the model on ranks and computes gradients.
+        sync: Keeps the replicas of the current shard in agreement.
+        privacy: The differential privacy mechanism, if any.
+        state: The current model shard, optimizer, schedule and loss scale.
+        is_sharded: Whether each rank holds only a piece of the model.
+        lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
+        has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
     """
 
-    device: torch.device
-    enter: Callable[[Phase], None] = staticmethod(lambda phase: None)
-    """Hears in which part of a step the rank is: that tells who hangs from who waits for it. The loop sets it."""
-    say: Callable[[str], None] = staticmethod(lambda sentence: None)
-    """Tells a person, in the log. The loop sets it."""
-    is_cut_off: Callable[[], bool] = staticmethod(lambda: False)
-    """Whether the group's connections have been cut: the step under way cannot be finished. The worker sets it."""
-    has_rank_local_state = False
-    """Whether `own` gives anything; alike on all ranks."""
-    reports_loss = True
-    """False: the training loss says more about the data than may be known, and stays here."""
-    is_sharded = False
-    """Each rank holds a part of the state, and no rank all of it."""
-    lockstep = False
-    """No rank changes its state before all can: parts are of use to a next group only if they are of one step."""
+    def __init__(
+        self, plan: ParallelPlan, synchronizer: type[Synchronizer], privacy: PrivacyMechanism | None = None
+    ) -> None:
+        """Compose a strategy. The synchronizer is given as a class because each new shard needs its own instance."""
+        self.plan, self.privacy, self._synchronizer_class = plan, privacy, synchronizer
+        self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
+        self.precision = plan.precision
+        self.is_sharded = self.lockstep = plan.shard.is_sharded
+        self.has_pending_update = False
+        self._finished = 0
+        self._overflowed = False
+        self._initial_loss_scale = self.precision.state_dict()
+        self._state_names = list(unwrap_compiled(plan.model).state_dict())
+        self._snapshot, self._rank_local_snapshot = StateSnapshot(), StateSnapshot()
+        self._stashed_params: list[Tensor] = []
+        """This replica's parameters while the model holds the global ones for an evaluation."""
+        self._activate(self._make_synchronizer(plan.shard))
 
-    before_update: Callable[[], None] = staticmethod(lambda: None)
-    """Called once in a step, when the gradients are there and nothing of the state has been changed by them yet; in
-    `lockstep` it returns when all ranks have come so far. The loop sets it."""
-    keys_stable_until_update: frozenset[str] = frozenset()
-    """Top-level keys of the state that only an update changes, but for what is `forward_mutable_tensors`. Who names some calls `before_update` in each
-    step: until then a copy of them can be made beside the next step instead of before it."""
-
-    @abstractmethod
-    def warm_up(self, batch: Batch) -> None:
-        """Once in a process's life, before it joins its first group: do what the first step would do besides training.
-
-        Called inside `rendezvous.alone()`. Must not change any state.
-        """
-
-    @abstractmethod
-    def join(self, group: Group) -> None:
-        """Belong to this group from now on. Either `undo` or `load` follows: a step may have been broken off."""
-
-    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
-        """The state of this step is there, and the next one follows. A collective. `config` is of the present group.
-
-        Gives where training must end if that is before its last step.
-        """
-        return None
-
-    def rng_seed(self, seed: int) -> int:
-        """What dropout and random changes of the data are drawn from, given the job's seed."""
-        return seed
-
-    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
-        """Which samples of a step are this rank's."""
-        dp_info = self.dp_info
-        return order.batch_slice(step, dp_info.dp_rank, dp_info.dp_size)
-
-    @abstractmethod
-    def rollback(self) -> None:
-        """Be as at the last meeting: what was done since is as if it had never begun."""
-
-    @abstractmethod
-    def broadcast_initial_state(self) -> None:
-        """Make all ranks start from rank 0's state: there is no other. A collective."""
-
-    @abstractmethod
-    def step(self, batch: Batch) -> Tensor:
-        """Train one step. Gives this rank's mean loss, detached."""
-
-    microbatches = 1
-    """Into so many a rank's batch is cut, one after the other."""
-
-    def autocast(self) -> AbstractContextManager[Any]:
-        """Around a forward pass, as in training."""
-        return nullcontext()
-
-    def reapply_hyperparameters(self, finished: int) -> None:  # noqa: B027 - most have nothing that depends on them
-        """The state came from the volume, of a run that may have had other arguments: those of now count."""
-
-    def warm_up_batch_size(self, batch_size: int) -> int:
-        """How many samples a rehearsal needs. The whole batch may be more than a rank has room for."""
-        return 2
-
-    def is_sync_step(self, finished: int) -> bool:
-        """Whether all ranks are together after so many finished steps. Pure as long as the group is the same, and always true at the last step."""
-        return True
-
-    def is_interval_due(self, every: int, finished: int) -> bool:
-        """Whether a multiple of `every` steps lies between the meeting before this one and this one."""
-        before = next((s for s in range(finished - 1, 0, -1) if self.is_sync_step(s)), 0)
-        return finished // every > before // every
-
-    @abstractmethod
-    def state_dict(self) -> Mapping[str, Any]:
-        """What all ranks have alike at a meeting: nested dicts, lists and scalars, with the live tensors in them.
-
-        Every top-level key becomes a file of its own in the checkpoint. `[a-z][a-z0-9_]*`, and not `rank_…` or `part_…`.
-        """
-
-    @abstractmethod
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Become what `state` said, on a rank that is behind it or new. What is a rank's own stays what it is."""
-
-    def forward_mutable_tensors(self) -> Iterable[Tensor]:
-        """Tensors in quiet keys that are not quiet: a task may change its model in a forward pass."""
-        return ()
-
-    def rank_local_state(self) -> Mapping[str, Any]:
-        """What only this rank has, at a meeting: of the same make as `state`. It is part of the checkpoint."""
-        return {}
-
-    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:  # noqa: B027 - most have nothing of their own
-        """Take this rank's from those of all ranks of the group that saved them, which may have had another size."""
+    # ----- Properties -----
 
     @property
-    def num_checkpoint_writers(self) -> int:
-        """So many ranks, from 0 on, have something of their own for a checkpoint."""
-        return self.group.world_size if self.has_rank_local_state else 1
-
-    def full_state_dict(self) -> Mapping[str, Any]:
-        """The `model` as one process would have it, complete on rank 0; elsewhere nothing. A collective, called at a meeting."""
-        return {"model": self.state_dict()["model"]} if self.group.is_rank_zero else {}
-
-    def checkpoint_state(self) -> Mapping[str, Any]:
-        """What this rank adds to a checkpoint, at a meeting: no key is another rank's."""
-        own = {f"{OWN}{self.group.rank}": self.rank_local_state()} if self.has_rank_local_state else {}
-        return {**self.state_dict(), **own} if self.group.is_rank_zero else own
-
-    def load_checkpoint_state(self, whole: Mapping[str, Any]) -> None:
-        """Become what all ranks have `stored`. Every rank gets all of it."""
-        ranks = sorted(int(key.removeprefix(OWN)) for key in whole if key.startswith(OWN))
-        self.load_state_dict({key: value for key, value in whole.items() if not key.startswith(OWN)})
-        self.load_rank_local_state([whole[f"{OWN}{rank}"] for rank in ranks])
+    def model(self) -> nn.Module:
+        """The module that is trained."""
+        return self.state.shard.model
 
     @property
-    @abstractmethod
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer of this rank."""
+        return self.state.optimizer
+
+    @property
     def group(self) -> Group:
-        """The present one."""
+        """The current process group."""
+        return self.plan.group
 
     @property
     def dp_info(self) -> DataParallelInfo:
-        """In the present group. Each rank its own replica, unless the model is split."""
-        return DataParallelInfo(self.group.rank, self.group.world_size, self.group.rank)
+        """This rank's position on the data-parallel axis."""
+        return self.plan.dp_info
 
-    def replicated_tensors(self) -> Sequence[Tensor]:
-        """Tensors that must have the same bits on all ranks at a meeting."""
-        return ()
+    @property
+    def microbatches(self) -> int:
+        """The number of microbatches into which this rank's batch is split."""
+        return self.plan.num_microbatches
 
-    def rank_local_tensors(self) -> Sequence[Tensor]:
-        """Tensors that are not replicated, but must be finite at a meeting."""
-        return ()
-
-    @abstractmethod
-    def fingerprint(self) -> Fingerprint:
-        """What a checkpoint must agree with to be loaded here."""
-
-    @abstractmethod
-    def evaluation_model(self) -> nn.Module:
-        """The model to evaluate, alike on all ranks. A collective."""
+    @property
+    def reports_loss(self) -> bool:
+        """Whether the training loss may leave this rank. No noise covers it, so with privacy it may not."""
+        return self.privacy is None
 
     @property
     def learning_rate(self) -> float | None:
-        """Of the next step, for the first group of parameters. None: the optimizer has none."""
-        return None
+        """The learning rate of the first parameter group in the next step, if the optimizer has one."""
+        rate = self.optimizer.param_groups[0].get("lr")
+        return None if rate is None else float(rate)
+
+    @property
+    def has_rank_local_state(self) -> bool:
+        """Whether `rank_local_state` returns anything. It is equal on all ranks."""
+        return self.sync.has_rank_local_state or not self.sync.shares_optimizer_state
+
+    # ----- Lifecycle -----
+
+    def warm_up_batch_size(self, batch_size: int) -> int:
+        """Return how many samples `warm_up` needs, given the global batch size."""
+        return self.plan.warm_up_batch_size(batch_size)
+
+    def warm_up(self, batch: Batch) -> None:
+        """Do the one-time work of the first step without training. Call it once, inside `single_rank_group()`."""
+        (self.privacy or self.plan).warm_up(batch)
+        self.rollback()
+
+    def join(self, group: Group) -> None:
+        """Switch to a new process group. Collective.
+
+        A step may have been aborted, so the caller must then roll back, load a state or broadcast the initial one.
+        """
+        self.sync.leave()
+        self.plan.join(group)
+        if self.privacy is not None:
+            self.privacy.join(group)
+        if isinstance(self.plan, ShardedPlan):
+            # The old shard and its gradients stay as they are, because recovery may commit or send them.
+            self.lockstep = self.plan.needs_lockstep
+        else:
+            self.optimizer.zero_grad(set_to_none=True)
+            self.sync.join(group)
+
+    def broadcast_initial_state(self) -> None:
+        """Start all ranks from rank zero's initial weights. Collective."""
+        self.plan.broadcast_initial_weights()
+        if self.is_sharded:
+            self._activate(self._reshard())
+        self._finished = 0
+        self.sync.reset()
+        self._take_snapshot()
+
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
+        """Prepare to train in the current group, once the state of this step is loaded. Collective.
+
+        Returns:
+            The step at which training must end, if that is before the task's last step.
+        """
+        self._finished = step
+        return None if self.privacy is None else self.privacy.begin(config, step)
+
+    def reapply_hyperparameters(self, finished: int) -> None:
+        """Make the learning rate follow the task's current arguments after a checkpoint of this step was loaded."""
+        if reapply_hyperparameters(
+            self.task, list(self.model.parameters()), self.optimizer, self.state.schedule, finished
+        ):
+            logger.warning(
+                "The task's arguments differ from those of the run that wrote the checkpoint. "
+                "The learning rate follows the current arguments."
+            )
+            if self._snapshot:
+                self._take_snapshot()
+                self._restore_snapshot()  # This makes the synchronizer start from the new values.
+
+    def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
+        is_reduced = self.plan.reduces_gradients
+        if _privacy_unit(self.config) == SAMPLE and not self.is_sharded:
+            is_reduced = self._synchronizer_class.overlaps_with_backward  # See `PrivacyMechanism.forward_backward`.
+        private = self.privacy if _privacy_unit(self.config) == WORKER else None
+        ctx = SyncContext(
+            self.task,
+            self.config,
+            TrainState(self.task, shard, self.precision),
+            self.hooks,
+            gradients_are_reduced=is_reduced,
+            average_deltas=None if private is None else private.average_deltas,
+        )
+        return self._synchronizer_class(ctx)
+
+    def _reshard(self) -> Synchronizer:
+        """Shard a new copy of the model and return its synchronizer. Collective.
+
+        The previous state stays in use until `_activate`, so it survives if the group fails in between.
+        """
+        assert isinstance(self.plan, ShardedPlan)
+        with self.plan.source_model_access():
+            sync = self._make_synchronizer(self.plan.apply())
+        sync.join(self.group)
+        return sync
+
+    def _activate(self, sync: Synchronizer) -> None:
+        """Train with this synchronizer and its shard from now on."""
+        self.sync, self.state = sync, sync.state
+        self.has_pending_update, self._stashed_params = False, []
+        self.precision.load_state_dict(self._initial_loss_scale)
+        if (hook := sync.grad_hook()) is not None:
+            self.plan.set_grad_hook(hook)
+        if self.privacy is not None:
+            self.privacy.attach(self.plan, sync)
+
+    # ----- Training -----
+
+    def rng_seed(self, seed: int) -> int:
+        """Return the seed for dropout and data augmentation, given the job's seed."""
+        return seed if self.privacy is None else self.privacy.rng_seed(seed)
+
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
+        """Return the samples that this rank trains on in a step."""
+        if self.privacy is not None:
+            return self.privacy.select_samples(order, step)
+        info = self.dp_info
+        return order.batch_slice(step, info.dp_rank, info.dp_size)
+
+    def is_sync_step(self, finished: int) -> bool:
+        """Return whether there is a sync point after this many steps. There always is one after the last step."""
+        return self.sync.is_sync_step(finished)
+
+    def is_interval_due(self, every: int, finished: int) -> bool:
+        """Return whether a multiple of `every` steps was reached since the previous sync point."""
+        previous = next((step for step in range(finished - 1, 0, -1) if self.is_sync_step(step)), 0)
+        return finished // every > previous // every
+
+    def step(self, batch: Batch) -> Tensor:
+        """Train on this rank's slice of a global batch, and return its mean loss, detached. Collective."""
+        index, privacy = batch.share.step, self.privacy
+        if privacy is not None:
+            privacy.before_step(index)
+        if self._stashed_params:
+            self._set_params(self._stashed_params)
+            self._stashed_params = []
+        self.sync.before_forward(index)
+        self.optimizer.zero_grad(set_to_none=True)
+        if privacy is not None and _privacy_unit(self.config) == SAMPLE:
+            # The number of sampled records is secret, so all replicas get the same weight.
+            step = StepInfo(index + 1, loss_terms=1, global_loss_terms=self.state.shard.num_replicas)
+            loss = privacy.forward_backward(batch)
+        else:
+            step, total = self._count_loss_terms(batch)
+            loss = self.plan.forward_backward(batch, total)
+        self.sync.reduce_gradients(step)
+        if privacy is not None:
+            privacy.after_reduction(index)
+        self.update(step)
+        return loss
+
+    def update(self, step: StepInfo) -> None:
+        """Run the second half of a step: apply the gradients and, at a sync point, synchronize and commit. Collective."""
+        self._prepare_gradients()
+        self.sync.before_optimizer_step(step, overflowed=self._overflowed)
+        if self.sync.uses_snapshot:
+            self._step_optimizer()
+            self._finished = step.finished
+            self.sync.after_update(step)
+            if not self.sync.is_sync_step(step.finished):
+                return
+            self.hooks.enter(Phase.EXCHANGING)
+            self.sync.synchronize(step)
+            self.group.wait_for_device()
+        self._finished = step.finished
+        # Without lockstep, a peer that is ahead does not prove that this rank's GPU has received everything.
+        self.has_pending_update = self.lockstep
+        self.hooks.before_update()
+        self.commit_update()
+
+    def commit_update(self) -> None:
+        """Commit the current sync point. This needs no communication."""
+        self.has_pending_update = False
+        if self.sync.uses_snapshot:
+            self.sync.commit()
+            self._take_snapshot()
+            return
+        self._step_optimizer()
+        if self._overflowed:
+            self.sync.rollback()
+        else:
+            self.sync.commit()
+
+    def rollback(self) -> None:
+        """Discard everything since the last sync point. This needs no communication.
+
+        A sharded strategy only discards what would affect `shard_state_dict`, because a load must follow anyway.
+        """
+        self.has_pending_update = False
+        self.sync.rollback()
+        self.plan.restore_buffers()
+        self.optimizer.zero_grad(set_to_none=True)
+        if self._snapshot and not self.is_sharded:
+            self._restore_snapshot()
+
+    def _count_loss_terms(self, batch: Batch) -> tuple[StepInfo, float]:
+        """Describe the step, and return what the summed loss is divided by under the synchronizer's `LossScope`."""
+        share, num_replicas = batch.share, self.state.shard.num_replicas
+        if self.sync.loss_scope is LossScope.REPLICA:
+            loss_terms, samples = self.plan.count_replica_batch(batch)
+            global_terms = share.global_batch_size if batch.weights is None else None
+            relative_size = samples * num_replicas / share.global_batch_size
+            return StepInfo(share.step + 1, loss_terms, global_terms, relative_size), loss_terms
+        total = self.plan.count_global_loss_terms(batch)
+        return StepInfo(
+            share.step + 1
+        ), total / num_replicas if self.sync.loss_scope is LossScope.GLOBAL_MEAN else total
+
+    @property
+    def _uses_grad_scaler(self) -> bool:
+        """Whether torch's own unscaling and clipping apply. They need all gradients on the rank that updates."""
+        return not (self.is_sharded or self.sync.owns_update)
+
+    def _prepare_gradients(self) -> None:
+        """Unscale and clip the gradients where that takes communication. Collective within the replica."""
+        self._overflowed = False
+        is_scaled = self.config.precision == "fp16"
+        max_norm = None if self.sync.owns_update else self.config.max_grad_norm
+        if self._uses_grad_scaler or not (is_scaled or max_norm is not None):
+            return
+        self.hooks.enter(Phase.BACKWARD)
+        shard = self.state.shard
+        gradients = {name: to_local(p.grad) for name, p in shard.trainable.items() if p.grad is not None}
+        if is_scaled:
+            self._overflowed = shard.any_in_replica(not self.precision.unscale_gradients(gradients.values()))
+        if max_norm is not None and not self._overflowed:
+            factor = (max_norm / (shard.global_sq_norm(gradients).sqrt() + _CLIP_EPSILON)).clamp(max=1.0)
+            for gradient in gradients.values():
+                gradient.mul_(factor.to(gradient.dtype))
+
+    def _step_optimizer(self) -> None:
+        """Advance the optimizer, the loss scale and the schedule. This needs no communication."""
+        self.hooks.enter(Phase.UPDATING)
+        if self._uses_grad_scaler:
+            params = self.model.parameters()
+            self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
+        else:
+            if self.sync.owns_update:
+                self.optimizer.zero_grad(set_to_none=True)
+                # A real step would run the task's optimizer hooks a second time. The flag keeps the schedule from
+                # warning that no step was taken.
+                vars(self.optimizer)["_opt_called"] = True
+            elif not self._overflowed:
+                with implicit_replication():  # The foreach kernels get DTensors and plain tensors in one list.
+                    self.optimizer.step()
+            self.precision.update_scale(self._overflowed)
+        if self.state.schedule is not None:
+            self.state.schedule.step()
+        self.plan.finish_step()
+
+    # ----- Evaluation and monitoring -----
+
+    def autocast(self) -> AbstractContextManager[Any]:
+        """Return the mixed-precision context that training uses for forward passes."""
+        return self.precision.autocast()
+
+    def evaluation_model(self) -> nn.Module:
+        """Return the model to evaluate, which is the same on all replicas. Collective. Call it at a sync point."""
+        if self.sync.replicas_drift and self.sync.global_params is not None and not self._stashed_params:
+            self._stashed_params = [param.detach().clone() for param in self.state.shard.params.values()]
+            self._set_params(self.sync.global_params.values())
+        return self.plan.evaluation_model()
+
+    @torch.no_grad()
+    def _set_params(self, values: Iterable[Tensor]) -> None:
+        self.state.shard.reshard()
+        for param, value in zip(self.state.shard.params.values(), values, strict=True):
+            param.copy_(value)
 
     def metrics(self) -> Mapping[str, float]:
-        """What this strategy measures of itself, alike on all ranks, for the report. A collective, called at a meeting."""
-        return {}
+        """Return the strategy's own metrics, which are equal on all ranks. Collective. Call it at a sync point."""
+        return self.sync.metrics() if self.privacy is None else self.privacy.metrics(self._finished)
+
+    def replicated_tensors(self) -> Sequence[Tensor]:
+        """Return the tensors that must be bitwise identical on all ranks at a sync point."""
+        if self.is_sharded:
+            return ()
+        return list(self.model.parameters() if self.sync.global_params is None else self.sync.global_params.values())
+
+    def rank_local_tensors(self) -> Sequence[Tensor]:
+        """Return the parameters that differ between ranks, but must be finite at a sync point."""
+        if self.is_sharded:
+            return [*(to_local(p) for p in self.model.parameters() if not p.is_meta), *self._stashed_params]
+        return (self._stashed_params or list(self.state.shard.params.values())) if self.sync.replicas_drift else ()
+
+    # ----- State of an unsharded model, for transfers between ranks -----
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the state that all ranks share at the last sync point. It is empty for a sharded model.
+
+        The tensors are not copies. Each top-level key becomes a file in a checkpoint.
+        """
+        return {} if self.is_sharded else self._shared_state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load a peer's `state_dict` on a rank that is new or behind. Its rank-local state is kept."""
+        assert not self.is_sharded, "a sharded strategy loads a shard or a checkpoint"
+        if self._stashed_params:
+            self._set_params(self._stashed_params)
+        # A rank that trained the same steps has only missed the end of the exchange.
+        is_same_step = bool(self._snapshot) and state.get(_STEPS) == self._finished
+        restore_progress = self.sync.prepare_catch_up() if is_same_step else None
+        self._load_shared_state(state)
+        if restore_progress is not None:
+            restore_progress()
+        if self.privacy is not None:
+            self.privacy.load_state_dict(state)
+        self._take_snapshot()
+
+    def rank_local_state(self) -> Mapping[str, Any]:
+        """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
+        return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
+
+    def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
+        """Load this rank's state from the `rank_local_state` of all ranks of a group, whose size may have differed."""
+        shard = self.state.shard
+        self._load_rank_local_state(self._select_for_shard(states, shard), shard.replica_index, shard.num_replicas)
+        self._take_snapshot()
+
+    # ----- State of a sharded model, for transfers between ranks -----
+
+    @property
+    def num_shards(self) -> int:
+        """The number of ranks that hold one replica in the current group."""
+        return self.plan.num_shards if isinstance(self.plan, ShardedPlan) else 1
+
+    @property
+    def shard_index(self) -> int:
+        """Which shard this rank holds. After `join` and until the next load, it refers to the previous group."""
+        return self.state.shard.index
+
+    def layout(self) -> Mapping[str, Any]:
+        """Return how the model that this rank holds was divided, as JSON-compatible values."""
+        return self.state.shard.layout
+
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
+        """Divide the model in the same way at the next load, so that the shards of an earlier group fit."""
+        if isinstance(self.plan, ShardedPlan):
+            self.plan.adopt_layout(layout)
+
+    def shard_state_dict(self) -> dict[str, Any]:
+        """Return this rank's shard of the state at the last sync point. The tensors are not copies."""
+        state = self._shared_state()
+        # The replacement of a rank in the only replica continues that replica. Otherwise a replica's own state must
+        # not be duplicated into another one.
+        if self.has_rank_local_state and self.state.shard.num_replicas == 1:
+            state[_RANK_LOCAL] = self.rank_local_state()
+        return state
+
+    def load_shard_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Shard the model for the current group, and load the `shard_state_dict` of the same shard. Collective."""
+        is_first_replica = self.group.rank < self.num_shards
+        source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
+        # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
+        rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}
+        sync = self._reshard()
+        usable = self._select_for_shard([rank_local], sync.shard)
+        if sync.uses_snapshot and self.has_rank_local_state:
+            # The ranks of a replica hold some tensors in common, so they must continue the same replica from the same
+            # sync point, or else all start afresh.
+            replica, step = usable[0][_ORIGIN] if usable else (-1, -1)
+            is_current = replica >= 0 and step == state.get(_STEPS, step)
+            expected = [int(not is_current), replica, -replica, step, -step]
+            if sync.shard.max_in_replica(expected) != expected or not is_current:
+                usable = []
+        self._activate(sync)
+        self._load_shared_state(state)
+        self._load_rank_local_state(usable, 0, 1)
+        if self.privacy is not None:
+            self.privacy.load_state_dict(state)
+        self._take_snapshot()
+
+    # ----- Checkpoints -----
+
+    def fingerprint(self) -> Fingerprint:
+        """Return what a checkpoint must match to be loaded."""
+        fingerprint, method = self.state.fingerprint(), self.config.synchronization.method
+        if _privacy_unit(self.config) == WORKER:
+            method = f"private {method}"
+        elif self.sync.shares_optimizer_state:
+            return fingerprint
+        # The checkpoint of another method would lack this method's state.
+        return replace(fingerprint, optimizer=f"{fingerprint.optimizer} in {method}")
+
+    @property
+    def num_checkpoint_writers(self) -> int:
+        """The number of ranks, counted from rank zero, that contribute to a checkpoint."""
+        return self.group.world_size if self.has_rank_local_state else self.num_shards
+
+    @property
+    def keys_stable_until_update(self) -> frozenset[str]:
+        """The keys of `checkpoint_state` that may be copied in the background until `hooks.before_update`."""
+        if self.sync.uses_snapshot:
+            return frozenset()
+        return frozenset({self._shard_key if self.is_sharded else OPTIMIZER})
+
+    def forward_mutable_tensors(self) -> Iterable[Tensor]:
+        """Return the tensors under `keys_stable_until_update` that a forward pass may change nevertheless."""
+        return list(self.state.model_state_dict().values()) if self.is_sharded else ()
+
+    def checkpoint_state(self) -> Mapping[str, Any]:
+        """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key."""
+        state: dict[str, Any] = {}
+        if self.group.rank < self.num_shards:
+            state = {self._shard_key: self._to_checkpoint()} if self.is_sharded else self._shared_state()
+        if self.has_rank_local_state:
+            # The synchronizer's shared state has shapes that depend on the layout, so it cannot be resharded.
+            shared = {_SYNC_STATE: self.sync.state_dict()} if self.is_sharded else {}
+            state[f"{RANK_KEY_PREFIX}{self.group.rank}"] = {**self.rank_local_state(), **shared}
+        return state
+
+    def load_checkpoint_state(self, checkpoint: Mapping[str, Any]) -> None:
+        """Load the merged `checkpoint_state` of all ranks of a group, whose layout may have differed. Collective."""
+        ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
+        rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
+        state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
+        if self.is_sharded:
+            self._activate(self._reshard())
+            state = self.state.from_checkpoint(state, self.sync.per_param_state())
+            for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
+                state |= entry[_SYNC_STATE]
+        self.sync.rollback()
+        self._load_shared_state(state)
+        if self.privacy is not None:
+            self.privacy.load_state_dict(state)
+        self.load_rank_local_state(rank_local)
+
+    def full_state_dict(self) -> Mapping[str, Any]:
+        """Return `{"model": state dict of the unsharded model}` on rank zero, and nothing elsewhere. Collective."""
+        if not self.is_sharded:
+            return {MODEL: self._shared_state()[MODEL]} if self.group.is_rank_zero else {}
+        local = self._to_checkpoint()[MODEL] if self.group.rank < self.num_shards else {}
+        shards = gather_state({MODEL: local}, self.group)
+        if not self.group.is_rank_zero:
+            return {}
+        model = merge_shards(shards)[MODEL]
+        return {MODEL: {name: model[name] for name in self._state_names}}
+
+    @property
+    def _shard_key(self) -> str:
+        return f"{SHARD_KEY_PREFIX}{self.group.rank}"
+
+    def _to_checkpoint(self) -> dict[str, Any]:
+        excluded = self.sync.state_dict()
+        state = {key: value for key, value in self._shared_state().items() if key not in excluded}
+        return self.state.to_checkpoint(state, self.sync.per_param_state())
+
+    # ----- Capturing and loading state -----
+
+    def _shared_state(self) -> dict[str, Any]:
+        """Return the state that is identical across the replica group, as of the last sync point."""
+        state = self._snapshot.view() if self._snapshot else self._capture_shared_state()
+        return state if self.privacy is None else {**state, **self.privacy.state_dict()}
+
+    def _capture_shared_state(self) -> dict[str, Any]:
+        state = self.state.state_dict(self.sync.global_params)
+        if not self.sync.shares_optimizer_state:
+            state.pop(SCALER_KEY, None)
+            state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
+        return {**state, **self.sync.per_param_state(), **self.sync.state_dict()}
+
+    @torch.no_grad()
+    def _load_shared_state(self, state: Mapping[str, Any]) -> None:
+        if not self.sync.shares_optimizer_state:
+            moments = self.state.optimizer_state_dict()["state"]
+            state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
+        self.plan.saved_buffers, self._stashed_params = {}, []
+        self._finished = state.get(_STEPS, 0)
+        self.state.load_state_dict(state)
+        for key, tensors in self.sync.per_param_state().items():
+            for name, tensor in tensors.items() if key in state else ():
+                tensor.copy_(state[key][name])
+        self.sync.load_state_dict(state)
+        self.sync.reset()
+
+    def _capture_rank_local_state(self) -> dict[str, Any]:
+        if not self.has_rank_local_state or self.state.shard.is_placeholder:
+            return {}
+        state = dict(self.sync.rank_local_state_dict())
+        if not self.sync.shares_optimizer_state:
+            state |= {_MOMENTS: self.state.optimizer_state_dict()["state"], **self.precision.state_dict()}
+        if self.is_sharded:
+            shard = self.state.shard
+            state |= {_SHARD: _shard_id(shard), _ORIGIN: [shard.replica_index, self._finished]}
+        return state
+
+    @torch.no_grad()
+    def _load_rank_local_state(self, states: Sequence[Mapping[str, Any]], replica: int, num_replicas: int) -> None:
+        if states and not self.sync.shares_optimizer_state:
+            # After a resize, another replica's moments are estimates over the same data, and better than none.
+            state = states[replica % len(states)]
+            groups = self.optimizer.state_dict()["param_groups"]
+            self.state.load_optimizer_state({"state": state.get(_MOMENTS, {}), "param_groups": groups})
+            self.precision.load_state_dict(state)
+        self.sync.load_rank_local_state_dict(states, replica, num_replicas)
+
+    @staticmethod
+    def _select_for_shard(states: Sequence[Mapping[str, Any]], shard: ModelShard) -> list[Mapping[str, Any]]:
+        """Return the rank-local states that were saved for the same shard under the same layout."""
+        return [state for state in states if state.get(_SHARD) == _shard_id(shard)]
+
+    def _take_snapshot(self) -> None:
+        if self.sync.uses_snapshot:
+            copies = self.sync.frozen_copies()
+            self._snapshot.save(self._capture_shared_state(), copies)
+            self._rank_local_snapshot.save(self._capture_rank_local_state(), copies)
+
+    def _restore_snapshot(self) -> None:
+        self._load_shared_state(self._snapshot.copy())
+        self._load_rank_local_state([self._rank_local_snapshot.copy()], 0, 1)
+        # The snapshot may refer to buffers that the synchronizer has swapped out since, and is about to overwrite.
+        self._take_snapshot()
+
+
+def _privacy_unit(config: StrategyConfig) -> str | None:
+    return None if config.privacy is None else config.privacy.unit
+
+
+def _shard_id(shard: ModelShard) -> str | None:
+    """Return a string that is equal for shards with the same slices of the model, or None for an unsharded model."""
+    return json.dumps([shard.layout, shard.index]) if shard.is_sharded else None

@@ -25,7 +25,6 @@ from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.recovery.signals import StopRequest
 from disttrain_runtime.recovery.state_transfer import NO_STATE, recv_state, send_state, share
-from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 from disttrain_runtime.task import Task
@@ -56,7 +55,7 @@ class Training:
         self.checkpoints = Checkpointer(config, self.order, strategy, reporter)
         self.buddies = (
             BuddyReplication(strategy, config.run.buddy_every_steps, clock)
-            if isinstance(strategy, ShardedStrategy)
+            if strategy.is_sharded
             else None
         )
         self.stop = StopRequest()
@@ -154,8 +153,6 @@ class Training:
 
     def _join(self, group: Group, identity: JobIdentity) -> None:
         """Each part belongs to this group from now on. A collective."""
-        self.strategy.enter, self.strategy.say = self.heartbeat.enter, self.reporter.note
-        self.strategy.before_update = self._before_update
         self.strategy.join(group)
         if self.strategy.is_sharded and not self.strategy.lockstep:
             # Growth ends a group at any moment, and must cost no step. Pods keep the value that they were made with.
@@ -246,7 +243,7 @@ class Training:
         shares = (self.strategy.select_samples(self.order, step) for step in steps)
         return training_batches(self.task, replace(self.order, seed=luck), shares, group.device)
 
-    def _before_update(self) -> None:
+    def before_update(self) -> None:
         self.group.wait_for_device()
         self.checkpoints.settle_copy()
         if self.strategy.lockstep:

@@ -1,4 +1,4 @@
-"""A model cut into stages trains what one process trains, in every schedule, from any cut into any other."""
+"""Behavior specific to pipeline parallelism. test_matrix.py compares its results with a single process."""
 
 from __future__ import annotations
 
@@ -14,237 +14,159 @@ pytest.importorskip("torch")
 import torch
 from torch import nn
 
-from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
-from disttrain_contract.messages import FailureClass, Progress
-from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.checkpoint.restore import assemble
-from disttrain_runtime.checkpoint.structure import flatten_state
-from support.cases import more
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.messages import FailureClass
+from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
+from disttrain_runtime.strategies.parallel.pipeline import plan
+from disttrain_runtime.strategies.parallel.pipeline.boundaries import infer_boundaries
+from disttrain_runtime.trainer.evaluate import evaluate
 from support.harness.gloo_group import run_on_ranks
-from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files
-from support.scenarios.strategies import (
-    JoinGroup,
-    RankTrainer,
-    build_deterministic_task,
-    measure_bytes_per_step,
-    run_each,
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
+from support.scenarios.jobs import (
+    JOB,
+    assert_bitwise_equal,
+    assert_state_close,
+    assert_succeeds,
+    load_state,
+    run_job,
+    start_paused,
+    with_args,
+    with_pipeline,
+    with_strategy,
 )
+from support.scenarios.meshes import MeshCase, train_case, train_with_evaluations
+from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
+from support.tasks.parallel import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-STEPS = 12
-TASK = RunConfig(
-    entrypoint="support.tasks.parallel:build",
-    args=(f"--steps={STEPS}",),
-    checkpoint=CheckpointConfig(every_steps=5, asynchronous=False),
-    strategy=StrategyConfig(max_grad_norm=0.5),
-    evaluation=EvaluationConfig(every_steps=4),
-)
+TWO_STAGES = with_pipeline(JOB)
 
 
-def piped(
-    stages: int, schedule: str = "1f1b", microbatches: int = 4, config: RunConfig = TASK, **more: Any
-) -> RunConfig:
-    parallelism = Parallelism(stages=stages, schedule=schedule, microbatches=microbatches, **more)
-    return replace(config, strategy=replace(config.strategy, parallelism=parallelism))
-
-
-def run(folder: Path, name: str, config: RunConfig, world: int, **more: Any) -> Ranks:
-    with Ranks(folder / f"{name}-logs", config, world, job_dir=folder / name, **more) as ranks:
-        assert ranks.ended() == [0] * world, "\n".join(ranks.output(r) for r in range(world))
+def run_failing_job(folder: Path, config: RunConfig, world: int = 2) -> Ranks:
+    with Ranks(folder / "logs", config, world, job_dir=folder / "job") as ranks:
+        ranks.ended()
         return ranks
 
 
-def state(folder: Path, name: str, step: int = STEPS) -> dict[str, torch.Tensor]:
-    at = folder / name / "checkpoints" / f"step-{step:08d}"
-    whole = assemble((file, (at / file).read_bytes()) for file in checkpoint_files(folder / name, step))
-    _, tensors = flatten_state({key: whole[key] for key in ("model", "optimizer")})
-    return {f"{key}:{name}": value for key, named in tensors.items() for name, value in named.items()}
-
-
-@pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, torch.Tensor], dict[str, float], float]:
-    """What one process with the whole model comes to."""
-    folder = tmp_path_factory.mktemp("alone")
-    told = run(folder, "one", TASK, 1).reports
-    return state(folder, "one"), dict(told.progress.metrics), told.of(Progress)[0].loss
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("world", "stages", "schedule", "shard"),
-    [
-        (2, 2, "gpipe", "none"),
-        (3, 3, "1f1b", "none"),
-        (4, 2, "1f1b", "full"),
-        (2, 2, "interleaved1f1b", "none"),
-        (2, 2, "zeroBubble", "none"),
-        *more(
-            (4, 2, "1f1b", "none"),
-            (3, 3, "interleaved1f1b", "none"),
-            (4, 2, "zeroBubble", "none"),
-            (4, 2, "zeroBubble", "full"),
-        ),
-    ],
-)
-def test_every_schedule_trains_what_one_process_trains(
-    tmp_path: Path,
-    alone: tuple[dict[str, torch.Tensor], dict[str, float], float],
-    world: int,
-    stages: int,
-    schedule: str,
-    shard: str,
-) -> None:
-    """Also with two replicas, over which each stage may be cut, a last batch of 5 samples in 4 microbatches, and clipping over all stages."""
-    told = run(tmp_path, "job", piped(stages, schedule, shard=shard), world).reports
-    weights, metrics, loss = alone
-    found = state(tmp_path, "job")
-    assert found.keys() == weights.keys()
-    for name, value in weights.items():
-        torch.testing.assert_close(found[name], value, rtol=5e-4, atol=5e-5, msg=lambda m, n=name: f"{n}: {m}")
-    assert told.progress.metrics["accuracy"] == metrics["accuracy"]
-    assert told.progress.metrics["evalLoss"] == pytest.approx(metrics["evalLoss"], rel=1e-4)
-    assert told.of(Progress)[0].loss == pytest.approx(loss, rel=1e-4)
+def test_zero_bubble_trains_stages_that_return_views(tmp_path: Path) -> None:
+    config = replace(JOB, entrypoint="support.tasks.parallel:build_views")
+    run_job(tmp_path, "baseline", config, 1)
+    run_job(tmp_path, "job", with_pipeline(config, "zeroBubble"), 2)
+    assert_state_close(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
 
 
 @pytest.mark.more
-def test_both_halves_of_a_backward_pass_compute_layers_again_without_another_bit(tmp_path: Path) -> None:
-    config = piped(2, "zeroBubble", config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))
-    run(tmp_path, "kept", config, 2)
-    run(tmp_path, "again", replace(config, strategy=replace(config.strategy, activation_checkpointing=True)), 2)
-    assert checkpoint_digests(tmp_path / "again", STEPS) == checkpoint_digests(tmp_path / "kept", STEPS)
+def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Path) -> None:
+    config = with_pipeline(with_args(JOB, "--dropout=0.2"), "zeroBubble")
+    run_job(tmp_path, "baseline", config, 2)
+    run_job(tmp_path, "job", with_strategy(config, activation_checkpointing=True), 2)
+    assert_bitwise_equal(tmp_path)
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("victim", [3, *more(0)])
-def test_a_killed_stage_of_two_replicas_costs_no_step_and_no_bit(tmp_path: Path, victim: int) -> None:
-    """The other replica has its layers. Also when rank 0 dies, whose successor would cut elsewhere. With dropout and recomputation."""
-    config = piped(2, config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))
-    config = replace(config, strategy=replace(config.strategy, activation_checkpointing=True))
-    run(tmp_path, "quiet", config, 4)
-    door = StepGate(tmp_path, 8 * 4)  # the loss is asked for once in a microbatch, on the last stage only
-    config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{8 * 4}]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, 4, job_dir=tmp_path / "job", regroups=True) as ranks:
-        pid = ranks.processes[2].pid
-        door.arrive()
-        ranks.kill(victim)
-        door.open()
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * 4, "\n".join(ranks.output(r) for r in range(4))
-        assert ranks.processes[2].pid == pid
-    assert [(r.step, r.source) for r in ranks.reports.restores] == [(0, "none"), (8, "survivor")]
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
-
-
-@pytest.mark.more
-def test_without_a_checkpoint_or_copies_survivors_begin_again_at_the_very_beginning(tmp_path: Path) -> None:
-    """What they have trained is no part of it."""
-    config = piped(2, config=replace(TASK, buddy_every_steps=0))
-    run(tmp_path, "quiet", config, 2)
-    door = StepGate(tmp_path, 3 * 4)
-    config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{3 * 4}]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
-        door.arrive()
+def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
+    config = replace(TWO_STAGES, buddy_every_steps=0)
+    run_job(tmp_path, "baseline", config, 2)
+    ranks, gate = start_paused(tmp_path, config, 2, 3 * 4)
+    with ranks:
         ranks.kill(1)
-        door.open()
+        gate.open()
         ranks.regroup(incarnation=2)
-        door.arrive()  # the new rank 1, too
-        door.open()
-        assert ranks.ended() == [0] * 2, ranks.output(0) + ranks.output(1)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
+        gate.arrive()  # The replacement reaches the gate too.
+        gate.open()
+        assert_succeeds(ranks)
+    assert_bitwise_equal(tmp_path)
 
 
-@pytest.mark.more
-def test_a_checkpoint_goes_from_one_cut_into_another_and_into_no_cut_at_all(
-    tmp_path: Path, alone: tuple[dict[str, torch.Tensor], dict[str, float], float]
-) -> None:
-    """One process, then two stages cut unevenly by name, then an interleaved pipeline over whose replicas parameters are cut, then two
-    plain replicas."""
-    ways = [
-        (1, TASK), (2, piped(2, split=("5",))), (4, piped(2, "interleaved1f1b", shard="full")), (2, TASK),
-    ]  # fmt: skip
-    for incarnation, (world, config) in enumerate(ways, start=1):
-        steps = 3 * incarnation
-        stop = replace(config, args=(*config.args, f"--until={steps}"))
-        told = run(tmp_path, "job", stop, world, incarnation=incarnation).reports
-        restore = told.restores[-1]
-        assert (restore.step, restore.source) == (steps - 3, "volume" if incarnation > 1 else "none")
-    found = state(tmp_path, "job")
-    for name, value in alone[0].items():
-        torch.testing.assert_close(found[name], value, rtol=5e-4, atol=5e-5, msg=lambda m, n=name: f"{n}: {m}")
-
-
-def test_parameters_that_are_cut_over_replicas_are_gathered_once_for_all_microbatches() -> None:
-    """As many bytes as their gradients' all-reduce takes where nothing is cut."""
-    plain = piped(2, microbatches=4).strategy
-    cut = piped(2, microbatches=4, shard="full").strategy
-    sent = run_on_ranks(4, run_each, {"plain": plain, "cut": cut}, measure_bytes_per_step, {"width": 2048}, 4)
-    for told in sent:
-        assert told["cut"] == pytest.approx(told["plain"], rel=0.05)
-
-
-def test_layers_are_cut_by_what_they_cost_when_they_are_measured() -> None:
-    """Of five layers the last one takes nearly all of the time, and not the one with nearly all of the parameters."""
-    assert run_on_ranks(2, cut_of, piped(2).strategy) == [[(0, 4), (4, 5)]] * 2
-
-
-def cut_of(join_group: JoinGroup, config: StrategyConfig) -> list[tuple[int, int]]:
-    """Which layers each stage gets."""
-    model = nn.Sequential(nn.Linear(12, 512), nn.Linear(512, 2), nn.Linear(2, 2), nn.Linear(2, 2), Slow())
-    run = RankTrainer(join_group, config, replace(build_deterministic_task(), model=model)).done()
-    return list(run.strategy.cuts()["bounds"])  # type: ignore[attr-defined]
-
-
-class Slow(nn.Module):
-    """Without parameters, and dear."""
-
+class SlowLayer(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         if x.device.type != "meta":
             time.sleep(0.05)
         return x
 
 
-def test_half_precision_passes_between_stages(tmp_path: Path) -> None:
-    config = piped(2)
-    told = run(tmp_path, "job", replace(config, strategy=replace(config.strategy, precision="bf16")), 2).reports
-    assert told.progress.metrics["accuracy"] > 0.8
+def get_stage_bounds(join_group: JoinGroup) -> list[tuple[int, int]]:
+    model = nn.Sequential(nn.Linear(12, 512), nn.Linear(512, 2), nn.Linear(2, 2), nn.Linear(2, 2), SlowLayer())
+    trainer = RankTrainer(join_group, TWO_STAGES.strategy, replace(build_deterministic_task(), model=model)).done()
+    return list(trainer.strategy.layout()["bounds"])
+
+
+def test_stages_are_balanced_by_time() -> None:
+    """The last layer takes nearly all of the time, although it has no parameters."""
+    assert run_on_ranks(2, get_stage_bounds) == [[(0, 4), (4, 5)]] * 2
+
+
+def test_trains_in_bf16(tmp_path: Path) -> None:
+    reports = run_job(tmp_path, "job", with_strategy(TWO_STAGES, precision="bf16"), 2).reports
+    assert reports.progress.metrics["accuracy"] > 0.8
 
 
 @pytest.mark.parametrize(
-    ("config", "world", "says"),
+    ("config", "world", "message"),
     [
-        (piped(2), 3, "tensor 1 × pipeline.stages 2 = 2 does not divide the world size 3"),
-        (piped(4, "interleaved1f1b"), 4, "wants 8 runs of layers, but the model has 6 layers"),
-        (piped(2, split=("9",)), 2, "split names '9', but the model's layers are: 0, 1, 2, 3, 4, 5"),
-        (piped(2, config=replace(TASK, entrypoint="support.tasks.basic:build", args=("--samples=50",))), 2, "batch normalisation in a pipeline"),
-        (piped(2, config=replace(TASK, entrypoint="support.tasks.basic:build_ledger", args=())), 2, "the model is a Ledger"),
+        (TWO_STAGES, 3, "the world size"),
+        (with_pipeline(JOB, "interleaved1f1b", stages=4), 4, "needs 8 virtual stages, but the model has 6 layers"),
+        (with_pipeline(JOB, split=("9",)), 2, "split names '9', but the model's layers are: 0, 1, 2, 3, 4, 5"),
+        (
+            replace(TWO_STAGES, entrypoint="support.tasks.basic:build", args=("--samples=50",)),
+            2,
+            "batch normalization in a pipeline",
+        ),
+        (replace(TWO_STAGES, entrypoint="support.tasks.basic:build_ledger", args=()), 2, "the model is a Ledger"),
     ],
-)  # fmt: skip
-def test_what_cannot_be_cut_is_said_by_every_rank_that_meets_it(
-    tmp_path: Path, config: RunConfig, world: int, says: str
-) -> None:
-    config = replace(config, strategy=replace(config.strategy, max_grad_norm=None))
-    with Ranks(tmp_path / "logs", config, world, job_dir=tmp_path / "job") as ranks:
-        ranks.ended()
-        assert ranks.reports.all_failed_with(says), ranks.output(0)
+)
+def test_unsupported_model_or_mesh_is_reported(tmp_path: Path, config: RunConfig, world: int, message: str) -> None:
+    ranks = run_failing_job(tmp_path, with_strategy(config, max_grad_norm=None), world)
+    assert ranks.reports.all_failed_with(message), ranks.output(0)
 
 
-def test_a_mistake_in_a_layer_is_told_as_it_is(tmp_path: Path) -> None:
-    """And not as the stage's, in whose words torch wraps it."""
-    config = piped(2, split=("4",), config=replace(TASK, args=(*TASK.args, "--stumbles=true")))
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
-        ranks.ended()
-        failure = ranks.reports.failure(1)
-    assert failure.message == "ValueError: the layer stumbled" and "in forward" in failure.traceback
+def test_layer_error_is_reported_unwrapped(tmp_path: Path) -> None:
+    config = with_pipeline(with_args(JOB, "--failing-layer=true"), split=("4",))
+    failure = run_failing_job(tmp_path, config).reports.failure(1)
+    assert failure.message == "ValueError: the layer failed" and "in forward" in failure.traceback
 
 
-def test_a_loss_that_is_no_number_ends_the_step_before_anything_has_changed(tmp_path: Path) -> None:
-    spoilt = replace(
-        TASK, args=(*TASK.args, "--spoilt=true"), checkpoint=CheckpointConfig(every_steps=1, asynchronous=False)
-    )
-    with Ranks(tmp_path / "logs", piped(2, config=spoilt), 2, job_dir=tmp_path / "job") as ranks:
-        ranks.ended()
-        failure = ranks.reports.failure(1)
+def test_nan_loss_fails_before_update(tmp_path: Path) -> None:
+    config = replace(TWO_STAGES, checkpoint=CheckpointConfig(every_steps=1, asynchronous=False))
+    failure = run_failing_job(tmp_path, with_args(config, "--nan-loss=true")).reports.failure(1)
     assert failure.failure_class == FailureClass.NON_FINITE and "the loss of rank 1 is nan in step 3" in failure.message
-    assert checkpoint_digests(tmp_path / "job", 3), "the checkpoint of the step before is the newest"
+    assert checkpoint_digests(tmp_path / "job", 3), "the checkpoint of the previous step is the newest"
     assert not (tmp_path / "job" / "checkpoints" / "step-00000004").exists()
+
+
+def list_inferred_batch_sizes(join_group: JoinGroup) -> list[int]:
+    trainer = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)), build())
+    strategy, sizes = trainer.strategy, []
+
+    def record(stages: Any, inputs: Any) -> Any:
+        sizes.append(len(inputs))
+        return infer_boundaries(stages, inputs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(plan, "infer_boundaries", record)
+        model = strategy.evaluation_model()
+        evaluate(trainer.task, model, trainer.group, strategy.dp_info, lambda _: None, strategy.microbatches)
+    return sizes
+
+
+def test_evaluation_infers_shapes_once_per_input_shape() -> None:
+    """The 41 evaluation samples make ten batches of 4 and one batch of 1."""
+    assert run_on_ranks(2, list_inferred_batch_sizes) == [[4, 1], [4, 1]]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "synchronization",
+    [
+        Synchronization(method="parameterServer", max_staleness=1),
+        Synchronization(method="diLoCo", every_steps=6, fragments=2),
+    ],
+    ids=lambda synchronization: synchronization.method,
+)
+def test_evaluation_of_sharded_stage_does_not_affect_training(synchronization: Synchronization) -> None:
+    """Evaluation leaves FSDP's parameters gathered, and a synchronizer must not mistake them for its shard."""
+    parallelism = Parallelism(stages=2, microbatches=2, split=("2",), shard="hybrid")
+    config = StrategyConfig(parallelism=parallelism, synchronization=synchronization)
+    case = MeshCase(4, config, 33, 16, per_worker=2, use_sgd=True, steps=5)
+    assert run_on_ranks(4, train_with_evaluations, case)[0] == run_on_ranks(4, train_case, case)[0]

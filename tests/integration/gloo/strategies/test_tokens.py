@@ -1,4 +1,4 @@
-"""Losses that average over tokens: every way to split a batch trains what one process trains, however long its sequences are."""
+"""With a loss that averages over tokens, every way to split a batch trains the same weights as one process."""
 
 from __future__ import annotations
 
@@ -11,21 +11,19 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.integration.gloo.recovery.test_group_training import run
-from tests.integration.gloo.recovery.test_regroup import lose_rank_1, quiet, stopped_at
 from torch import Tensor, nn
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import Progress, Restore
+from disttrain_contract.messages import Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.harness.gloo_group import run_on_ranks
-from support.harness.gloo_ranks import checkpoint_digests
+from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_restores, run_job, start_paused
 from support.scenarios.strategies import run_each
-from support.tasks.tokens import PADDING, STEPS, build, trained
+from support.tasks.tokens import PADDING, STEPS, build, train_and_evaluate
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -36,35 +34,35 @@ TASK = RunConfig(
 )
 
 
-def method(name: str, **chosen: object) -> StrategyConfig:
-    return StrategyConfig(synchronization=Synchronization(method=name, **chosen))  # type: ignore[arg-type]
+def method(name: str, **fields: object) -> StrategyConfig:
+    return StrategyConfig(synchronization=Synchronization(method=name, **fields))  # type: ignore[arg-type]
 
 
-def split(accumulate: int = 1, **chosen: object) -> StrategyConfig:
-    return StrategyConfig(parallelism=Parallelism(**chosen), accumulate=accumulate)  # type: ignore[arg-type]
+def parallel(accumulate: int = 1, **fields: object) -> StrategyConfig:
+    return StrategyConfig(parallelism=Parallelism(**fields), accumulate=accumulate)  # type: ignore[arg-type]
 
 
-IN_PARTS = {"allReduce": StrategyConfig(), "in parts": StrategyConfig(accumulate=3)}
-ANYWHERE = {
-    **IN_PARTS,
+ALL_REDUCE = {"allReduce": StrategyConfig(), "accumulate": StrategyConfig(accumulate=3)}
+ANY_WORLD_SIZE = {
+    **ALL_REDUCE,
     "parameterServer": method("parameterServer"),
     "modelAveraging": method("modelAveraging", every_steps=1),
     "diLoCo": method("diLoCo", every_steps=1, outer_learning_rate=1.0, outer_momentum=0.0),
     "asyncRing": method("asyncRing", every_steps=1, max_staleness=0),
-    "shard": split(accumulate=3, shard="full"),
+    "shard": parallel(accumulate=3, shard="full"),
 }
-"""With plain SGD, and exchanged in every step, all of these are the same."""
-IN_PAIRS = {
-    "pipeline": split(stages=2, microbatches=4),
-    "zeroBubble": split(stages=2, microbatches=4, schedule="zeroBubble"),
-    "tensor": split(accumulate=2, tensor=2),
+"""With plain SGD and an exchange in every step, these are all equivalent."""
+TWO_RANKS = {
+    "pipeline": parallel(stages=2, microbatches=4),
+    "zeroBubble": parallel(stages=2, microbatches=4, schedule="zeroBubble"),
+    "tensor": parallel(accumulate=2, tensor=2),
 }
-IN_PAIRS_OF_REPLICAS = {"pipeline": IN_PAIRS["pipeline"]}
+TWO_REPLICAS = {"pipeline": TWO_RANKS["pipeline"]}
 
 
 @cache
 def train_reference() -> tuple[Tensor, float, float]:
-    """The textbook's loop: weights, and what torch's own mean over the tokens says of the evaluation data, and accuracy."""
+    """Return the weights, evaluation loss and accuracy of a plain loop with PyTorch's own mean over tokens."""
     task = build()
     order, optimizer = SampleOrder(seed=0, samples=32, batch_size=7), task.optimizer(task.model.parameters())
     for step in range(STEPS):
@@ -75,9 +73,9 @@ def train_reference() -> tuple[Tensor, float, float]:
     inputs, targets = map(torch.stack, zip(*(task.eval_data[i] for i in range(21)), strict=True))
     with torch.no_grad():
         outputs = task.model(inputs)
-    right = (outputs.argmax(-1) == targets)[targets != PADDING].double().mean()
+    accuracy = (outputs.argmax(-1) == targets)[targets != PADDING].double().mean()
     weights = torch.cat([value.flatten() for value in task.model.state_dict().values()])
-    return weights, float(_mean(outputs, targets)), float(right)
+    return weights, float(_mean(outputs, targets)), float(accuracy)
 
 
 def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -86,62 +84,62 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("world", "ways"), [(1, IN_PARTS), (2, IN_PARTS | IN_PAIRS), (3, ANYWHERE), (4, IN_PAIRS_OF_REPLICAS)]
+    ("world", "configs"), [(1, ALL_REDUCE), (2, ALL_REDUCE | TWO_RANKS), (3, ANY_WORLD_SIZE), (4, TWO_REPLICAS)]
 )
-def test_sequences_of_unequal_length_train_what_one_process_trains(world: int, ways: dict[str, StrategyConfig]) -> None:
-    """Many a part has nothing but padding in it, whose mean is no number; some ranks have no sentence at all."""
+def test_unequal_lengths_match_single_process(world: int, configs: dict[str, StrategyConfig]) -> None:
+    """Many microbatches contain only padding, so that their mean loss is NaN, and some ranks get no sample."""
     weights, loss, accuracy = train_reference()
-    found = run_on_ranks(world, run_each, ways, trained, {})
-    for name in ways:
+    results = run_on_ranks(world, run_each, configs, train_and_evaluate, {})
+    for name in configs:
         torch.testing.assert_close(
-            torch.tensor(found[0][name][0]), weights, rtol=1e-4, atol=1e-5, msg=lambda m, n=name: f"{n}: {m}"
+            torch.tensor(results[0][name][0]), weights, rtol=1e-4, atol=1e-5, msg=lambda m, n=name: f"{n}: {m}"
         )
-        for rank in found:
+        for rank in results:
             assert rank[name][1] == pytest.approx({"evalLoss": loss, "accuracy": accuracy}, rel=1e-4), name
 
 
 @pytest.mark.more
-def test_where_nothing_counts_nothing_is_learnt() -> None:
-    """Also by models that are averaged by what they have counted, which is nothing."""
-    ways = ANYWHERE | IN_PAIRS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
+def test_batches_without_tokens_leave_weights_unchanged() -> None:
+    """This includes the methods that weight replicas by their token counts, which are all zero."""
+    configs = ANY_WORLD_SIZE | TWO_RANKS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
     untrained = torch.cat([value.flatten() for value in build().model.state_dict().values()])
-    found = run_on_ranks(2, run_each, ways, trained, {"longest": 0, "steps": 3})
-    for name in ways:
-        weights, metrics = found[0][name]
+    results = run_on_ranks(2, run_each, configs, train_and_evaluate, {"longest": 0, "steps": 3})
+    for name in configs:
+        weights, metrics = results[0][name]
         torch.testing.assert_close(torch.tensor(weights), untrained, msg=lambda m, n=name: f"{n}: {m}")
         assert not metrics
 
 
-def test_a_progress_that_is_told_in_turns_counts_by_its_tokens() -> None:
-    """After the last step all tell theirs at once: with one step that is the step of one process."""
-    found = run_on_ranks(3, run_each, {"one": StrategyConfig(), "turns": method("roundRobin")}, trained, {"steps": 1})
-    torch.testing.assert_close(torch.tensor(found[0]["turns"][0]), torch.tensor(found[0]["one"][0]))
+def test_round_robin_weights_updates_by_tokens() -> None:
+    """All replicas synchronize after the last step, so a job of one step equals one step of a single process."""
+    results = run_on_ranks(3, run_each, {"one": StrategyConfig(), "turns": method("roundRobin")}, train_and_evaluate, {"steps": 1})
+    torch.testing.assert_close(torch.tensor(results[0]["turns"][0]), torch.tensor(results[0]["one"][0]))
 
 
-def test_reports_do_not_depend_on_the_number_of_ranks(tmp_path: Path) -> None:
-    one, three = (run(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
+def test_reports_do_not_depend_on_world_size(tmp_path: Path) -> None:
+    one, three = (run_job(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
     assert three.of(Progress)[0].loss == pytest.approx(one.of(Progress)[0].loss, rel=1e-5)
-    assert losses(tmp_path / "3") == pytest.approx(losses(tmp_path / "1"), rel=1e-4)
-    found = {name: value for name, value in three.progress.metrics.items() if name != SENT_BYTES_METRIC}
-    assert found == pytest.approx({name: one.progress.metrics[name] for name in found}, rel=1e-4)
+    assert read_losses(tmp_path / "3") == pytest.approx(read_losses(tmp_path / "1"), rel=1e-4)
+    results = {name: value for name, value in three.progress.metrics.items() if name != SENT_BYTES_METRIC}
+    assert results == pytest.approx({name: one.progress.metrics[name] for name in results}, rel=1e-4)
 
 
-def losses(job: Path) -> dict[int, float]:
-    """By step, as they were written down."""
+def read_losses(job: Path) -> dict[int, float]:
+    """Return the recorded loss of each step."""
     lines = map(json.loads, (job / "metrics.jsonl").read_text().splitlines())
     return {line["step"]: line["loss"] for line in lines if "loss" in line}
 
 
 @pytest.mark.more
-def test_a_rank_that_dies_before_it_has_said_what_it_has_costs_no_bit(tmp_path: Path) -> None:
-    """The others wait for nothing but its number."""
-    ranks, _ = stopped_at(tmp_path, at=13, config=TASK)
-    lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
-    assert checkpoint_digests(tmp_path / "job", 24) == quiet(tmp_path, TASK)
+def test_recovers_from_failure_before_token_count_is_exchanged(tmp_path: Path) -> None:
+    ranks, gate = start_paused(tmp_path, TASK, 3, 13, rank=1)
+    kill_and_recover(ranks, gate, 1)
+    assert list_restores(ranks)[-1] == (13, "survivor")
+    run_job(tmp_path, "baseline", TASK, 3)
+    assert_bitwise_equal(tmp_path, 24)
 
 
-def test_privacy_is_refused() -> None:
+def test_privacy_is_rejected() -> None:
     config = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0, delta=1e-5))
-    with pytest.raises(TaskError, match="weight does not go with strategy.privacy"):
+    with pytest.raises(TaskError, match="weight.*strategy.privacy"):
         make_strategy(config, build(), torch.device("cpu"))

@@ -1,24 +1,19 @@
-"""What all ways to compress gradients share: what is lost in one step is added to the next one's gradient.
+"""The adapter between synchronizers and codecs.
 
-Error feedback, as in Karimireddy et al. 2019, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes". With
-the rank's gradient g, its residual e and the compressor C, in every step
+A `Compressor` compresses values that belong to the parameters of one model shard, in any of three forms:
 
-    v = g + e        sent: C(v)        e ← v - C(v)        all ranks: mean of C(v)
+- gradients, averaged from a DDP hook (`ddp_hook`) or summed after the backward pass (`all_reduce_`);
+- parameter deltas, summed with weights (`weighted_sum`, `start_weighted_sum`);
+- point-to-point payloads, which a rank encodes without waiting for anyone (`encode`, `decode_add`).
 
-so that nothing is lost for ever, only late. A residual belongs to one rank. It changes only when the step is taken:
-a step that is broken off, or left out because it overflowed, has used up nothing.
-
-Residuals are kept by the name of their parameter: they fit whatever buckets DDP lays out.
-
-A *letter* is what one rank sends by itself, for others to read and add up: see `letters`.
+Sending only stages changes to the error-feedback residual and the codec's state. The synchronizer then calls `commit`
+if the step took effect, or `rollback` if it was aborted or skipped.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,237 +21,250 @@ from torch import Tensor
 from torch.futures import Future
 from typing_extensions import override
 
-from disttrain_contract import strategy as contract
+from disttrain_runtime.distributed.buckets import Bucket, BufferPool, WeightedSum, assign_buckets, pack, unpack, weighted_sum
 from disttrain_runtime.distributed.group import all_gather_async
-
-RESIDUAL = "residual"
-
-
-@dataclass(frozen=True, slots=True)
-class Piece:
-    """One parameter's values in a bucket."""
-
-    name: str
-    first: int
-    end: int
-    shape: torch.Size
+from disttrain_runtime.strategies.compression.codec import Codec
+from disttrain_runtime.strategies.compression.error_feedback import RESIDUAL, ErrorFeedback
+from disttrain_runtime.strategies.compression.segments import Segment, make_segments
 
 
-class Bucket(Protocol):
-    """Values that travel together: what DDP calls a GradBucket, as far as it is needed here."""
+class Compressor:
+    """Applies a codec with error feedback to the parameters of one shard.
 
-    def index(self) -> int:
-        """Which one, from step to step."""
+    Args:
+        codec: The compression method. It must not be shared with another compressor.
+        params: Local tensors of the parameters that may be compressed, by name.
+        group: Ranks that exchange these parameters; None for the default group.
+        buckets: Parameter names in each point-to-point payload. By default, the buckets that `pack` forms of `params`.
+        error_feedback: Whether to keep a residual.
 
-    def buffer(self) -> Tensor:
-        """The values in one row."""
+    Attributes:
+        loss_scale: Factor by which the gradients of the current step are scaled. Set it before sending them.
+    """
 
-    def parameters(self) -> list[Tensor]:
-        """Whose they are, in order."""
+    def __init__(
+        self,
+        codec: Codec,
+        params: Mapping[str, Tensor],
+        group: dist.ProcessGroup | None = None,
+        *,
+        buckets: Sequence[Sequence[str]] | None = None,
+        error_feedback: bool = True,
+    ) -> None:
+        self.codec, self.group = codec, group
+        self.loss_scale = 1.0
+        self._shapes = {name: param.shape for name, param in params.items()}
+        self._names = {param: name for name, param in params.items()}
+        if buckets is None:
+            names = list(params)
+            buckets = [[names[i] for i in indices] for indices in assign_buckets(list(params.values()))]
+        self._payload_segments = [self._make_segments(names) for names in buckets]
+        self._feedback = ErrorFeedback() if error_feedback else None
+        self._pool = BufferPool()
+        self._names_in_flight: set[str] = set()
+        """Parameters passed to a sum since the last commit. Empty stands for all parameters."""
 
+    def __contains__(self, name: str) -> bool:
+        """Return whether this parameter is compressed."""
+        return name in self._shapes
 
-class Compressor(ABC):
-    """A communication hook of DDP, and what it remembers from step to step."""
+    @property
+    def has_residual(self) -> bool:
+        """Whether error feedback is on, so that there is rank-local state."""
+        return self._feedback is not None
 
-    one_bucket = False
-    """All gradients wait for each other, and go as one: DDP is told to make one bucket."""
-    singly = False
-    """What is said of one parameter does not depend on any other, though the method would let it."""
+    @property
+    def single_bucket(self) -> bool:
+        """Whether DDP should put all gradients into one bucket."""
+        return self.codec.single_bucket
 
-    def __init__(self, config: contract.Compression, names: Mapping[Tensor, str]) -> None:
-        """`names`: of the parameters whose values will be sent."""
-        self.over: dist.ProcessGroup | None = None
-        """Who sends them to each other; None: all ranks."""
-        self.config, self.feedback = config, config.error_feedback
-        self.scale = 1.0
-        """The present loss scale: gradients come multiplied by it, residuals are kept without it."""
-        self._names = names
-        self._kept: dict[str, Tensor] = {}
-        """The residual of the steps taken; what is not there is zero."""
-        self._pending: dict[str, Tensor] = {}
-        """What it will be if the step under way is taken."""
-        self._rows: dict[int, tuple[Tensor, Tensor]] = {}
-        """Of each bucket: memory for the residual of the step under way, and that in which the kept one lies."""
+    def ddp_hook(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        """Start to average one of DDP's gradient buckets. Collective."""
+        return self.start_average(bucket.buffer(), [self._names[param] for param in bucket.parameters()])
 
-    def hook(self, bucket: Bucket) -> Future[Tensor]:
-        """What DDP calls for each bucket as soon as its gradients are there."""
-        values, pieces = bucket.buffer(), self.pieces(bucket)
-        self._add_rest(values, pieces)
-        return self.exchange(bucket, values, pieces)
+    def start_average(self, flat: Tensor, names: Iterable[str]) -> Future[Tensor]:
+        """Start to replace a bucket with the mean of its compressed values over the group. Collective.
 
-    def letter(self, bucket: Bucket) -> Tensor:
-        """These values as a letter, with what is left of those before."""
-        values, pieces = bucket.buffer(), self.pieces(bucket)
-        self._add_rest(values, pieces)
-        return self.written(bucket, values, pieces)
+        Args:
+            flat: The values of these parameters, concatenated to shape (n,).
+            names: The parameters in the bucket, in order.
 
-    def written(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Tensor:
-        """The same of values to which nothing is to be added. Remembers what the letter loses."""
-        letter = self.write(values, pieces)
-        if self.feedback:
-            lost = self.row(bucket).copy_(values)
-            self.read(lost, pieces, letter, -1.0)
-            self.remember(pieces, lost)
-        return letter
-
-    @abstractmethod
-    def length(self, pieces: Sequence[Piece], dtype: torch.dtype) -> int:
-        """Bytes of a letter that says so many values."""
-
-    @abstractmethod
-    def write(self, values: Tensor, pieces: Sequence[Piece]) -> Tensor:
-        """A letter: bytes, as many on all ranks."""
-
-    @abstractmethod
-    def read(self, values: Tensor, pieces: Sequence[Piece], letter: Tensor, factor: float) -> None:
-        """Add what a letter says, times a factor."""
-
-    def _add_rest(self, values: Tensor, pieces: Sequence[Piece]) -> None:
-        for piece in pieces if self.feedback else ():
-            if (kept := self._kept.get(piece.name)) is not None and kept.numel():
-                values[piece.first : piece.end].add_(kept.to(values.device), alpha=self.scale)
-
-    @abstractmethod
-    def exchange(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Future[Tensor]:
-        """Begin to send these values compressed, `remember` what that loses, put the mean over all ranks in their place."""
-
-    def row(self, bucket: Bucket) -> Tensor:
-        """Memory for what this step loses of a bucket; nothing of it is in use. For the kernel to find 4 MB of new memory
-        takes longer than to compute what goes there.
+        Returns:
+            A future for `flat`, which is bitwise identical on all ranks.
         """
-        number, values = bucket.index(), bucket.buffer()
-        free, _ = self._rows.get(number, (None, None))
-        if free is None or (free.shape, free.dtype, free.device) != (values.shape, values.dtype, values.device):
-            self._rows[number] = torch.empty_like(values), torch.empty_like(values)
-        return self._rows[number][0]
+        segments = self._make_segments(names)
+        self._add_residual(flat, segments)
+        return self.codec.all_reduce(flat, segments, self.group, self._feedback, is_loss_scaled=self.loss_scale != 1.0)
 
-    def remember(self, pieces: Sequence[Piece], lost: Tensor) -> None:
-        """The residual after this step, of one bucket, in its `row`."""
-        if self.scale != 1.0:
-            lost.div_(self.scale)
-        self._pending |= {piece.name: lost[piece.first : piece.end] for piece in pieces}
+    def all_reduce_(self, tensors: Mapping[str, Tensor]) -> None:
+        """Replace tensors, keyed by parameter name, with their compressed sums over the group. Collective.
 
-    def use_up(self, gradients: Mapping[Tensor, Tensor]) -> None:
-        """There is nobody left to send to: what was to be sent later is added to these gradients, by parameter, once."""
-        for parameter, gradient in gradients.items():
-            name = self._names[parameter]
-            if (kept := self._kept.get(name)) is not None and kept.numel():
-                gradient.add_(kept.view_as(gradient).to(gradient.device), alpha=self.scale)
-                self._pending[name] = kept.new_empty(0)
+        A rank that is alone in its group compresses nothing, and adds any remaining residual to the tensors once.
+        """
+        self._names_in_flight.update(tensors)
+        ranks = dist.get_world_size(self.group)
+        if ranks == 1:
+            if self._feedback is not None:
+                self._feedback.loss_scale = self.loss_scale
+                self._feedback.flush_into(tensors)
+            return
+        values = list(tensors.values())
+        buckets = pack(values, self._pool)
+        self._average_buckets(buckets, list(tensors))
+        for value, mean in zip(values, unpack(buckets, values), strict=True):
+            value.copy_(mean).mul_(ranks)
 
-    def unheard(self, names: Iterable[str]) -> None:
-        """The step under way leaves these parameters as they are, whatever was sent for them: what was left to send of them still is."""
-        for name in names:
-            self._pending.pop(name, None)
-            if name in self._kept:  # a copy, as the memory in which it lies is for the next step's
-                self._pending[name] = self._kept[name].clone()
+    def weighted_sum(
+        self,
+        tensors: Mapping[str, Tensor],
+        weight: float,
+        pool: BufferPool | None = None,
+        minus: Sequence[Tensor] | None = None,
+    ) -> list[Tensor]:
+        """Return the compressed sum over the group of `weight * (tensors - minus)`. Collective.
 
-    def taken(self) -> None:
-        """The step under way was taken."""
-        if self._pending:
-            self._kept |= self._pending
-            self._pending = {}
-            self._rows = {number: (old, new) for number, (new, old) in self._rows.items()}
+        Args:
+            tensors: Values by parameter name. Those of parameters that this compressor does not cover are summed
+                without compression.
+            weight: This rank's weight.
+            pool: Memory for the results, which stay valid until its next use.
+            minus: Tensors to subtract, in the order of `tensors`.
+
+        Returns:
+            One sum per tensor, in order, bitwise identical on all ranks.
+        """
+        subtrahends = None if minus is None else dict(zip(tensors, minus, strict=True))
+
+        def select(names: Sequence[str]) -> tuple[list[Tensor], list[Tensor] | None]:
+            return [tensors[n] for n in names], None if subtrahends is None else [subtrahends[n] for n in names]
+
+        plain = [name for name in tensors if name not in self]
+        values, offsets = select(plain)
+        sums = dict(zip(plain, weighted_sum(values, weight, minus=offsets, group=self.group), strict=True))
+
+        compressed = [name for name in tensors if name in self]
+        self._names_in_flight.update(compressed)
+        values, offsets = select(compressed)
+        buckets = pack(values, pool, minus=offsets)
+        for bucket in buckets:
+            bucket.flat.mul_(weight * dist.get_world_size(self.group))  # Codecs compute the mean.
+        self._average_buckets(buckets, compressed)
+        sums.update(zip(compressed, unpack(buckets, values), strict=True))
+        return [sums[name] for name in tensors]
+
+    def start_weighted_sum(self, tensors: Sequence[Tensor], weight: float) -> WeightedSum:
+        """Start a weighted sum in which every rank gathers and decodes the payloads of all ranks. Collective.
+
+        Args:
+            tensors: One tensor per parameter, in the order of `params`. Requires the default buckets.
+            weight: This rank's weight.
+        """
+        return _PayloadSum(self, tensors, weight)
+
+    def payload_size(self, bucket: int, dtype: torch.dtype) -> int:
+        """Return the size in bytes of the payload for the bucket with this index, given the dtype of its values."""
+        return self.codec.payload_size(self._payload_segments[bucket], dtype)
+
+    def encode(self, bucket: int, flat: Tensor) -> Tensor:
+        """Add the residual to a bucket's values, in place, and compress them into a uint8 payload."""
+        segments = self._payload_segments[bucket]
+        self._add_residual(flat, segments)
+        return self.codec.encode_with_feedback(flat, segments, self._feedback)
+
+    def decode_add(self, bucket: int, flat: Tensor, payload: Tensor, alpha: float = 1.0) -> None:
+        """Add `alpha` times a decoded payload to a bucket's values, in place."""
+        self.codec.decode_add(flat, self._payload_segments[bucket], payload, alpha)
+
+    def skip(self, names: Iterable[str]) -> None:
+        """Keep the residuals of parameters that the current step does not update, whatever was sent for them."""
+        if self._feedback is not None:
+            self._feedback.skip(names)
+
+    def commit(self) -> None:
+        """Keep the effects of everything sent since the last commit."""
+        self._names_in_flight.clear()
+        self.codec.commit()
+        if self._feedback is not None:
+            self._feedback.commit()
 
     def rollback(self) -> None:
-        """It was not: broken off, or left out."""
-        self._pending = {}
+        """Discard the effects of everything sent since the last commit."""
+        self._names_in_flight.clear()
+        self.codec.rollback()
+        if self._feedback is not None:
+            self._feedback.rollback()
 
-    def state_dict(self) -> Mapping[str, Any]:
-        """What all ranks have alike at a meeting, beside the model."""
-        return {}
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that is identical on all ranks of the group."""
+        return self.codec.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """This rank is given the state behind a step that it had begun but not finished, or it is new.
+        """Load the state of a peer that is ahead of this rank.
 
-        A peer can finish a step only with what this rank has sent in it: then the residual behind that step is
-        complete here, too. A new rank has none: its predecessor's died with it, which costs what one step's compression
-        loses, once.
+        A peer can finish a step only after this rank has sent everything for it. In that case the staged residual is
+        complete and belongs to the loaded state, so it is committed. To return to an earlier state instead, call
+        `rollback` first.
+
+        A replacement rank has no residual. Losing its predecessor's costs one step's compression error, once.
         """
-        if self._pending.keys() >= set(self._names.values()):
-            self.taken()
+        if self._feedback is not None and self._feedback.has_staged(self._names_in_flight or self._shapes):
+            self.commit()
         self.rollback()
+        self.codec.load_state_dict(state, self._shapes)
 
-    def rank_local_state(self) -> Mapping[str, Any]:
-        """The residual."""
-        return {RESIDUAL: self._kept}
+    def rank_local_state_dict(self) -> dict[str, Any]:
+        """Return the residuals by parameter name, under the key `RESIDUAL`. The tensors are not copies."""
+        return {RESIDUAL: {} if self._feedback is None else dict(self._feedback.residuals)}
 
-    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
-        """Back from a checkpoint. Another number of ranks: each takes the mean of all residuals.
+    def load_rank_local_state_dict(self, states: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> None:
+        """Restore the residuals from the `rank_local_state_dict` of every rank that saved one.
 
-        A step adds the mean of all residuals to the gradient. That stays what it was.
+        If `states` has another length than `world_size`, each rank takes their mean; if it is empty, the residuals
+        become zero. Entries that do not match a local parameter's size come from another sharding and are ignored.
         """
         self.rollback()
-        sizes = {name: parameter.numel() for parameter, name in self._names.items()}  # they may be of a part of it
-        residuals = [{n: e for n, e in p.get(RESIDUAL, {}).items() if sizes.get(n) == e.numel()} for p in parts]
-        if not self.feedback or not residuals:
-            self._kept = {}
-        elif len(residuals) == world_size:
-            self._kept = dict(residuals[rank])
-        else:
-            self._kept = {name: _mean(name, residuals) for name in sorted({n for r in residuals for n in r})}
+        if self._feedback is None:
+            return
+        sizes = {name: shape.numel() for name, shape in self._shapes.items()}
+        saved = [state.get(RESIDUAL, {}) for state in states]
+        matching = [{name: e for name, e in residuals.items() if sizes.get(name) == e.numel()} for residuals in saved]
+        self._feedback.load(matching, rank, world_size)
 
-    def pieces(self, bucket: Bucket) -> list[Piece]:
-        """Where the values of each parameter are."""
-        pieces: list[Piece] = []
-        end = 0
-        for parameter in bucket.parameters():
-            first, end = end, end + parameter.numel()
-            pieces.append(Piece(self._names[parameter], first, end, parameter.shape))
-        return pieces
+    def _make_segments(self, names: Iterable[str]) -> list[Segment]:
+        return make_segments((name, self._shapes[name]) for name in names)
+
+    def _add_residual(self, flat: Tensor, segments: Sequence[Segment]) -> None:
+        if self._feedback is not None:
+            self._feedback.loss_scale = self.loss_scale
+            self._feedback.add_residual(flat, segments)
+
+    def _average_buckets(self, buckets: Sequence[Bucket], names: Sequence[str]) -> None:
+        for bucket in buckets:
+            self.start_average(bucket.flat, [names[i] for i in bucket.indices]).wait()
 
 
-class Gathered(Compressor):
-    """Letters that cannot be added up on their way: each rank gets those of all, and adds up what they say."""
+class _PayloadSum(WeightedSum):
+    """A weighted sum whose buckets are sent as compressed payloads. Double-precision buckets are sent as they are."""
 
-    one_bucket = True
-    """What is sent is so little that nothing is won by beginning early; and topK finds the largest values of all, not of each part."""
-
-    @override
-    def exchange(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Future[Tensor]:
-        letters, gathering = all_gather_async(self.written(bucket, values, pieces), self.over)
-
-        def decode(future: Future[list[Tensor]]) -> Tensor:
-            future.value()  # raises what went wrong
-            values.zero_()
-            for letter in letters:  # in the order of ranks: the same bits everywhere
-                self.read(values, pieces, letter, 1.0 / len(letters))
-            return values
-
-        return gathering.get_future().then(decode)
+    def __init__(self, compressor: Compressor, tensors: Sequence[Tensor], weight: float) -> None:
+        self._compressor = compressor
+        self._payloads: dict[int, Tensor] = {}
+        super().__init__(tensors, weight, group=compressor.group)
 
     @override
-    def length(self, pieces: Sequence[Piece], dtype: torch.dtype) -> int:
-        return sum(self.bytes_of(cut.stop - cut.start, dtype.itemsize) for cut in self.cuts(pieces))
+    def _start_bucket(self, index: int, flat: Tensor) -> dist.Work:
+        if flat.dtype == torch.float64:
+            return super()._start_bucket(index, flat)
+        payload = self._compressor.encode(index, flat)
+        self._payloads[index], work = all_gather_async(payload, self._compressor.group)
+        self._compressor.decode_add(index, flat.zero_(), payload)
+        return work
 
     @override
-    def write(self, values: Tensor, pieces: Sequence[Piece]) -> Tensor:
-        return torch.cat([self.encode(values[cut]) for cut in self.cuts(pieces)])
-
-    @override
-    def read(self, values: Tensor, pieces: Sequence[Piece], letter: Tensor, factor: float) -> None:
-        cuts = self.cuts(pieces)
-        sizes = [self.bytes_of(cut.stop - cut.start, values.element_size()) for cut in cuts]
-        for cut, part in zip(cuts, torch.split(letter, sizes), strict=True):
-            self.add(values[cut], part, factor)
-
-    def cuts(self, pieces: Sequence[Piece]) -> list[slice]:
-        """What is encoded by itself: each parameter, or the whole bucket."""
-        return [slice(piece.first, piece.end) for piece in pieces] if self.singly else [slice(0, pieces[-1].end)]
-
-    @abstractmethod
-    def bytes_of(self, count: int, width: int) -> int:
-        """Of so many values of so many bytes, encoded."""
-
-    @abstractmethod
-    def encode(self, values: Tensor) -> Tensor:
-        """So many bytes."""
-
-    @abstractmethod
-    def add(self, values: Tensor, message: Tensor, factor: float) -> None:
-        """Add what they mean, times a factor."""
-
-
-def _mean(name: str, residuals: Sequence[Mapping[str, Tensor]]) -> Tensor:
-    there = [residual[name] for residual in residuals if name in residual]
-    return torch.stack(there).sum(0) / len(residuals)
+    def _finish_bucket(self, index: int, flat: Tensor) -> None:
+        if index not in self._payloads:
+            super()._finish_bucket(index, flat)
+            return
+        flat.zero_()
+        for payload in self._payloads[index]:
+            self._compressor.decode_add(index, flat, payload)

@@ -1,18 +1,18 @@
-"""Numbers of half the width: 2 bytes instead of 4 for each value, added up on their way like the full ones.
+"""Compression to 16-bit floats, which an ordinary all-reduce can sum in transit.
 
-    sent: h(v / W), with h rounding to fp16 or bf16        bytes per rank and step: 2 (W-1)/W · 2n
+Each of W ranks sends its n values as h(v / W), where h rounds to fp16 or bf16: 2 (W - 1) / W · 2n bytes per step. The
+residual captures the rounding error of h, but not that of the additions in transit.
 
-What h rounds away stays in the residual; what the additions on the way round away does not. A value beyond the range of
-fp16 is sent as the largest one, and the rest stays in the residual. What is infinite stays infinite; and with a loss scale what
-is beyond the range becomes so: that tells the scaler to leave the step out, and to take a smaller scale.
+A finite value beyond the range of fp16 is clamped, and the excess stays in the residual. With loss scaling it becomes
+infinite instead, so that the scaler skips the step and lowers the scale. Infinite values always stay infinite.
 
-Without error feedback replicas of a model that is cut, and replicas that exchange their progress, send the same numbers (`narrowing`): see
-docs/strategies/compression.md.
+Without error feedback this method has no state, so collectives that do not go through a `Compressor` (FSDP's
+reduce-scatter, for example) can apply it as a plain `HalfCast`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -21,104 +21,117 @@ from torch import Tensor
 from torch.futures import Future
 from typing_extensions import override
 
-from disttrain_contract import strategy as contract
-from disttrain_runtime.strategies.compression.compressor import Bucket, Compressor, Piece
+from disttrain_contract.strategy import NONE, Compression, StrategyConfig
+from disttrain_runtime.distributed.group import require_work
+from disttrain_runtime.strategies.compression.codec import Codec
+from disttrain_runtime.strategies.compression.error_feedback import ErrorFeedback
+from disttrain_runtime.strategies.compression.segments import Segment, get_bucket_key
 from disttrain_runtime.strategies.precision import DTYPES
 
 
-@dataclass(frozen=True, slots=True)
-class Narrow:
-    """How a rank's part of a sum travels."""
+class HalfCodec(Codec):
+    """Rounds to fp16 (11 bits of precision, 6e-8 to 65504) or bf16 (8 bits of precision, the range of fp32)."""
 
-    dtype: torch.dtype
-    scaled: bool
-    """There is a loss scale."""
+    single_bucket = False
 
-    def __call__(self, values: Tensor, ranks: int) -> Tensor:
-        """Of a sum over so many."""
-        return narrow(values, ranks, self.dtype, scaled=self.scaled)
-
-
-class Fp16(Compressor):
-    """11 bits of precision, from 6e-8 to 65504."""
-
-    dtype = torch.float16
-
-    def __init__(self, config: contract.Compression, names: Mapping[Tensor, str]) -> None:
-        super().__init__(config, names)
-        self._messages: dict[int, Tensor] = {}
-        """By bucket; its memory is used again in the next step."""
+    def __init__(self, dtype: torch.dtype) -> None:
+        self._dtype = dtype
+        self._send_buffers: dict[str, Tensor] = {}
 
     @override
-    def exchange(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Future[Tensor]:
-        ranks, room = dist.get_world_size(self.over), self._messages.get(bucket.index())
-        message = narrow(values, ranks, self.dtype, scaled=self.scale != 1.0, divisor=ranks, into=room)
-        self._messages[bucket.index()] = message
-        if self.feedback:
-            lost = self.row(bucket).copy_(message)
-            self.remember(pieces, torch.sub(values, lost, alpha=ranks, out=lost))
-        sum_ = dist.all_reduce(message, group=self.over, async_op=True)
-        assert sum_ is not None
-        return sum_.get_future().then(lambda future: values.copy_(future.value()[0]))
+    def payload_size(self, segments: Sequence[Segment], dtype: torch.dtype) -> int:
+        return segments[-1].end * self._dtype.itemsize
 
     @override
-    def length(self, pieces: Sequence[Piece], dtype: torch.dtype) -> int:
-        return pieces[-1].end * self.dtype.itemsize
+    def encode(self, flat: Tensor, segments: Sequence[Segment]) -> Tensor:
+        # The receiver sums payloads in full precision, so no headroom is needed.
+        return cast_to_half(flat, 1, self._dtype, is_loss_scaled=False).view(torch.uint8)
 
     @override
-    def write(self, values: Tensor, pieces: Sequence[Piece]) -> Tensor:
-        """Rounded by itself, as it is added up in full."""
-        return narrow(values, 1, self.dtype, scaled=False).view(torch.uint8)
+    def decode_add(self, flat: Tensor, segments: Sequence[Segment], payload: Tensor, alpha: float) -> None:
+        flat.add_(payload.view(self._dtype), alpha=alpha)
 
     @override
-    def read(self, values: Tensor, pieces: Sequence[Piece], letter: Tensor, factor: float) -> None:
-        values.add_(letter.view(self.dtype), alpha=factor)
+    def all_reduce(
+        self,
+        flat: Tensor,
+        segments: Sequence[Segment],
+        group: dist.ProcessGroup | None,
+        feedback: ErrorFeedback | None,
+        *,
+        is_loss_scaled: bool,
+    ) -> Future[Tensor]:
+        ranks, key = dist.get_world_size(group), get_bucket_key(segments)
+        message = self._send_buffers[key] = cast_to_half(
+            flat, ranks, self._dtype, is_loss_scaled=is_loss_scaled, divisor=ranks, out=self._send_buffers.get(key)
+        )
+        if feedback is not None:
+            error = feedback.get_buffer(flat, segments).copy_(message)
+            feedback.stage(torch.sub(flat, error, alpha=ranks, out=error), segments)
+        work = require_work(dist.all_reduce(message, group=group, async_op=True))
+        return work.get_future().then(lambda future: flat.copy_(future.value()[0]))
 
     @override
     def rollback(self) -> None:
-        """A group that is broken may still write to what was being sent."""
-        super().rollback()
-        self._messages = {}
+        # An aborted collective may still write to its buffer.
+        self._send_buffers = {}
 
 
-class Bf16(Fp16):
-    """8 bits of precision, the range of fp32."""
+@dataclass(frozen=True, slots=True)
+class HalfCast:
+    """Casts one rank's term of a sum to 16 bits; see `cast_to_half`."""
 
-    dtype = torch.bfloat16
+    dtype: torch.dtype
+    is_loss_scaled: bool
 
-
-def remembers(config: contract.Compression) -> bool:
-    """Whether a message is more than its values at half the width: then it takes a compressor to send it."""
-    return config.method != contract.NONE and (config.error_feedback or config.method not in DTYPES)
-
-
-def narrowing(config: contract.StrategyConfig, *, progress: bool = False) -> Narrow | None:
-    """For gradients that replicas of a part of the model add up, or for `progress`, differences between models, in which there is no
-    loss scale. None: they travel as they are."""
-    dtype = DTYPES.get(config.compression.method)
-    return None if dtype is None else Narrow(dtype, scaled=config.precision == "fp16" and not progress)
+    def __call__(self, values: Tensor, ranks: int) -> Tensor:
+        return cast_to_half(values, ranks, self.dtype, is_loss_scaled=self.is_loss_scaled)
 
 
-def narrow(
-    values: Tensor, ranks: int, dtype: torch.dtype, *, scaled: bool, divisor: int = 1, into: Tensor | None = None
-) -> Tensor:
-    """values / divisor, rounded once; in the memory of `into` where it fits. `scaled`: there is a loss scale.
+def make_half_cast(config: StrategyConfig, *, for_deltas: bool = False) -> HalfCast | None:
+    """Return the job's 16-bit cast, or None if its compression method is neither fp16 nor bf16.
 
-    Without one nothing finite becomes infinite, nor does the sum over so many ranks, which is rounded on its way, too.
+    Args:
+        config: The job's strategy.
+        for_deltas: The values are parameter deltas, which unlike gradients never carry a loss scale.
     """
-    held = torch.finfo(dtype)
-    limit = held.max / (ranks * (1 + (ranks - 1) * held.eps))
-    fits = scaled or dtype == torch.bfloat16  # a GPU would have to be waited for, to look
-    if fits or (values.device.type == "cpu" and _within(values, limit * divisor)):
-        if into is None or into.shape != values.shape:
-            into = torch.empty_like(values, dtype=dtype)
-        return into.copy_(values) if divisor == 1 else torch.div(values, divisor, out=into)
-    part = values / divisor
-    return torch.where(part.isinf(), part, part.clamp(-limit, limit)).to(dtype)
+    dtype = DTYPES.get(config.compression.method)
+    return None if dtype is None else HalfCast(dtype, is_loss_scaled=config.precision == "fp16" and not for_deltas)
 
 
-def _within(values: Tensor, limit: float) -> bool:
-    """As nearly always. One look instead of three copies. NaN is not."""
+def is_stateful(config: Compression) -> bool:
+    """Return whether the method needs a `Compressor`, because it is more than a `HalfCast`."""
+    return config.method != NONE and (config.error_feedback or config.method not in DTYPES)
+
+
+def cast_to_half(
+    values: Tensor, ranks: int, dtype: torch.dtype, *, is_loss_scaled: bool, divisor: int = 1, out: Tensor | None = None
+) -> Tensor:
+    """Return `values / divisor` in a 16-bit dtype, rounded once.
+
+    Args:
+        values: A tensor of any shape.
+        ranks: Number of such tensors that will be summed in `dtype`. Finite values are clamped so that this sum stays
+            finite, including its rounding errors.
+        dtype: torch.float16 or torch.bfloat16.
+        is_loss_scaled: Do not clamp, so that the loss scaler sees an overflow.
+        divisor: Applied before rounding.
+        out: Memory to reuse if it has the right shape.
+    """
+    info = torch.finfo(dtype)
+    limit = info.max / (ranks * (1 + (ranks - 1) * info.eps))
+    never_clamps = is_loss_scaled or dtype == torch.bfloat16
+    # Checking the range saves three copies in the usual case, but on a GPU it would force a synchronization.
+    if never_clamps or (values.device.type == "cpu" and _is_within(values, limit * divisor)):
+        if out is None or out.shape != values.shape:
+            out = torch.empty_like(values, dtype=dtype)
+        return out.copy_(values) if divisor == 1 else torch.div(values, divisor, out=out)
+    quotient = values / divisor
+    return torch.where(quotient.isinf(), quotient, quotient.clamp(-limit, limit)).to(dtype)
+
+
+def _is_within(values: Tensor, limit: float) -> bool:
+    """Return whether all values lie in [-limit, limit]. NaN does not."""
     if not values.numel():
         return True
     lowest, highest = values.aminmax()

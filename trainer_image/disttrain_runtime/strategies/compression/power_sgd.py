@@ -1,27 +1,27 @@
-"""Matrices of low rank: PowerSGD, Vogels et al. 2019 (arXiv:1905.13727).
+"""PowerSGD: send a low-rank approximation of each weight matrix (Vogels et al. 2019, arXiv:1905.13727).
 
-For each parameter as a matrix M (n × m) and a rank r
+For a parameter viewed as a matrix M of shape (n, m) and a rank r, one step of power iteration computes
 
-    P = mean of M Q, orthogonalised        Q ← mean of Mᵀ P        sent in its place: P Qᵀ
+    P = orthogonalize(mean of M Q)        Q ← mean of Mᵀ P        result: P Qᵀ
 
-bytes per rank and step: 2 (W-1)/W · 4 · Σ r (n + m), and those of an all-reduce for what is too small to gain by it.
-Q is where the next step starts from: alike on all ranks, and part of the checkpoint.
+Each of W ranks sends 2 (W - 1) / W · 4 · Σ r (n + m) bytes per step, plus a plain all-reduce of the parameters that
+are too small to benefit. Q warm-starts the next step. It is identical on all ranks and is saved in checkpoints.
 
-What a rank has left to send is M - P (Mᵀ P)ᵀ, with its own M and not with the mean: or what sets it apart from the others would never leave
-its residual. That cancels in the mean over all ranks, until one of them dies.
+A rank's residual is M - P (Mᵀ P)ᵀ, computed from its own M and not from the mean. Otherwise the difference between a
+rank and the mean would accumulate in its residual forever. Those differences cancel out only until a rank dies.
 
-The numbers are those of torch's hook; the messages are fewer: what is not compressed goes along with P, so two all-reduces do
-where torch's hook makes three, one after the other, and one bucket holds the whole model. Other differences from torch's
-defaults: it compresses from the first step on (torch waits because DDP lays out its buckets anew after its first step; ours
-are final before), error feedback is the one that all compressors share, and the first Q is a function of the parameter's
-name, so that a rank needs no history to agree with the others.
+The results match PyTorch's `powerSGD_hook`, with these differences:
+
+- Uncompressed parameters are sent together with P, so a step needs two all-reduces instead of three.
+- Compression starts at the first step. PyTorch waits until DDP has rebuilt its buckets, which happens here in warm-up.
+- The initial Q is derived from the parameter's name, so a new rank agrees with the others without any history.
 """
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,233 +31,245 @@ from torch import Tensor
 from torch.futures import Future
 from typing_extensions import override
 
-from disttrain_contract import strategy as contract
 from disttrain_runtime.distributed.group import all_reduce_sum
-from disttrain_runtime.strategies.compression.compressor import Bucket, Compressor, Piece
+from disttrain_runtime.strategies.compression.codec import Codec
+from disttrain_runtime.strategies.compression.error_feedback import ErrorFeedback
+from disttrain_runtime.strategies.compression.segments import Segment
 
 DEFAULT_RANK = 1
-_MIN_RATE = 2
-"""A matrix is compressed when that makes it at least so many times smaller. torch's default."""
-_FEW = 2
-"""Up to so many columns Gram and Schmidt are faster than a QR decomposition. torch's limit."""
-_PASSES = 2
-"""Over the matrices of a letter."""
-_Q = "q"
-KEY = "power_sgd"
+STATE_KEY = "power_sgd"
+_Q_KEY = "q"
+_MIN_COMPRESSION_RATE = 2
+"""A matrix is compressed only if its factors are this many times smaller. This is PyTorch's default."""
+_MAX_GRAM_SCHMIDT_RANK = 2
+"""Up to this rank, Gram-Schmidt is faster than a QR decomposition. PyTorch uses the same limit."""
+_PAYLOAD_ITERATIONS = 2
+"""Power iterations for a point-to-point payload. The second one makes up for the missing warm start."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Alike:
-    """Parameters of one shape that are worth compressing: their P lie in one piece of memory, and so do their Q."""
+class _MatrixBatch:
+    """Parameters with the same matrix shape, whose factors are stacked and orthogonalized together."""
 
     rows: int
     columns: int
     rank: int
-    pieces: tuple[Piece, ...]
+    segments: tuple[Segment, ...]
 
     @property
     def p_shape(self) -> tuple[int, int, int]:
-        return len(self.pieces), self.rows, self.rank
+        return len(self.segments), self.rows, self.rank
 
     @property
     def q_shape(self) -> tuple[int, int, int]:
-        return len(self.pieces), self.columns, self.rank
+        return len(self.segments), self.columns, self.rank
 
-    def matrices(self, values: Tensor) -> list[Tensor]:
-        """What lies there, as matrices."""
-        return [values[piece.first : piece.end].view(self.rows, self.columns) for piece in self.pieces]
+    def view_matrices(self, flat: Tensor) -> list[Tensor]:
+        """Return a view of shape (rows, columns) into the bucket for each parameter."""
+        return [flat[segment.start : segment.end].view(self.rows, self.columns) for segment in self.segments]
+
+    def compute_p(self, flat: Tensor, q: Tensor, out: Tensor) -> None:
+        """Write M Q for each matrix M into `out`, which has `p_shape`."""
+        for matrix, factor, product in zip(self.view_matrices(flat), q, out, strict=True):
+            torch.mm(matrix, factor, out=product)
+
+    def compute_q(self, flat: Tensor, p: Tensor, out: Tensor) -> None:
+        """Write Mᵀ P for each matrix M into `out`, which has `q_shape`."""
+        for matrix, factor, product in zip(self.view_matrices(flat), p, out, strict=True):
+            torch.mm(matrix.T, factor, out=product)
+
+    def add_product(self, flat: Tensor, p: Tensor, q: Tensor, alpha: float) -> None:
+        """Add alpha · P Qᵀ to each matrix, in place."""
+        for matrix, left, right in zip(self.view_matrices(flat), p, q, strict=True):
+            matrix.addmm_(left, right.T, alpha=alpha)
 
 
-def as_matrix(piece: Piece, rank: int) -> tuple[int, int, int] | None:
-    """(rows, columns, rank): the first dimension against all others; None when P and Q are not much smaller. torch's rule."""
-    rows = piece.shape[0] if piece.shape else 1
-    columns = (piece.end - piece.first) // rows if rows else 0
-    rank = min(rows, columns, rank)
-    return (rows, columns, rank) if (rows + columns) * rank * _MIN_RATE < rows * columns else None
+class PowerSGDCodec(Codec):
+    """Approximates matrices by factors of the given rank and sends small parameters uncompressed."""
 
-
-class PowerSGD(Compressor):
-    """One bucket is finished before the next begins: all ranks must make the same all-reduces in the same order."""
-
-    one_bucket = True
-
-    def __init__(self, config: contract.Compression, names: Mapping[Tensor, str]) -> None:
-        super().__init__(config, names)
-        self._rank = config.rank or DEFAULT_RANK
+    def __init__(self, rank: int | None = None) -> None:
+        self._rank = rank or DEFAULT_RANK
         self._q: dict[str, Tensor] = {}
-        self._next_q: dict[str, Tensor] = {}
-        """What it will be if the step under way is taken."""
+        self._staged_q: dict[str, Tensor] = {}
 
     @override
-    def exchange(self, bucket: Bucket, values: Tensor, pieces: Sequence[Piece]) -> Future[Tensor]:
-        compressed, whole = self._sorted(pieces)
-        before = self.row(bucket).copy_(values) if self.feedback else None
-        plain, ps = self._first_message(values, compressed, whole)
-        message, qs = self._second_message(values, compressed, ps)
-        # Now: a peer finishes a step only when this rank has sent all for it, and it must know then what that has lost.
-        if before is not None:
-            self.remember(pieces, _lost(before, compressed, whole, ps, qs))
-        if compressed:
-            all_reduce_sum(message, self.over)
-            message.div_(dist.get_world_size(self.over))
-        for alike, p, q in zip(compressed, ps, qs, strict=True):
-            for matrix, left, right in zip(alike.matrices(values), p, q, strict=True):
+    def all_reduce(
+        self,
+        flat: Tensor,
+        segments: Sequence[Segment],
+        group: dist.ProcessGroup | None,
+        feedback: ErrorFeedback | None,
+        *,
+        is_loss_scaled: bool,
+    ) -> Future[Tensor]:
+        # This blocks, because all ranks must issue the two dependent all-reduces of each bucket in the same order.
+        batches, dense = self._group_by_shape(segments)
+        dense_means, ps = self._reduce_p(flat, batches, dense, group)
+        message, qs = _allocate_message(flat, 0, [batch.q_shape for batch in batches])
+        for batch, p, q in zip(batches, ps, qs, strict=True):
+            batch.compute_q(flat, p, out=q)
+        if feedback is not None:
+            error = feedback.get_buffer(flat, segments).copy_(flat)
+            for batch, p, q in zip(batches, ps, qs, strict=True):
+                batch.add_product(error, p, q, -1)
+            for segment in dense:
+                error[segment.start : segment.end].zero_()
+            feedback.stage(error, segments)
+        if batches:
+            all_reduce_sum(message, group)
+            message.div_(dist.get_world_size(group))
+        for batch, p, q in zip(batches, ps, qs, strict=True):
+            for matrix, left, right in zip(batch.view_matrices(flat), p, q, strict=True):
                 torch.mm(left, right.T, out=matrix)
-            for piece, each in zip(alike.pieces, q, strict=True):  # from a column of zeros there would be no way back
-                start = self._start(piece.name, alike).to(each)
-                self._next_q[piece.name] = torch.where(each.any(dim=0), each, start).reshape(-1)
-        for piece, part in zip(whole, plain, strict=True):
-            values[piece.first : piece.end].copy_(part)
-        done: Future[Tensor] = Future(devices=[values.device] if values.device.type == "cuda" else [])
-        done.set_result(values)
-        return done
-
-    def _first_message(
-        self, values: Tensor, compressed: Sequence[_Alike], whole: Sequence[Piece]
-    ) -> tuple[list[Tensor], list[Tensor]]:
-        """The means of what is not compressed, and of each P, orthogonalised."""
-        sizes = [piece.end - piece.first for piece in whole]
-        message, ps = _room(values, sum(sizes), [alike.p_shape for alike in compressed])
-        plain = message[: sum(sizes)]
-        if whole:
-            torch.cat([values[piece.first : piece.end] for piece in whole], out=plain)
-        for alike, p in zip(compressed, ps, strict=True):
-            starts = torch.stack([self._start(piece.name, alike) for piece in alike.pieces]).to(values)
-            for matrix, q, left in zip(alike.matrices(values), _orthogonal(starts), p, strict=True):
-                torch.mm(matrix, q, out=left)
-        all_reduce_sum(message, self.over)
-        plain.div_(dist.get_world_size(self.over))
-        for p in ps:  # where a sum is as good as a mean
-            p.copy_(
-                _orthogonal(p) * p.any(dim=2, keepdim=True).any(dim=1, keepdim=True)
-            )  # of nothing there is no direction
-        return list(torch.split(plain, sizes)), ps
-
-    def _second_message(
-        self, values: Tensor, compressed: Sequence[_Alike], ps: Sequence[Tensor]
-    ) -> tuple[Tensor, list[Tensor]]:
-        """This rank's own part of each Q, in one row and one by one."""
-        message, qs = _room(values, 0, [alike.q_shape for alike in compressed])
-        for alike, p, q in zip(compressed, ps, qs, strict=True):
-            for matrix, left, right in zip(alike.matrices(values), p, q, strict=True):
-                torch.mm(matrix.T, left, out=right)
-        return message, qs
+            self._stage_q(batch, q)
+        for segment, mean in zip(dense, dense_means, strict=True):
+            flat[segment.start : segment.end].copy_(mean)
+        result: Future[Tensor] = Future(devices=[flat.device] if flat.device.type == "cuda" else [])
+        result.set_result(flat)
+        return result
 
     @override
-    def length(self, pieces: Sequence[Piece], dtype: torch.dtype) -> int:
-        compressed, whole = self._sorted(pieces)
-        factors = sum(math.prod(alike.p_shape) + math.prod(alike.q_shape) for alike in compressed)
-        return dtype.itemsize * (factors + sum(piece.end - piece.first for piece in whole))
+    def payload_size(self, segments: Sequence[Segment], dtype: torch.dtype) -> int:
+        batches, dense = self._group_by_shape(segments)
+        return dtype.itemsize * (sum(map(math.prod, _list_factor_shapes(batches))) + _count_values(dense))
 
     @override
-    def write(self, values: Tensor, pieces: Sequence[Piece]) -> Tensor:
-        """P and Q of this rank's own matrices, which nobody needs to agree on. They begin at the first Q each time, so one pass more makes up
-        for what they do not remember."""
-        compressed, whole = self._sorted(pieces)
-        message, blocks = _room(values, sum(p.end - p.first for p in whole), _factors(compressed))
-        for alike, p, q in zip(compressed, blocks[::2], blocks[1::2], strict=True):
-            q.copy_(torch.stack([_first_q(piece.name, alike) for piece in alike.pieces]))
-            for _ in range(_PASSES):
-                for matrix, left, right in zip(alike.matrices(values), p, _orthogonal(q), strict=True):
-                    torch.mm(matrix, right, out=left)
-                p.copy_(_orthogonal(p))
-                for matrix, left, right in zip(alike.matrices(values), p, q, strict=True):
-                    torch.mm(matrix.T, left, out=right)
-        if whole:
-            torch.cat([values[p.first : p.end] for p in whole], out=message[: sum(p.end - p.first for p in whole)])
+    def encode(self, flat: Tensor, segments: Sequence[Segment]) -> Tensor:
+        """Factorize this rank's matrices. The payload holds the dense parameters, then P and Q of each batch."""
+        batches, dense = self._group_by_shape(segments)
+        message, factors = _allocate_message(flat, _count_values(dense), _list_factor_shapes(batches))
+        _copy_dense(flat, dense, message)
+        for batch, p, q in zip(batches, factors[::2], factors[1::2], strict=True):
+            q.copy_(torch.stack([_make_initial_q(segment.name, batch) for segment in batch.segments]))
+            for _ in range(_PAYLOAD_ITERATIONS):
+                batch.compute_p(flat, _orthogonalize(q), out=p)
+                p.copy_(_orthogonalize(p))
+                batch.compute_q(flat, p, out=q)
         return message.view(torch.uint8)
 
     @override
-    def read(self, values: Tensor, pieces: Sequence[Piece], letter: Tensor, factor: float) -> None:
-        compressed, whole = self._sorted(pieces)
-        sizes = [piece.end - piece.first for piece in whole]
-        shapes = _factors(compressed)
-        *plain, rest = torch.split(said := letter.view(values.dtype), [*sizes, said.numel() - sum(sizes)])
-        for piece, part in zip(whole, plain, strict=True):
-            values[piece.first : piece.end].add_(part, alpha=factor)
-        blocks = [b.view(shape) for b, shape in zip(torch.split(rest, [*map(math.prod, shapes)]), shapes, strict=True)]
-        for alike, p, q in zip(compressed, blocks[::2], blocks[1::2], strict=True):
-            for matrix, left, right in zip(alike.matrices(values), p, q, strict=True):
-                matrix.addmm_(left, right.T, alpha=factor)
+    def decode_add(self, flat: Tensor, segments: Sequence[Segment], payload: Tensor, alpha: float) -> None:
+        batches, dense = self._group_by_shape(segments)
+        message, dense_numel = payload.view(flat.dtype), _count_values(dense)
+        for segment, values in zip(dense, _split_dense(message, dense), strict=True):
+            flat[segment.start : segment.end].add_(values, alpha=alpha)
+        factors = _view_factors(message[dense_numel:], _list_factor_shapes(batches))
+        for batch, p, q in zip(batches, factors[::2], factors[1::2], strict=True):
+            batch.add_product(flat, p, q, alpha)
 
     @override
-    def taken(self) -> None:
-        self._q |= self._next_q
-        super().taken()
-        self._next_q = {}
+    def commit(self) -> None:
+        self._q |= self._staged_q
+        self._staged_q = {}
 
     @override
     def rollback(self) -> None:
-        super().rollback()
-        self._next_q = {}
+        self._staged_q = {}
 
     @override
-    def state_dict(self) -> Mapping[str, Any]:
-        return {KEY: {_Q: self._q}}
+    def state_dict(self) -> dict[str, Any]:
+        return {STATE_KEY: {_Q_KEY: dict(self._q)}}
 
     @override
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        mine = set(self._names.values())
-        self._q = {name: q for name, q in state.get(KEY, {}).get(_Q, {}).items() if name in mine}
+    def load_state_dict(self, state: Mapping[str, Any], names: Collection[str]) -> None:
+        self._q = {name: q for name, q in state.get(STATE_KEY, {}).get(_Q_KEY, {}).items() if name in names}
 
-    def _start(self, name: str, alike: _Alike) -> Tensor:
-        """What Q was after the last step, or the first one: alike on all ranks, drawn from no shared generator. A checkpoint may have
-        that of another part of the parameter."""
-        row, size = self._q.get(name), alike.columns * alike.rank
-        return _first_q(name, alike) if row is None or row.numel() != size else row.view(alike.columns, alike.rank)
+    def _reduce_p(
+        self, flat: Tensor, batches: Sequence[_MatrixBatch], dense: Sequence[Segment], group: dist.ProcessGroup | None
+    ) -> tuple[Sequence[Tensor], list[Tensor]]:
+        """Run the first all-reduce. Return the mean of each dense parameter and the orthogonalized P of each batch."""
+        dense_numel = _count_values(dense)
+        message, ps = _allocate_message(flat, dense_numel, [batch.p_shape for batch in batches])
+        _copy_dense(flat, dense, message)
+        for batch, p in zip(batches, ps, strict=True):
+            q = torch.stack([self._get_q(segment.name, batch) for segment in batch.segments]).to(flat)
+            batch.compute_p(flat, _orthogonalize(q), out=p)
+        all_reduce_sum(message, group)
+        message[:dense_numel].div_(dist.get_world_size(group))
+        for p in ps:
+            # Normalization makes dividing by the group size unnecessary. The mask keeps an all-zero P at zero, where
+            # QR would return arbitrary directions.
+            p.copy_(_orthogonalize(p) * p.any(dim=2, keepdim=True).any(dim=1, keepdim=True))
+        return _split_dense(message, dense), ps
 
-    def _sorted(self, pieces: Sequence[Piece]) -> tuple[list[_Alike], list[Piece]]:
-        """What is compressed, by shape, and what is not."""
-        by_shape: dict[tuple[int, int, int], list[Piece]] = {}
-        whole: list[Piece] = []
-        for piece in pieces:
-            shape = as_matrix(piece, self._rank)
-            (whole if shape is None else by_shape.setdefault(shape, [])).append(piece)
-        return [_Alike(*shape, tuple(alike)) for shape, alike in by_shape.items()], whole
+    def _stage_q(self, batch: _MatrixBatch, qs: Tensor) -> None:
+        for segment, q in zip(batch.segments, qs, strict=True):
+            # Power iteration never recovers from a column of zeros, so such a column keeps its previous value.
+            previous = self._get_q(segment.name, batch).to(q)
+            self._staged_q[segment.name] = torch.where(q.any(dim=0), q, previous).reshape(-1)
+
+    def _get_q(self, name: str, batch: _MatrixBatch) -> Tensor:
+        """Return the warm start of shape (columns, rank). A saved Q of another shard shape is ignored."""
+        q = self._q.get(name)
+        if q is None or q.numel() != batch.columns * batch.rank:
+            return _make_initial_q(name, batch)
+        return q.view(batch.columns, batch.rank)
+
+    def _group_by_shape(self, segments: Sequence[Segment]) -> tuple[list[_MatrixBatch], list[Segment]]:
+        """Return the parameters worth compressing, batched by shape, and the remaining dense ones."""
+        by_shape: dict[tuple[int, int, int], list[Segment]] = {}
+        dense: list[Segment] = []
+        for segment in segments:
+            # As in PyTorch, the first dimension forms the rows and all others the columns.
+            rows = segment.shape[0] if segment.shape else 1
+            columns = segment.numel // rows if rows else 0
+            rank = min(rows, columns, self._rank)
+            if (rows + columns) * rank * _MIN_COMPRESSION_RATE < rows * columns:
+                by_shape.setdefault((rows, columns, rank), []).append(segment)
+            else:
+                dense.append(segment)
+        return [_MatrixBatch(*shape, tuple(members)) for shape, members in by_shape.items()], dense
 
 
-def _first_q(name: str, alike: _Alike) -> Tensor:
-    """Drawn from no shared generator."""
+def _make_initial_q(name: str, batch: _MatrixBatch) -> Tensor:
+    """Draw a Q of shape (columns, rank) that depends only on the name and leaves the global generator untouched."""
     generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
-    return torch.randn(alike.columns, alike.rank, generator=generator)
+    return torch.randn(batch.columns, batch.rank, generator=generator)
 
 
-def _factors(compressed: Sequence[_Alike]) -> list[tuple[int, int, int]]:
-    """The shapes of all P and Q in a letter."""
-    return [shape for alike in compressed for shape in (alike.p_shape, alike.q_shape)]
+def _count_values(segments: Sequence[Segment]) -> int:
+    return sum(segment.numel for segment in segments)
 
 
-def _room(values: Tensor, first: int, shapes: Sequence[tuple[int, int, int]]) -> tuple[Tensor, list[Tensor]]:
-    """Memory for one message: so many values, and then these blocks."""
-    sizes = [a * b * c for a, b, c in shapes]
-    message = values.new_empty(first + sum(sizes))
-    blocks = torch.split(message[first:], sizes)
-    return message, [block.view(shape) for block, shape in zip(blocks, shapes, strict=True)]
+def _list_factor_shapes(batches: Sequence[_MatrixBatch]) -> list[tuple[int, int, int]]:
+    return [shape for batch in batches for shape in (batch.p_shape, batch.q_shape)]
 
 
-def _lost(
-    before: Tensor, compressed: Sequence[_Alike], whole: Sequence[Piece], ps: Sequence[Tensor], qs: Sequence[Tensor]
-) -> Tensor:
-    """What was to be sent becomes what P and this rank's own Q leave out."""
-    for alike, p, q in zip(compressed, ps, qs, strict=True):
-        for matrix, left, right in zip(alike.matrices(before), p, q, strict=True):
-            matrix.addmm_(left, right.T, alpha=-1)
-    for piece in whole:
-        before[piece.first : piece.end].zero_()
-    return before
+def _allocate_message(
+    like: Tensor, dense_numel: int, shapes: Sequence[tuple[int, int, int]]
+) -> tuple[Tensor, list[Tensor]]:
+    """Allocate a message of `dense_numel` values followed by factors. Return it and a view of each factor."""
+    message = like.new_empty(dense_numel + sum(map(math.prod, shapes)))
+    return message, _view_factors(message[dense_numel:], shapes)
 
 
-def _orthogonal(blocks: Tensor) -> Tensor:
-    """Columns of length one, at right angles. Of two the second is zero where it says no more than the first: rounding leaves any direction."""
-    if blocks.shape[2] > _FEW and blocks.dtype.itemsize > 2:
-        columns: Tensor = torch.linalg.qr(blocks).Q
-        return columns
-    lengths = torch.linalg.vector_norm(blocks, dim=1, keepdim=True)
-    rounding = math.sqrt(torch.finfo(blocks.dtype).eps)
-    for i in range(blocks.shape[2]):
-        column, rest = blocks[:, :, i : i + 1], blocks[:, :, i + 1 :]
-        length = torch.linalg.vector_norm(column, dim=1, keepdim=True)
-        column *= torch.where(length > rounding * lengths[:, :, i : i + 1], 1 / length, 0.0)
-        rest -= (column * rest).sum(1, keepdim=True) * column
-    return blocks
+def _view_factors(values: Tensor, shapes: Sequence[tuple[int, int, int]]) -> list[Tensor]:
+    chunks = torch.split(values, [math.prod(shape) for shape in shapes])
+    return [chunk.view(shape) for chunk, shape in zip(chunks, shapes, strict=True)]
+
+
+def _copy_dense(flat: Tensor, dense: Sequence[Segment], message: Tensor) -> None:
+    if dense:
+        torch.cat([flat[segment.start : segment.end] for segment in dense], out=message[: _count_values(dense)])
+
+
+def _split_dense(message: Tensor, dense: Sequence[Segment]) -> Sequence[Tensor]:
+    return torch.split(message[: _count_values(dense)], [segment.numel for segment in dense])
+
+
+def _orthogonalize(matrices: Tensor) -> Tensor:
+    """Return orthonormal columns for matrices of shape (batch, rows, rank). May overwrite its argument.
+
+    Gram-Schmidt sets a linearly dependent column to zero, because what remains of it is only rounding noise.
+    """
+    if matrices.shape[2] > _MAX_GRAM_SCHMIDT_RANK and matrices.dtype.itemsize > 2:
+        orthonormal: Tensor = torch.linalg.qr(matrices).Q
+        return orthonormal
+    initial_norms = torch.linalg.vector_norm(matrices, dim=1, keepdim=True)
+    tolerance = math.sqrt(torch.finfo(matrices.dtype).eps)
+    for i in range(matrices.shape[2]):
+        column, remaining = matrices[:, :, i : i + 1], matrices[:, :, i + 1 :]
+        norm = torch.linalg.vector_norm(column, dim=1, keepdim=True)
+        column *= torch.where(norm > tolerance * initial_norms[:, :, i : i + 1], 1 / norm, 0.0)
+        remaining -= (column * remaining).sum(1, keepdim=True) * column
+    return matrices

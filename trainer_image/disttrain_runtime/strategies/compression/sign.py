@@ -1,11 +1,13 @@
-"""One bit a value, and one scale a parameter: EF-SignSGD, Karimireddy et al. 2019 (arXiv:1901.09847).
+"""Scaled sign compression: send one bit per value and one scale per parameter.
 
-    sent: (‖v‖₁ / n) · sign(v), v of n values        bytes per rank and step: (W-1) · Σ (⌈n/8⌉ + 4)
+A parameter v with n values is sent as (‖v‖₁ / n) · sign(v). With W ranks, each rank sends (W - 1) · Σ (⌈n/8⌉ + 4) bytes
+per step. Bits cannot be summed in transit, so this beats the 8n (W - 1) / W bytes of a ring all-reduce only up to 64
+ranks.
 
-A scale for several parameters would lose more: Σ ‖vᵢ‖₁² / nᵢ ≥ (Σ ‖vᵢ‖₁)² / Σ nᵢ. Small layers, whose gradients are larger, would wait longest.
+One scale for several parameters would lose more, because Σ ‖vᵢ‖₁² / nᵢ ≥ (Σ ‖vᵢ‖₁)² / Σ nᵢ. Small layers, whose
+gradients are larger, would be delayed the most.
 
-Messages of bits cannot be added up on their way, so each rank gets those of all: against the ring's 8n (W-1)/W this is
-less up to W = 64 ranks, and more beyond.
+Source: EF-SignSGD, Karimireddy et al. 2019 (arXiv:1901.09847).
 """
 
 from __future__ import annotations
@@ -18,62 +20,61 @@ from torch import Tensor
 from torch.nn.functional import pad
 from typing_extensions import override
 
-from disttrain_runtime.strategies.compression.compressor import Gathered
+from disttrain_runtime.strategies.compression.codec import VectorCodec
 
-_BITS = 8
-_GATHER = 0x0102040810204080
-"""Eight bytes of 0 or 1 in one word, times this: byte i is bit i of the highest byte, and nothing else gets there."""
-_HIGHEST = 56
-
-
-_CHUNK = 8192
-"""Bytes of bits that are read at a time: what they mean, 256 kB, stays in a processor's cache until it is added."""
+_BITS_PER_BYTE = 8
+_PACK_MULTIPLIER = 0x0102040810204080
+"""Multiplying a word of eight 0/1 bytes by this moves byte i to bit i of the highest byte."""
+_HIGHEST_BYTE_SHIFT = 56
+_DECODE_CHUNK_BYTES = 8192
+"""Packed bytes decoded at a time. They expand to 256 kB, which stays in the CPU cache until it is added."""
 
 
-class Sign(Gathered):
-    """Zero counts as positive."""
+class SignCodec(VectorCodec):
+    """Encodes each parameter as packed sign bits followed by its mean magnitude. Zero counts as positive."""
 
-    singly = True
+    per_parameter = True
 
     @override
-    def bytes_of(self, count: int, width: int) -> int:
-        return -(-count // _BITS) + width
+    def vector_size(self, numel: int, itemsize: int) -> int:
+        return -(-numel // _BITS_PER_BYTE) + itemsize
 
     @override
-    def encode(self, values: Tensor) -> Tensor:
-        return torch.cat([_packed(values), values.abs().mean().view(1).view(torch.uint8)])
+    def encode_vector(self, vector: Tensor) -> Tensor:
+        return torch.cat([_pack_signs(vector), vector.abs().mean().view(1).view(torch.uint8)])
 
     @override
-    def add(self, values: Tensor, message: Tensor, factor: float) -> None:
-        packed = message[: -values.element_size()]
-        # A copy: where the scale lies in the message is no multiple of its width.
-        scale = message[-values.element_size() :].clone().view(values.dtype)
-        means = _signs(values.dtype, values.device) * (scale * factor)
-        if not _numpy_has(values):
-            values.add_(means.index_select(0, packed.int()).view(-1)[: values.numel()])
+    def decode_add_vector(self, vector: Tensor, encoded: Tensor, alpha: float) -> None:
+        packed = encoded[: -vector.element_size()]
+        # Copy, because the scale's offset in the payload may not be aligned.
+        scale = encoded[-vector.element_size() :].clone().view(vector.dtype)
+        table = _get_sign_table(vector.dtype, vector.device) * (scale * alpha)
+        if not _can_use_numpy(vector):
+            vector.add_(table.index_select(0, packed.int()).view(-1)[: vector.numel()])
             return
-        table, bytes_ = means.numpy(), packed.numpy()
-        for first in range(0, len(bytes_), _CHUNK):
-            said = torch.from_numpy(np.take(table, bytes_[first : first + _CHUNK], axis=0, mode="clip")).view(-1)
-            part = values[first * _BITS : (first + _CHUNK) * _BITS]
-            part.add_(said[: part.numel()])
+        table_array, packed_array = table.numpy(), packed.numpy()
+        for start in range(0, len(packed_array), _DECODE_CHUNK_BYTES):
+            end = start + _DECODE_CHUNK_BYTES
+            decoded = torch.from_numpy(np.take(table_array, packed_array[start:end], axis=0, mode="clip")).view(-1)
+            chunk = vector[start * _BITS_PER_BYTE : end * _BITS_PER_BYTE]
+            chunk.add_(decoded[: chunk.numel()])
 
 
-def _packed(values: Tensor) -> Tensor:
-    """A bit for each value, the first one the lowest of its byte."""
-    if _numpy_has(values):
-        return torch.from_numpy(np.packbits(values.numpy() >= 0, bitorder="little"))
-    bits = pad((values >= 0).view(torch.uint8), (0, -values.numel() % _BITS))
-    return (bits.view(torch.int64) * _GATHER >> _HIGHEST).to(torch.uint8)
+def _pack_signs(vector: Tensor) -> Tensor:
+    """Pack the signs of n values into ⌈n/8⌉ bytes, least significant bit first."""
+    if _can_use_numpy(vector):
+        return torch.from_numpy(np.packbits(vector.numpy() >= 0, bitorder="little"))
+    bits = pad((vector >= 0).view(torch.uint8), (0, -vector.numel() % _BITS_PER_BYTE))
+    return (bits.view(torch.int64) * _PACK_MULTIPLIER >> _HIGHEST_BYTE_SHIFT).to(torch.uint8)
 
 
-def _numpy_has(values: Tensor) -> bool:
-    """numpy does both in a quarter of the time, where it can."""
-    return values.device.type == "cpu" and values.dtype != torch.bfloat16
+def _can_use_numpy(vector: Tensor) -> bool:
+    """Return whether NumPy, which packs and unpacks four times faster, supports this tensor."""
+    return vector.device.type == "cpu" and vector.dtype != torch.bfloat16
 
 
 @cache
-def _signs(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """What each byte says: eight times 1 or -1."""
-    bytes_ = torch.arange(256, device=device)[:, None]
-    return (bytes_ >> torch.arange(_BITS, device=device) & 1).to(dtype) * 2 - 1
+def _get_sign_table(dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the eight signs (±1) that each byte value encodes, with shape (256, 8)."""
+    byte_values = torch.arange(256, device=device)[:, None]
+    return (byte_values >> torch.arange(_BITS_PER_BYTE, device=device) & 1).to(dtype) * 2 - 1

@@ -1,8 +1,9 @@
-"""Only the largest values travel, each with its place: Stich et al. 2018, "Sparsified SGD with Memory".
+"""Top-k sparsification: send only the values of largest magnitude, with their indices.
 
-    sent: the k = ⌈ratio · n⌉ values of largest magnitude of each bucket        bytes per rank and step: (W-1) · 8k
+Of n values, k = ⌈ratio · n⌉ are sent, each as 4 bytes of value and 4 bytes of index. With W ranks, each rank sends
+(W - 1) · 8k bytes per step. Without error feedback, most coordinates would never be updated.
 
-(4 bytes of value, 4 of place). Without error feedback most coordinates would never be trained.
+Source: Stich et al. 2018, "Sparsified SGD with Memory".
 """
 
 from __future__ import annotations
@@ -13,38 +14,40 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_runtime.strategies.compression.compressor import Gathered
+from disttrain_runtime.strategies.compression.codec import VectorCodec
 
 DEFAULT_RATIO = 0.01
-_FEW = 2**31
-"""Values whose places are told in 32 bits."""
 
 
-class TopK(Gathered):
-    """By magnitude, over a whole bucket."""
+class TopKCodec(VectorCodec):
+    """Selects the largest `ratio` of the values in a bucket."""
 
-    @override
-    def bytes_of(self, count: int, width: int) -> int:
-        return self._sent(count) * (width + _place(count).itemsize)
-
-    def _sent(self, count: int) -> int:
-        """Of so many values."""
-        return math.ceil((self.config.ratio or DEFAULT_RATIO) * count)
+    def __init__(self, ratio: float | None = None) -> None:
+        self._ratio = ratio or DEFAULT_RATIO
 
     @override
-    def encode(self, values: Tensor) -> Tensor:
-        places = values.abs().topk(self._sent(values.numel()), sorted=False).indices
-        return torch.cat([values[places].view(torch.uint8), places.to(_place(values.numel())).view(torch.uint8)])
+    def vector_size(self, numel: int, itemsize: int) -> int:
+        return self._count_selected(numel) * (itemsize + _get_index_dtype(numel).itemsize)
 
     @override
-    def add(self, values: Tensor, message: Tensor, factor: float) -> None:
-        end = self._sent(values.numel()) * values.element_size()
-        # Copies: where they lie in the message may be no multiple of their width.
-        sent, places = message[:end].clone().view(values.dtype), message[end:].clone().view(_place(values.numel()))
-        # On a GPU an exchange that was broken off leaves anything here. It is never used, but a place that is none would end the process.
-        values.index_add_(0, places.long().clamp_(0, values.numel() - 1), sent, alpha=factor)
+    def encode_vector(self, vector: Tensor) -> Tensor:
+        indices = vector.abs().topk(self._count_selected(vector.numel()), sorted=False).indices
+        compact_indices = indices.to(_get_index_dtype(vector.numel()))
+        return torch.cat([vector[indices].view(torch.uint8), compact_indices.view(torch.uint8)])
+
+    @override
+    def decode_add_vector(self, vector: Tensor, encoded: Tensor, alpha: float) -> None:
+        boundary = self._count_selected(vector.numel()) * vector.element_size()
+        # Copy, because the offsets in the payload may not be aligned for these dtypes.
+        values = encoded[:boundary].clone().view(vector.dtype)
+        indices = encoded[boundary:].clone().view(_get_index_dtype(vector.numel()))
+        # An aborted collective on a GPU leaves garbage in the payload. The result is discarded, but an index out of
+        # range would trigger a device assertion and end the process.
+        vector.index_add_(0, indices.long().clamp_(0, vector.numel() - 1), values, alpha=alpha)
+
+    def _count_selected(self, numel: int) -> int:
+        return math.ceil(self._ratio * numel)
 
 
-def _place(count: int) -> torch.dtype:
-    """Of a place among so many values."""
-    return torch.int32 if count < _FEW else torch.int64
+def _get_index_dtype(numel: int) -> torch.dtype:
+    return torch.int32 if numel < 2**31 else torch.int64

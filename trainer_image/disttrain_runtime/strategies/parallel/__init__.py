@@ -1,1 +1,1 @@
-"""Parallel plans, which place a model on the ranks of one replica."""
+"""Parallel plans, which spread one replica of a model over ranks. Start with `plan.py` and `shard.py`."""

@@ -1,38 +1,45 @@
-"""Tensors of which a rank may hold a part: torch's DTensor, to and from plain tensors and slices of a whole."""
+"""Conversions between DTensors, their local shards and full tensors.
+
+FSDP and tensor parallelism turn parameters into DTensors. Synchronizers, snapshots and checkpoints work on plain local
+tensors, and use these helpers to treat sharded and unsharded parameters alike. None of them communicates.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds
-from disttrain_runtime.errors import TaskError
 
 
 def to_local(tensor: Tensor) -> Tensor:
-    """Of a tensor that may be cut, with the same memory."""
+    """Return a view of the local shard of a DTensor, or a plain tensor itself."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def to_local_value(value: Any) -> Any:
-    """Of an optimizer's value: tensors as `to_local` gives them."""
+    """Apply `to_local` to a tensor, and return any other value of an optimizer's state unchanged."""
     return to_local(value) if isinstance(value, Tensor) else value
 
 
 def from_local_like(value: Any, parameter: nn.Parameter) -> Any:
-    """The inverse of `to_local_value` for a parameter's moment, in memory of its own: an optimizer keeps what it is given."""
+    """Copy a local optimizer state value, and give it the device and placements of its parameter.
+
+    This is the inverse of `to_local_value`. It copies because an optimizer keeps the tensors that it loads.
+    """
     if not isinstance(value, Tensor):
         return value
-    mine = value.to(parameter.device if value.dim() else value.device, copy=True)  # Adam counts its steps on the CPU
+    local = value.to(
+        parameter.device if value.dim() else value.device, copy=True
+    )  # Adam's step count stays on the CPU.
     if not isinstance(parameter, DTensor) or value.shape != to_local(parameter).shape:
-        return mine
+        return local
     return DTensor.from_local(
-        mine,
+        local,
         parameter.device_mesh,
         parameter.placements,
         run_check=False,
@@ -42,69 +49,45 @@ def from_local_like(value: Any, parameter: nn.Parameter) -> Any:
 
 
 def is_sharded(parameter: nn.Parameter, axis: str) -> bool:
-    """Over the ranks of this axis of its mesh."""
+    """Return whether the parameter is sharded along the named axis of its mesh."""
     if not isinstance(parameter, DTensor):
         return False
-    ways = dict(zip(parameter.device_mesh.mesh_dim_names or (), parameter.placements, strict=True))
-    return axis in ways and not ways[axis].is_replicate()
+    placements = dict(zip(parameter.device_mesh.mesh_dim_names or (), parameter.placements, strict=True))
+    return axis in placements and not placements[axis].is_replicate()
 
 
 def get_local_slice(tensor: DTensor) -> TensorSlice | None:
-    """This rank's part and where it lies; None: an earlier rank has the same."""
-    if any(way.is_replicate() and place for way, place in zip(tensor.placements, _place(tensor), strict=True)):
+    """Return this rank's shard with its position in the full tensor, or None if a lower rank has the same shard."""
+    if any(
+        placement.is_replicate() and coordinate
+        for placement, coordinate in zip(tensor.placements, _get_coordinate(tensor), strict=True)
+    ):
         return None
-    offsets, sizes = _box(tensor)
-    mine = tensor.to_local()
-    assert mine.shape == sizes, f"torch cuts {tuple(tensor.shape)} into {tuple(mine.shape)}, not {sizes}"
-    return TensorSlice(mine, offsets, tuple(tensor.shape))
+    offsets, sizes = _get_bounds(tensor)
+    local = tensor.to_local()
+    assert local.shape == sizes, f"the shard of {tuple(tensor.shape)} has shape {tuple(local.shape)}, expected {sizes}"
+    return TensorSlice(local, offsets, tuple(tensor.shape))
 
 
 def get_local_offsets(tensor: Tensor) -> tuple[int, ...]:
-    """Where this rank's part of it begins; of a tensor that is not cut, at its beginning."""
-    return _box(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
+    """Return the offsets of this rank's shard in the full tensor. They are zero for a plain tensor."""
+    return _get_bounds(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
 
 
-def _place(tensor: DTensor) -> Sequence[int]:
-    place = tensor.device_mesh.get_coordinate()
-    assert place is not None, "a rank holds parts of its own meshes only"
-    return place
+def _get_coordinate(tensor: DTensor) -> Sequence[int]:
+    coordinate = tensor.device_mesh.get_coordinate()
+    assert coordinate is not None, "this rank is not part of the tensor's mesh"
+    return coordinate
 
 
-def _box(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Offsets and sizes of this rank's part."""
-    mesh, place = tensor.device_mesh, _place(tensor)
-    # FSDP cuts what tensor parallel has left, though its axis comes first: torch calls that strided.
-    ways = sorted(enumerate(tensor.placements), key=lambda found: hasattr(found[1], "split_factor"))
-    cuts = [
-        DimSplit(way.dim, mesh.size(axis), place[axis]) for axis, way in ways if isinstance(way, (Shard, _StridedShard))
+def _get_bounds(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the offsets and sizes of this rank's shard."""
+    mesh, coordinate = tensor.device_mesh, _get_coordinate(tensor)
+    # FSDP shards the result of tensor parallelism although its mesh axis comes first, so strided shards apply last.
+    placements = sorted(enumerate(tensor.placements), key=lambda item: hasattr(item[1], "split_factor"))
+    splits = [
+        DimSplit(placement.dim, mesh.size(axis), coordinate[axis])
+        for axis, placement in placements
+        if isinstance(placement, (Shard, _StridedShard))
     ]
-    return compute_slice_bounds(tensor.shape, cuts)
-
-
-def copy_from_full(mine: Tensor, whole: Tensor) -> None:
-    """With this rank's part of a tensor that all have."""
-    with torch.no_grad():
-        to_local(mine).copy_(to_local(_like(whole, mine)))
-
-
-def _like(whole: Tensor, parted: Tensor) -> Tensor:
-    """This rank's part of a tensor that all have; nothing is sent."""
-    if not isinstance(parted, DTensor):
-        return whole
-    there = whole.to(parted.device)
-    return distribute_tensor(there, parted.device_mesh, parted.placements, src_data_rank=None)
-
-
-def shard_optimizer_state(entry: Mapping[str, Any], parameter: nn.Parameter) -> dict[str, Any]:
-    """Moments are cut as their parameter is."""
-    cut = isinstance(parameter, DTensor)
-    for name, value in entry.items():
-        if cut and isinstance(value, Tensor) and value.dim() and value.shape != parameter.shape:
-            raise TaskError(
-                f"Task: the optimizer keeps {name!r} of another shape than its parameter's: it cannot be cut; "
-                f"use one whose state is element by element (SGD, Adam, AdamW), or leave tensor and shard out"
-            )
-    return {
-        name: _like(value, parameter) if isinstance(value, Tensor) and value.shape == parameter.shape else value
-        for name, value in entry.items()
-    }
+    return compute_slice_bounds(tensor.shape, splits)

@@ -1,27 +1,28 @@
-"""Parameters, gradients and optimizer state are cut over the ranks that train on different samples: torch's FSDP2.
+"""The FSDP plan: parameters, gradients and optimizer state are sharded over data-parallel ranks, with torch's FSDP2.
 
-Rajbhandari et al. 2020, "ZeRO"; Zhao et al. 2023, "PyTorch FSDP". A block's parameters are gathered before it runs and dropped after;
-its gradients are averaged and cut in one go. Bytes a rank sends each step, P parameters of b bytes, N ranks: 3 (N - 1) / N × P b
-(gather forward, gather backward, scatter gradients), half as much again as all-reduce; memory for state falls by N. gloo has no
-reduce-scatter (it makes an all-reduce of it, and the 3 a 4), so on CPUs the ranks exchange their parts and add them up here.
-`hybrid` cuts inside a worker and keeps whole copies between workers, so that only 1 / n of the gradients leaves a worker of n ranks; with
-`compression` they leave it compressed, with what is left for later on the rank that has that part.
-With `tensor` layers are cut over neighbours first, and each rank's part of them over the ranks that train on different samples.
+A block's parameters are all-gathered before it runs and freed afterwards, and its gradients are reduce-scattered
+(Rajbhandari et al. 2020, "ZeRO"; Zhao et al. 2023, "PyTorch FSDP"). With N ranks, the state per rank shrinks by a
+factor of N. For P parameters of b bytes, each rank sends 3 (N - 1) / N × P b bytes per step (two all-gathers and one
+reduce-scatter), which is 1.5 times as much as all-reduce. Gloo implements reduce-scatter as an all-reduce, which would
+turn the 3 into a 4, so on CPUs `AllToAllReduceScatter` is used instead.
+
+`shard: full` shards over all ranks. `shard: hybrid` shards within each worker and makes the workers replicas, so each
+of a worker's n ranks sends only 1 / n of the gradients to other workers. With `tensor`, the layers are first split by
+tensor parallelism, and each slice is then sharded.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.conv import _ConvNd
@@ -29,199 +30,221 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.mesh import CUT, TENSOR, device_mesh, placed, spot_of
+from disttrain_runtime.distributed.mesh import (
+    DP_REPLICATE,
+    DP_SHARD,
+    TENSOR,
+    bind_to_rank,
+    get_coordinate,
+    make_device_mesh,
+)
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
-from disttrain_runtime.strategies.compression.half import Narrow
+from disttrain_runtime.strategies.compression import HalfCast, make_half_cast
 from disttrain_runtime.strategies.microbatch import Microbatch
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
-from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
-from disttrain_runtime.strategies.parallel.tensor import cut_model
+from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.parallel.tensor import apply_tensor_parallel
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.strategies.replica import lasting
-from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.trainer.data import Batch
 
-COPIES = "copies"
-_NARROWED = (nn.Linear, _ConvNd, nn.MultiheadAttention)
-"""Layers whose parameters autocast makes narrow."""
+_AUTOCAST_LAYERS = (nn.Linear, _ConvNd, nn.MultiheadAttention)
+"""Layers whose parameters autocast converts to 16 bits."""
 
 
-class FullyShard(ShardedStrategy):
-    """`shard: full` or `hybrid`."""
-
-    @property
-    def inside(self) -> bool:
-        """FSDP knows the ranks of one worker only: what travels between workers is not what it would send."""
-        return self.config.parallelism.shard == "hybrid" and self.config.compression.method != NONE
-
-    @override
-    def join(self, group: Group) -> None:
-        super().join(group)
-        shards = self.config.parallelism.tensor
-        self._spot = spot_of(group.rank, group.world_size, stages=1, shards=shards)
-        sizes = {COPIES: group.world_size // self.num_shards, CUT: self.num_shards // shards, TENSOR: shards}
-        needed = {COPIES, CUT} if self.inside else {CUT}  # also with one rank
-        axes = {name: size for name, size in sizes.items() if size > 1 or name in needed}
-        self._mesh = device_mesh(group, axes)
-        means = {CUT} if self.inside else {COPIES, CUT}
-        self._over = tuple(name for name in axes if name in means)
-        """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""
+class FSDP(ShardedPlan):
+    """Implements `shard: full` and `shard: hybrid` without a pipeline."""
 
     @property
     @override
-    def dp_info(self) -> DataParallelInfo:
-        """Ranks that share layers see the same samples."""
-        spot = self._spot
-        return DataParallelInfo(spot.replica, spot.replicas, spot.replica, owns_loss=spot.shard == 0)
+    def reduces_gradients(self) -> bool:
+        return fsdp_spans_all_ranks(self.ctx)
+
+    @property
+    @override
+    def num_averaged_ranks(self) -> int:
+        return math.prod(self._mesh[axis].size() for axis in self._fsdp_axes)
 
     @property
     @override
     def num_shards(self) -> int:
-        plan = self.config.parallelism
-        return self.group.world_size if plan.shard == "full" else ranks_of_worker(self.group, plan.tensor)
+        parallelism = self.config.parallelism
+        if parallelism.shard == "full":
+            return self.group.world_size
+        return get_hybrid_shard_size(self.group, parallelism.tensor)
+
+    @property
+    @override
+    def dp_info(self) -> DataParallelInfo:
+        position = self._coordinate
+        return DataParallelInfo(position.dp_rank, position.dp_size, position.dp_rank, owns_loss=position.tp_rank == 0)
 
     @override
-    def part(self, model: nn.Module) -> nn.Module:
-        """Blocks one by one, then what is left of the model. Each moves to the device just before it is cut: all of it may not fit there."""
-        plan = self.config.parallelism
-        if plan.tensor > 1:
-            cut_model(model, self.task.tensor_plan, placed(self._mesh[TENSOR]), sequence=plan.sequence)
-        blocks = [block for block in find_blocks(model) if block is not model]
+    def join(self, group: Group) -> None:
+        super().join(group)
+        tp_size = self.config.parallelism.tensor
+        self._coordinate = get_coordinate(group.rank, group.world_size, num_stages=1, tp_size=tp_size)
+        sizes = {
+            DP_REPLICATE: group.world_size // self.num_shards,
+            DP_SHARD: self.num_shards // tp_size,
+            TENSOR: tp_size,
+        }
+        # A synchronizer needs its replica group even if there is only one replica.
+        required = {DP_SHARD} if self.reduces_gradients else {DP_REPLICATE, DP_SHARD}
+        axes = {name: size for name, size in sizes.items() if size > 1 or name in required}
+        self._mesh = make_device_mesh(group, axes)
+        # FSDP averages gradients over these axes and shards over the last of them.
+        self._fsdp_axes = (DP_REPLICATE, DP_SHARD) if self.reduces_gradients and DP_REPLICATE in axes else (DP_SHARD,)
+
+    @override
+    def _shard_model(self, model: nn.Module) -> ModelShard:
+        parallelism = self.config.parallelism
+        if parallelism.tensor > 1:
+            tp_mesh = bind_to_rank(self._mesh[TENSOR])
+            apply_tensor_parallel(model, self.task.tensor_plan, tp_mesh, sequence=parallelism.sequence)
         if self.config.activation_checkpointing:
-            apply_activation_checkpointing(blocks or [model])
-        model.forward = partial(_in_precision, self.precision, model.forward)
-        policy = policy_of(model, self.precision.dtype)
-        output = torch.float32 if policy.param_dtype else None
-        narrow = None if self.inside else self.narrow
-        spread(model, self._mesh[self._over], policy, output, keep=False, narrow=narrow)
-        return model
+            apply_activation_checkpointing([block for block in find_blocks(model) if block is not model] or [model])
+        # An evaluation gets 16-bit parameters from FSDP too, so it needs autocast as well.
+        model.forward = partial(_forward_with_autocast, self.precision, model.forward)
+        policy = make_precision_policy(model, self.precision.dtype)
+        apply_fsdp(
+            model,
+            self._mesh[self._fsdp_axes],
+            policy,
+            output_dtype=torch.float32 if policy.param_dtype else None,
+            reshard_after_forward=True,
+            cast=make_half_cast(self.config) if self.reduces_gradients else None,
+        )
+        groups = {axis: self._mesh.get_group(axis) for axis in self._mesh.mesh_dim_names or ()}
+        replica_group = groups.pop(DP_REPLICATE, None)
+        return self._make_shard(model, replica_group=replica_group, shard_groups=groups)
 
     @override
-    def twins(self) -> dist.ProcessGroup:
-        """With `hybrid`, or there are none."""
-        return self._mesh.get_group(COPIES)
+    def split_batch(self, batch: Batch) -> Sequence[Microbatch]:
+        """Return the same number of microbatches on every rank, because each pass is a collective.
 
-    @override
-    def cut_axes(self) -> Mapping[str, dist.ProcessGroup]:
-        return {name: self._mesh.get_group(name) for name in self._mesh.mesh_dim_names or () if name != COPIES}
-
-    @override
-    def step(self, batch: Batch) -> Tensor:
-        self.optimizer.zero_grad(set_to_none=True)
-        loss = self.backward(batch, self.weight(batch, math.prod(self._mesh[name].size() for name in self._over)))
-        if self.inside:
-            self.over_replicas()
-        self.update()
-        return loss
-
-    @override
-    def passes(self, batch: Batch) -> Sequence[Microbatch]:
-        """As many on every rank, as each pass is a collective: who has too few samples repeats some, with weight zero."""
+        A rank with too few samples repeats its first microbatch with weight zero.
+        """
         count = self.config.accumulate
-        found = list(super().passes(batch))
-        found += [replace(found[0], loss_fraction=0.0)] * (count - len(found))
-        return [replace(micro, is_last=number == count - 1) for number, micro in enumerate(found)]
+        microbatches = list(super().split_batch(batch))
+        microbatches += [replace(microbatches[0], loss_fraction=0.0)] * (count - len(microbatches))
+        return [replace(microbatch, is_last=index == count - 1) for index, microbatch in enumerate(microbatches)]
 
     @override
-    def unsynchronised(self) -> AbstractContextManager[None]:
-        """Gradients of these microbatches stay whole, on every rank."""
-        return self._adding_up()
-
-    @contextmanager
-    def _adding_up(self) -> Iterator[None]:
-        model = self.model
-        assert isinstance(model, FSDPModule), "fully_shard makes it one"
-        model.set_requires_gradient_sync(False)
-        try:
-            yield
-        finally:
-            model.set_requires_gradient_sync(True)
-
-    @override
-    def evaluation_model(self) -> nn.Module:
-        """Buffers are each rank's own; rank 0's count. The forward pass gathers the rest."""
-        self.group.broadcast_tensors(lasting(self.model))
-        return self.model
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context in which every rank accumulates full, unsharded gradients."""
+        assert isinstance(self.model, FSDPModule)
+        return _without_gradient_sync(self.model)
 
 
-def spread(
+def fsdp_spans_all_ranks(ctx: PlanContext) -> bool:
+    """Return whether FSDP reduces gradients over all data-parallel ranks, rather than within each worker only.
+
+    With `shard: hybrid`, the traffic between workers is left to the synchronizer unless it is a plain all-reduce.
+    """
+    return ctx.config.parallelism.shard == "full" or (ctx.overlap_reduction and ctx.config.compression.method == NONE)
+
+
+def apply_fsdp(
     model: nn.Module,
     mesh: DeviceMesh,
     policy: MixedPrecisionPolicy,
-    output: torch.dtype | None = None,
     *,
-    keep: bool,
-    narrow: Narrow | None,
+    output_dtype: torch.dtype | None = None,
+    reshard_after_forward: bool,
+    cast: HalfCast | None,
 ) -> None:
-    """Cut parameters over these ranks, in place: blocks one by one, then what is left of the model.
+    """Shard a model in place: first each block, then the remaining parameters.
 
-    `keep`: what was gathered for a pass stays for the next ones, until gradients are scattered. `output`: the dtype of what comes out.
-    `narrow`: how gradients travel, if not as they are.
+    Each block moves to the device just before it is sharded, so the whole model never has to fit there.
+
+    Args:
+        model: The model or pipeline stage.
+        mesh: The ranks over which gradients are averaged. Parameters are sharded over its last axis.
+        policy: The dtypes of gathered parameters and of reduced gradients.
+        output_dtype: The dtype to which the model's output is converted.
+        reshard_after_forward: If false, gathered parameters are kept until the gradients are reduced.
+        cast: Converts gradients before they are sent.
     """
-    scatter = AllToAllReduceScatter(narrow) if narrow is not None or mesh.device_type == "cpu" else None
-    for block in (*_apart(find_blocks(model), model), model):
-        given = replace(policy, output_dtype=output) if block is model else policy
-        cut = fully_shard(block, mesh=mesh, reshard_after_forward=not keep, mp_policy=given)
-        cut.set_reduce_scatter_unused_params(True, recurse=False)  # or gradients of others would take their place
-        if scatter is not None:
-            cut.set_custom_reduce_scatter(scatter)
+    reduce_scatter = AllToAllReduceScatter(cast) if cast is not None or mesh.device_type == "cpu" else None
+    for block in (*_find_independent_blocks(model), model):
+        block_policy = replace(policy, output_dtype=output_dtype) if block is model else policy
+        sharded = fully_shard(block, mesh=mesh, reshard_after_forward=reshard_after_forward, mp_policy=block_policy)
+        # Otherwise a rank that skipped a parameter would send another parameter's gradient in its place.
+        sharded.set_reduce_scatter_unused_params(True, recurse=False)
+        if reduce_scatter is not None:
+            sharded.set_custom_reduce_scatter(reduce_scatter)
 
 
-def let_go(model: nn.Module) -> None:
-    """Its parameters are this rank's parts again. What was gathered with `keep` for an evaluation is still there, as no gradients followed."""
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()
+def make_precision_policy(model: nn.Module, dtype: torch.dtype | None) -> MixedPrecisionPolicy:
+    """Return a policy that converts parameters before the all-gather if autocast would convert them after it.
 
-
-def _apart(blocks: Sequence[nn.Module], model: nn.Module) -> Iterator[nn.Module]:
-    """Those that share no parameter with others. What is shared is cut with the rest of the model."""
-    owners: dict[int, set[nn.Module]] = {}
-    for module in model.modules():
-        for parameter in module.parameters(recurse=False):
-            owners.setdefault(id(parameter), set()).add(module)
-    held = Counter(id(p) for block in blocks for p in block.parameters())
-    for block in blocks:
-        inside = set(block.modules())
-        if block is not model and all(owners[id(p)] <= inside and held[id(p)] == 1 for p in block.parameters()):
-            yield block
-
-
-def policy_of(model: nn.Module, dtype: torch.dtype | None) -> MixedPrecisionPolicy:
-    """What autocast would narrow behind the gathering is narrowed before it: the same numbers come out, and half the bytes travel.
-
-    All else (norms, embeddings, what a module does with parameters of its own) is computed in full width, and gathered so.
+    The results are the same, and half as many bytes are sent. All other parameters, such as those of norms and
+    embeddings, are gathered and used in full precision.
     """
     if dtype is None:
         return MixedPrecisionPolicy()
-    # By identity: a whole parameter may go as soon as it is cut.
-    wide = {id(p) for m in model.modules() if not isinstance(m, _NARROWED) for p in m.parameters(recurse=False)}
+    # IDs instead of references, so that each full parameter can be freed as soon as it is sharded.
+    full_precision = {
+        id(param)
+        for module in model.modules()
+        if not isinstance(module, _AUTOCAST_LAYERS)
+        for param in module.parameters(recurse=False)
+    }
     return MixedPrecisionPolicy(
         param_dtype=dtype,
         reduce_dtype=torch.float32,
         cast_forward_inputs=False,
-        param_dtype_override_fn=lambda parameter: parameter.dtype if id(parameter) in wide else None,
+        param_dtype_override_fn=lambda param: param.dtype if id(param) in full_precision else None,
     )
 
 
-def _in_precision(precision: Precision, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Evaluation gets narrow weights, too."""
+def get_hybrid_shard_size(group: Group, tp_size: int) -> int:
+    """Return the number of ranks per worker, after checking that `shard: hybrid` can shard over them.
+
+    Raises:
+        EntrypointError: A worker has too few ranks, or a number that `tp_size` does not divide.
+    """
+    ranks = group.local_world_size
+    if ranks < 2 * tp_size or group.world_size % ranks:
+        tensor = f" and tensor is {tp_size}" if tp_size > 1 else ""
+        raise EntrypointError(
+            f"strategy.parallelism.shard: hybrid shards the model over the ranks of a worker, but a worker has {ranks} "
+            f"of the {group.world_size} ranks{tensor}. Set processesPerWorker to {2 * tp_size} or more, or use "
+            "shard: full"
+        )
+    if ranks % tp_size:
+        raise EntrypointError(
+            f"strategy.parallelism.shard: hybrid keeps a whole model in each worker, but a worker has {ranks} ranks "
+            f"and tensor is {tp_size}. Make processesPerWorker a multiple of {tp_size}"
+        )
+    return ranks
+
+
+def _find_independent_blocks(model: nn.Module) -> Iterator[nn.Module]:
+    """Yield the blocks that share no parameter with other modules. The rest is sharded together with the root."""
+    owners: dict[int, set[nn.Module]] = {}
+    for module in model.modules():
+        for param in module.parameters(recurse=False):
+            owners.setdefault(id(param), set()).add(module)
+    blocks = find_blocks(model)
+    uses = Counter(id(param) for block in blocks for param in block.parameters())
+    for block in blocks:
+        members = set(block.modules())
+        if block is not model and all(owners[id(p)] <= members and uses[id(p)] == 1 for p in block.parameters()):
+            yield block
+
+
+@contextmanager
+def _without_gradient_sync(model: FSDPModule) -> Iterator[None]:
+    model.set_requires_gradient_sync(False)
+    try:
+        yield
+    finally:
+        model.set_requires_gradient_sync(True)
+
+
+def _forward_with_autocast(precision: Precision, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     with precision.autocast():
         return forward(*args, **kwargs)
-
-
-def ranks_of_worker(group: Group, tensor: int) -> int:
-    """Raises EntrypointError where `hybrid` cannot cut over them."""
-    if group.local_world_size < 2 * tensor or group.world_size % group.local_world_size:
-        raise EntrypointError(
-            f"strategy.parallelism.shard hybrid cuts the model over the ranks of a worker, "
-            f"but a worker has {group.local_world_size} of {group.world_size}{f', and tensor is {tensor}' if tensor > 1 else ''}: "
-            f"set processesPerWorker to {2 * tensor} or more, or shard: full"
-        )
-    if group.local_world_size % tensor:
-        raise EntrypointError(
-            f"strategy.parallelism.shard hybrid keeps a whole model in each worker, but a worker has {group.local_world_size} ranks "
-            f"and tensor is {tensor}: make it divide them"
-        )
-    return group.local_world_size

@@ -1,12 +1,13 @@
-"""A reduce-scatter for gloo that sends what one should: each rank gets from every other its part, and adds them up.
+"""A reduce-scatter built from an all-to-all, which FSDP uses on gloo and for 16-bit gradient compression.
 
-gloo makes an all-reduce of a reduce-scatter and throws most of it away: 2 (N - 1) / N of the bytes leave each rank instead of
-(N - 1) / N. Parts are added in the order of ranks, so equal runs give equal bits. They may travel at half the width; they are added in full.
+gloo implements reduce-scatter as an all-reduce, so each of N ranks sends 2 (N - 1) / N of the bytes instead of (N - 1)
+/ N. Here each rank receives its shard from every peer and sums locally in rank order, which is deterministic. Shards
+can be sent in 16 bits, and are always summed in the output's dtype.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 import torch.distributed as dist
@@ -17,16 +18,20 @@ from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_runtime.distributed.group import require_work
-from disttrain_runtime.strategies.compression.half import Narrow
 
 
 class AllToAllReduceScatter(ReduceScatter):
-    """For `FSDPModule.set_custom_reduce_scatter`. `narrow`: how parts travel, if not as they are."""
+    """A collective for `FSDPModule.set_custom_reduce_scatter`.
 
-    def __init__(self, narrow: Narrow | None = None) -> None:
-        self._narrow = narrow
-        self._room: Tensor | None = None
-        """For what arrives: blocks come one after the other, and new memory takes longer to find than to fill."""
+    Args:
+        cast: Converts gradients to 16 bits, given the number of values that will be summed in that dtype. None sends
+            them unchanged.
+    """
+
+    def __init__(self, cast: Callable[[Tensor, int], Tensor] | None = None) -> None:
+        self._cast = cast
+        self._buffer: Tensor | None = None
+        """Receive buffer that all blocks reuse, because allocating it takes longer than filling it."""
 
     @override
     def allocate(self, size: Sequence[int | SymInt], *, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -42,15 +47,15 @@ class AllToAllReduceScatter(ReduceScatter):
         async_op: bool = False,
     ) -> dist.Work | None:
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
-            raise ValueError(f"a reduce-scatter by exchange knows SUM and AVG, not {op}")
+            raise ValueError(f"AllToAllReduceScatter supports SUM and AVG, not {op}")
         ranks = group.size()
-        # 1: no sum is made at half the width, which could leave its range.
-        message = input_tensor if self._narrow is None else self._narrow(input_tensor, 1)
-        parts = torch.empty_like(message) if async_op else self._room_like(message)
-        work = require_work(dist.all_to_all_single(parts, message, group=group, async_op=True))
+        # Nothing is summed in 16 bits, so the cast needs no headroom for a sum.
+        message = input_tensor if self._cast is None else self._cast(input_tensor, 1)
+        shards = torch.empty_like(message) if async_op else self._get_buffer(message)
+        work = require_work(dist.all_to_all_single(shards, message, group=group, async_op=True))
 
-        def add_up() -> Tensor:
-            first, *others = parts.view(ranks, *output_tensor.shape)
+        def sum_shards() -> Tensor:
+            first, *others = shards.view(ranks, *output_tensor.shape)
             output_tensor.copy_(first)
             for other in others:
                 output_tensor.add_(other)
@@ -58,16 +63,16 @@ class AllToAllReduceScatter(ReduceScatter):
 
         if not async_op:
             work.wait()
-            add_up()
+            sum_shards()
             return None
 
-        def arrived(future: Future[list[Tensor]]) -> list[Tensor]:
-            future.value()  # raises what went wrong
-            return [add_up()]
+        def on_received(future: Future[list[Tensor]]) -> list[Tensor]:
+            future.value()  # Raises if the all-to-all failed.
+            return [sum_shards()]
 
-        return _create_work_from_future(work.get_future().then(arrived))
+        return _create_work_from_future(work.get_future().then(on_received))
 
-    def _room_like(self, values: Tensor) -> Tensor:
-        if self._room is None or self._room.dtype != values.dtype or self._room.numel() < values.numel():
-            self._room = torch.empty_like(values)
-        return self._room[: values.numel()]
+    def _get_buffer(self, values: Tensor) -> Tensor:
+        if self._buffer is None or self._buffer.dtype != values.dtype or self._buffer.numel() < values.numel():
+            self._buffer = torch.empty_like(values)
+        return self._buffer[: values.numel()]

@@ -1,4 +1,4 @@
-"""The task's own model where ranks train parts of a copy of it: what it must be."""
+"""Validation of the task's model before a parallel plan shards a copy of it."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from disttrain_runtime.errors import TaskError
 
 
 def check_state_is_tensors(model: nn.Module) -> None:
-    """Raises TaskError for a state that has something else in it."""
+    """Raise `TaskError` if the model's state dict has an entry that is not a tensor."""
     for name, value in model.state_dict().items():
         if not isinstance(value, Tensor):
             raise TaskError(
-                f"Task: the model's state has {name!r}, a {type(value).__name__}: only tensors can be told from rank to rank where a model is "
-                "cut; leave strategy.parallelism out, or keep it in a buffer"
+                f"Task: state_dict entry {name!r} is a {type(value).__name__}, but sharded training supports only "
+                "tensors. Register it as a buffer or remove spec.strategy.parallelism."
             )

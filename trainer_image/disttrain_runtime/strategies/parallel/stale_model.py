@@ -372,8 +372,8 @@ class StaleModelGuard:
                         link = _TensorLink(description, tensor.requires_grad, parent.trained, key, tensor)
                         links.setdefault(id(tensor), link)
         aliases = {id(tensor): (tensor, link) for tensor, link in _find_aliases(links.values())}
-        own = {key: (link.original, link) for key, link in links.items()}
-        self._guarded += [_guard_tensor(tensor, link) for tensor, link in (aliases | own).values()]
+        internal = {key: (link.original, link) for key, link in links.items()}
+        self._guarded += [_guard_tensor(tensor, link) for tensor, link in (aliases | internal).values()]
         for module, parent in self._links.items():
             if not isinstance(module, torch.jit.ScriptModule):  # Its attributes live in C++.
                 _attach(module, _GuardedModule, parent)
@@ -386,13 +386,13 @@ def _find_hook_state(model: nn.Module) -> Iterator[Any]:
     `deepcopy` shares a closure with the copy, but it would duplicate the owner of a bound method, a callable object and
     the arguments of a partial.
     """
-    own = {id(part) for part in chain(model.modules(), model.parameters(), model.buffers())}
+    internal = {id(part) for part in chain(model.modules(), model.parameters(), model.buffers())}
     for module in model.modules():
         tables = (module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks)
         for hook in chain.from_iterable(table.values() for table in tables):
             parts = (hook.func, *hook.args, *hook.keywords.values()) if isinstance(hook, partial) else (hook,)
             owners = (part.__self__ if isinstance(part, MethodType) else part for part in parts)
-            yield from (owner for owner in owners if id(owner) not in own)
+            yield from (owner for owner in owners if id(owner) not in internal)
 
 
 class ServerUpdateGuard(TorchFunctionMode):

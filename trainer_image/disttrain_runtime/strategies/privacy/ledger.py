@@ -1,7 +1,8 @@
-"""The file that remembers what was spent: `privacy.json` in the job's directory, with the secret that all noise comes from.
+"""The privacy ledger: `privacy.json` in the job's directory, which holds the job's secret and all releases so far.
 
-It is written before a step begins, so it never says too little, whoever dies when. It belongs to the newest incarnation that
-has opened it: a leftover behind a partition can add nothing, so it can spend nothing that the new group does not know of.
+Rank 0 records a release before it begins, so the ledger never understates what was spent, whenever a process dies. The
+file is fenced: only the newest incarnation that opened it may write. A stale rank behind a network partition therefore
+cannot spend budget that the new group does not know about.
 """
 
 from __future__ import annotations
@@ -17,89 +18,106 @@ from disttrain_contract.paths import PRIVACY
 from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.checkpoint.fence import FenceHolder, file_lock, make_fenced_error, may_claim
 from disttrain_runtime.errors import EntrypointError, StorageError
-from disttrain_runtime.strategies.privacy.accountant import SECRET_BYTES, Span, merged, spans_from_json, spans_to_json
+from disttrain_runtime.strategies.privacy.accountant import Span, merge_spans
+from disttrain_runtime.strategies.privacy.keys import SECRET_BYTES
+
+_FILE_MODE = 0o600
+"""Anyone who can read the secret can subtract the noise."""
 
 
 @dataclass(frozen=True, slots=True)
-class Book:
-    """What the file says."""
+class LedgerState:
+    """The contents of the ledger.
+
+    Attributes:
+        secret: Random bytes from which all samples and all noise are derived.
+        spans: The releases that were made or reserved.
+        holder: The incarnation that may write.
+        opening: A random number that is drawn each time the ledger is opened. Unlike a counter, it does not repeat if
+            the file is restored from a backup.
+    """
 
     secret: bytes
     spans: tuple[Span, ...] = ()
     holder: FenceHolder | None = None
-    """Who may add to it."""
     opening: int = 0
-    """Another number for each group that has opened it, whoever started that, and also where the file was put back meanwhile."""
 
     def encode(self) -> bytes:
-        """As it is in the file, and on the way to other ranks."""
-        holder = asdict(self.holder) if self.holder is not None else None
-        spans = spans_to_json(self.spans)
-        return json.dumps(
-            {"secret": self.secret.hex(), "spans": spans, "holder": holder, "opening": self.opening}
-        ).encode()
+        """Serialize to JSON, for the file and for the other ranks."""
+        return json.dumps({**asdict(self), "secret": self.secret.hex()}).encode()
 
-
-def decode(data: bytes) -> Book:
-    """The inverse. Raises ValueError, KeyError or TypeError."""
-    raw = json.loads(data)
-    secret = bytes.fromhex(raw["secret"])
-    if len(secret) != SECRET_BYTES:
-        raise ValueError("the secret has a wrong length")
-    holder = FenceHolder(**raw["holder"]) if raw["holder"] is not None else None
-    return Book(secret, spans_from_json(raw["spans"]), holder, int(raw["opening"]))
+    @classmethod
+    def decode(cls, data: bytes) -> LedgerState:
+        """Parse the output of `encode`. Malformed data raises ValueError, KeyError or TypeError."""
+        raw = json.loads(data)
+        secret = bytes.fromhex(raw["secret"])
+        if len(secret) != SECRET_BYTES:
+            raise ValueError(f"the secret has {len(secret)} bytes instead of {SECRET_BYTES}")
+        holder = FenceHolder(**raw["holder"]) if raw["holder"] is not None else None
+        return cls(secret, tuple(Span(**span) for span in raw["spans"]), holder, int(raw["opening"]))
 
 
 class Ledger:
-    """Rank 0's hold of the file."""
+    """Rank 0's access to the ledger file, on behalf of one incarnation."""
 
     def __init__(self, job_dir: Path, holder: FenceHolder) -> None:
-        self._path, self._lock, self._holder = job_dir / PRIVACY, job_dir / f"{PRIVACY}.lock", holder
+        self._path, self._lock_path, self._holder = job_dir / PRIVACY, job_dir / f"{PRIVACY}.lock", holder
 
-    def open(self, step: int) -> Book:
-        """Become the holder. Gives what was spent so far; a new secret when nothing was. `step`: how far the model has been trained.
+    def open(self, step: int) -> LedgerState:
+        """Claim the ledger and return its contents. A job that starts from step 0 without one gets a new secret.
 
-        Raises FencedError when a newer incarnation holds it.
+        Args:
+            step: Number of steps that the model has been trained for.
+
+        Raises:
+            FencedError: A newer incarnation holds the ledger.
+            EntrypointError: The model has been trained, but there is no ledger.
+            StorageError: The file is damaged or the volume is unavailable.
         """
-        with self._locked():
-            book = self._read()
-            if book is not None and not may_claim(book.holder, self._holder):
-                raise make_fenced_error(self._holder, book.holder)
-            if book is None and step > 0:
+        with self._lock():
+            state = self._read()
+            if state is not None and not may_claim(state.holder, self._holder):
+                raise make_fenced_error(self._holder, state.holder)
+            if state is None and step > 0:
                 raise EntrypointError(
-                    f"the model was trained for {step} steps, and there is no {self._path} to say what they have spent: "
-                    "a run with strategy.privacy cannot go on from one without. Give the job another name, or put the file back"
+                    f"The model was trained up to step {step}, but {self._path} is missing, so the privacy budget it "
+                    "has spent is unknown. Restore the file, or give the job another name."
                 )
-            book = book or Book(secrets.token_bytes(SECRET_BYTES))
-            book = replace(book, holder=self._holder, opening=secrets.randbits(62))
-            self._write(book)
-            return book
+            state = state or LedgerState(secrets.token_bytes(SECRET_BYTES))
+            state = replace(state, holder=self._holder, opening=secrets.randbits(62))
+            self._write(state)
+            return state
 
     def add(self, span: Span) -> None:
-        """Durable when this returns. Raises FencedError when another incarnation has opened it since."""
-        with self._locked():
-            book = self._read()
-            if book is None:
-                raise StorageError(f"{self._path} has vanished: without it nobody knows what was spent")
-            if book.holder != self._holder:
-                raise make_fenced_error(self._holder, book.holder)
-            self._write(replace(book, spans=merged([*book.spans, span])))
+        """Record releases. They are durable when this returns.
 
-    def _read(self) -> Book | None:
+        Raises:
+            FencedError: Another incarnation has opened the ledger in the meantime.
+            StorageError: The file is missing or damaged, or the volume is unavailable.
+        """
+        with self._lock():
+            state = self._read()
+            if state is None:
+                raise StorageError(f"{self._path} has disappeared, so the spent privacy budget is unknown. Restore it.")
+            if state.holder != self._holder:
+                raise make_fenced_error(self._holder, state.holder)
+            self._write(replace(state, spans=merge_spans([*state.spans, span])))
+
+    def _read(self) -> LedgerState | None:
         try:
-            return decode(self._path.read_bytes())
+            return LedgerState.decode(self._path.read_bytes())
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError) as error:
-            raise StorageError(f"{self._path} cannot be read ({error}): put a good copy of it back") from error
+            raise StorageError(f"{self._path} cannot be read ({error}). Restore it from a backup.") from error
 
-    def _write(self, book: Book) -> None:
-        replace_file(self._path, book.encode(), mode=0o600)  # who knows the secret can take the noise away
+    def _write(self, state: LedgerState) -> None:
+        replace_file(self._path, state.encode(), mode=_FILE_MODE)
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _lock(self) -> Iterator[None]:
         try:
-            with file_lock(self._lock, mode=0o600):
+            with file_lock(self._lock_path, mode=_FILE_MODE):
                 yield
         except OSError as error:
-            raise StorageError(f"{self._path} cannot be used ({error.strerror or error}): check the volume") from error
+            raise StorageError(f"{self._path} cannot be used ({error.strerror or error}). Check the volume.") from error

@@ -1,70 +1,119 @@
-"""How a private model came to be: which runs, of how many ranks, have trained it, each from which step on. Pure.
+"""The lineage of a private model: which runs trained it, with how many ranks, and from which step on. Pure.
 
-What a step computes follows from the run, the number of ranks and the model that it begins with, and that one from the steps
-before. So the lineage and the step are the name of a release. Where a number of ranks comes back to a model that others have
-trained meanwhile, its sample and its noise are new; had they been drawn before, the difference of two results would be bare.
+A step's result depends on the configuration, the world size and the weights that it starts from, and those depend on
+all earlier steps. The lineage and the step together therefore identify a release, and noise keys are derived from both.
+If a job returns to an earlier world size with different weights, it draws new noise. Reusing the old noise would let an
+observer subtract the two results and obtain a difference of gradients without any noise.
+
+The lineage is part of the training state, so it is in every checkpoint and every state transfer.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, replace
 from hashlib import blake2b
+from typing import Any
 
+import torch
+
+from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.strategies.privacy.accountant import Span, merged
+from disttrain_runtime.strategies.privacy.accountant import Span, merge_spans
+from disttrain_runtime.strategies.privacy.noise import NOISE_SCHEME
 
-KEY = "lineage"
-"""In the state of a strategy, and so in every checkpoint."""
-OPENING = "/opening "
-"""Parts the name of a run from that of the group that went on with it on an accelerator."""
 Lineage = tuple[tuple[str, int, int], ...]
-"""Run, number of ranks, first step; the oldest first."""
+"""Entries of (run name, world size, first step), oldest first."""
+_OPENING_SEPARATOR = "/opening "
 
 
-def continued(lineage: Lineage, run: str, world_size: int, step: int) -> Lineage:
-    """With those who train from this step on. Who began here before and finished no step has left nothing behind.
+def make_run_name(
+    config: WorkerConfig, device: torch.device, opening: int, layout: Mapping[str, Any] | None = None
+) -> str:
+    """Return a name for everything, except the world size and the weights, that determines what a step computes.
 
-    Raises EntrypointError for a model that was trained without privacy.
+    Args:
+        config: The job's identity and configuration.
+        device: On an accelerator, a repeated step may differ in its last bits, and later steps amplify the difference.
+            Each group therefore counts as a separate run there, with its own noise.
+        opening: The number that the ledger drew for this group. The incarnation would not be unique, because a run
+            that is restarted by hand always has the first one.
+        layout: How the model is sharded, which affects rounding; None if it is not.
     """
-    past = tuple(stretch for stretch in lineage if stretch[2] < step)
+    # These fields can be edited while the job runs, so the pods of one group may disagree on them.
+    run = replace(config.run, hang_timeout_seconds=None, buddy_every_steps=None, elastic=False)
+    text = f"{config.identity.job_uid}/{NOISE_SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
+    name = blake2b(text.encode(), digest_size=12).hexdigest()
+    if device.type != "cpu":
+        name = f"{name}{_OPENING_SEPARATOR}{opening}"
+    return name if layout is None else f"{name}/{json.dumps(layout, sort_keys=True)}"
+
+
+def extend_lineage(lineage: Lineage, run: str, world_size: int, step: int) -> Lineage:
+    """Return the lineage of a model that this run trains from `step` on.
+
+    Entries that start at or after `step` are dropped, because they did not contribute to the current weights.
+
+    Raises:
+        EntrypointError: The model was trained without privacy.
+    """
+    past = _truncate(lineage, step)
     if step > 0 and not past:
         raise EntrypointError(
-            f"the model was trained for {step} steps without strategy.privacy, and nobody knows what they tell: "
-            "a run with it cannot go on from one without. Give the job another name"
+            f"The model was trained up to step {step} without strategy.privacy, so no privacy guarantee can hold for "
+            "it. Give the job another name to start from scratch."
         )
     return past if past and past[-1][:2] == (run, world_size) else (*past, (run, world_size, step))
 
 
-def completed(
-    spans: tuple[Span, ...], lineage: Lineage, step: int, count: Callable[[int], int] = int, run: str | None = None
+def add_lineage_releases(
+    spans: tuple[Span, ...],
+    lineage: Lineage,
+    step: int,
+    count_releases: Callable[[int], int] = int,
+    run: str | None = None,
 ) -> tuple[Span, ...]:
-    """With all that has trained the model until this step: a ledger that was put back, or copied before the model, may be older than that.
-    `count`: releases in so many steps of this `run`. Those of another run only the ledger can count.
-    Raises EntrypointError where it cannot."""
-    past = tuple(stretch for stretch in lineage if stretch[2] < step)
+    """Extend the ledger's spans to cover every release that went into the model.
+
+    The ledger can be older than the model if it was restored from a backup, or copied before the newest checkpoint.
+
+    Args:
+        spans: The contents of the ledger.
+        lineage: The model's lineage.
+        step: Number of steps that the model has been trained for.
+        count_releases: Maps a number of completed steps to the number of releases in them.
+        run: The run for which `count_releases` is valid; None if it is valid for all runs.
+
+    Raises:
+        EntrypointError: The ledger lacks releases whose number or parameters cannot be reconstructed.
+    """
+    past = _truncate(lineage, step)
     ends = [*(first for *_, first in past[1:]), step][: len(past)]
-    for number, ((trained_by, _, first), end) in enumerate(zip(past, ends, strict=True), start=1):
-        known = [span for span in spans if span.run == name_of(past[:number])]
-        if known and (run is None or _configured(trained_by) == _configured(run)):
-            whole = replace(known[0], first=count(first), end=count(end))
-        elif any(span.reach >= end for span in known):  # with gaps, if it was put back while that run went on
-            whole = replace(known[0], first=min(s.first for s in known), end=max(s.end for s in known))
+    for length, ((entry_run, _, first), end) in enumerate(zip(past, ends, strict=True), start=1):
+        recorded = [span for span in spans if span.run == hash_lineage(past[:length])]
+        if recorded and (run is None or _strip_opening(entry_run) == _strip_opening(run)):
+            required = replace(recorded[0], first=count_releases(first), end=count_releases(end))
+        elif any(span.reach >= end for span in recorded):
+            # Fill the gaps that arise if the ledger was restored while that run was training.
+            required = replace(recorded[0], first=min(s.first for s in recorded), end=max(s.end for s in recorded))
         else:
             raise EntrypointError(
-                f"privacy.json is older than the model: it does not know all that has trained it from step {first} on, "
-                "and so not what that has spent: put a newer copy back, or give the job another name"
+                f"privacy.json is older than the model: it does not record all training from step {first} on, so the "
+                "spent privacy budget is unknown. Restore a newer copy, or give the job another name."
             )
-        spans = merged([*spans, whole])
+        spans = merge_spans([*spans, required])
     return spans
 
 
-def _configured(run: str) -> str:
-    """Whichever group went on with it."""
-    return run.split(OPENING)[0]
-
-
-def name_of(lineage: Lineage) -> str:
-    """Equal for equal lineages only."""
+def hash_lineage(lineage: Lineage) -> str:
+    """Return the hash that identifies a lineage in the ledger and in noise keys."""
     return blake2b(json.dumps(lineage).encode(), digest_size=12).hexdigest()
+
+
+def _truncate(lineage: Lineage, step: int) -> Lineage:
+    return tuple(entry for entry in lineage if entry[2] < step)
+
+
+def _strip_opening(run: str) -> str:
+    return run.split(_OPENING_SEPARATOR)[0]

@@ -1,1 +1,1 @@
-"""Synchronizers, which keep replicas consistent."""
+"""Synchronization methods, which keep the replicas of a model in agreement. Start with `synchronizer.py`."""

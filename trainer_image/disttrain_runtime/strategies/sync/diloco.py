@@ -1,217 +1,232 @@
-"""Many local steps, then one step of an outer optimizer with the mean of what they changed: DiLoCo.
+"""The `diLoCo` method: after H local steps, an outer optimizer applies the replicas' mean change to a global model.
 
-    Δ = Σ_r w_r (c - x_r)      v ← μ v + Δ      c ← c - η (Δ + μ v)      x_r ← c
+    Δ = Σ_r w_r (c - x_r)        v ← μ v + Δ        c ← c - η (Δ + μ v)        x_r ← c
 
-c is the common model, w_r the rank's share of the samples, η and μ the outer learning rate and momentum (Nesterov).
-Douillard et al. 2023, "DiLoCo: Distributed Low-Communication Training of Language Models". With η = 1 and μ = 0 it is
-the averaging of models with inner optimizers that are never averaged.
+Here c holds the global parameters, x_r those of replica r, and w_r is its share of the samples. η and μ are the outer
+learning rate and Nesterov momentum. See Douillard et al. 2023, "DiLoCo: Distributed Low-Communication Training of
+Language Models". With η = 1 and μ = 0 this is model averaging in which only deltas are sent, which is how
+`modelAveraging` runs with compression or worker-level privacy. Error feedback helps more here than with gradients,
+because small changes add up over many steps (Sarfi et al. 2025, "Communication Efficient LLM Pre-training with
+SparseLoCo").
 
-With P fragments the model's parts are exchanged one after the other, each every H steps, at offsets of H / P: the same
-bytes in small pieces (Douillard et al. 2025, "Streaming DiLoCo with overlapping communication"; here without the
-overlap). The parts whose turn it is not are each replica's own. A group that breaks goes back H steps at most, as without fragments:
-to keep a copy at each of their turns would take longer than their exchange.
+With P fragments, each fragment of the model is exchanged every H steps, at offsets of H / P. This sends the same bytes
+in smaller messages (Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", here without the
+overlap). There is still only one sync point in H steps, because a snapshot takes longer than exchanging a fragment.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from types import MappingProxyType
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from typing_extensions import override
 
-from disttrain_contract.strategy import StrategyConfig, Synchronization
-from disttrain_runtime.distributed.buckets import Samples, weighted_sum
-from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.strategies.compression import names_of
-from disttrain_runtime.strategies.compression.delta import Progress
-from disttrain_runtime.strategies.snapshot import Place, place_of
-from disttrain_runtime.strategies.sync.global_params import CommonModel, copy
+from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import MODEL_AVERAGING, Synchronization
+from disttrain_runtime.distributed.buckets import copy_all, weighted_sum
+from disttrain_runtime.strategies.compression import make_compressor
+from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
+from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
+from disttrain_runtime.strategies.sync.local_sgd import (
+    LocalSynchronizer,
+    SampleCount,
+    load_local_progress,
+    save_local_progress,
+)
 from disttrain_runtime.strategies.sync.model_averaging import ModelAveraging
-from disttrain_runtime.task import Task
+from disttrain_runtime.strategies.sync.synchronizer import StepInfo, SyncContext
 
 OUTER_LEARNING_RATE, OUTER_MOMENTUM = 0.7, 0.9
-"""What the paper found best."""
-OUTER = "outer"
-AVERAGING = "modelAveraging"
-"""Where it is compressed or private, only changes may travel: then it is this method with η = 1 and μ = 0."""
+"""The best values in the paper."""
+VELOCITY_KEY = "outer"
 
 
 @dataclass(frozen=True, slots=True)
-class Outer:
-    """The optimizer of the common model."""
+class OuterOptimizer:
+    """SGD with Nesterov momentum, for the global parameters."""
 
-    rate: float
+    learning_rate: float
     momentum: float
 
     @classmethod
-    def of(cls, chosen: Synchronization) -> Outer:
-        """As the job says, or the paper."""
-        if chosen.method == AVERAGING:
-            return cls(rate=1.0, momentum=0.0)
-        rate, momentum = chosen.outer_learning_rate, chosen.outer_momentum
+    def from_config(cls, config: Synchronization) -> OuterOptimizer:
+        """Use the job's values, or else the paper's."""
+        if config.method == MODEL_AVERAGING:
+            return cls(learning_rate=1.0, momentum=0.0)
+        rate, momentum = config.outer_learning_rate, config.outer_momentum
         return cls(OUTER_LEARNING_RATE if rate is None else rate, OUTER_MOMENTUM if momentum is None else momentum)
 
-    def step(self, common: Tensor, velocity: Tensor, delta: Tensor, into: tuple[Tensor, Tensor] | None = None) -> None:
-        """By the outer gradient Δ. In place, or `into` other memory for the common model and the velocity."""
-        new, speed = into or (common, velocity)
-        if self.momentum:  # else the velocity stays zero
-            delta = delta.add(torch.add(delta, velocity, alpha=self.momentum, out=speed), alpha=self.momentum)
-        torch.sub(common, delta, alpha=self.rate, out=new)
+    def step(self, param: Tensor, velocity: Tensor, delta: Tensor, out: tuple[Tensor, Tensor]) -> None:
+        """Write the new parameter and velocity to `out`. Without momentum, the velocity is not written."""
+        new_param, new_velocity = out
+        if self.momentum:
+            delta = delta.add(torch.add(delta, velocity, alpha=self.momentum, out=new_velocity), alpha=self.momentum)
+        torch.sub(param, delta, alpha=self.learning_rate, out=new_param)
 
 
-class DiLoCo(CommonModel):
-    """Inner optimizer: the task's. Outer optimizer: Nesterov."""
+class DiLoCo(LocalSynchronizer):
+    """Trains with the task's optimizer inside each replica and with `OuterOptimizer` between them.
+
+    Attributes:
+        velocity: The outer optimizer's momentum buffers.
+        fragments: The names of this rank's parameters in each fragment.
+        unsynced: For each fragment, what was trained on since it was last exchanged.
+    """
 
     default_every = 50
-    """The paper's 500 is for runs of tens of thousands of steps."""
+    """The paper's 500 is meant for runs with tens of thousands of steps."""
+    global_params: dict[str, Tensor]
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        chosen = config.synchronization
-        self.outer, self.synchronous_steps = Outer.of(chosen), chosen.synchronous_steps or 0
-        if chosen.method == AVERAGING:
-            self.every = self.meet_every = chosen.every_steps or ModelAveraging.default_every
-        self.fragments = fragments([p.numel() for p in self.live], chosen.fragments or 1)
-        self.drifts = len(self.fragments) > 1
-        self.velocity = [torch.zeros_like(c) for c in self.common]
-        self._spare: list[tuple[Tensor, Tensor]] = []
-        """Memory of each parameter's common value and velocity before these: the next ones are made there."""
-        self.untold = [Samples() for _ in self.fragments]
-        self.compressed = Progress(
-            config.compression, names_of(self.model), [[self.live[i] for i in f] for f in self.fragments]
+    def __init__(self, ctx: SyncContext) -> None:
+        super().__init__(ctx)
+        options, params = self.config.synchronization, self.shard.params
+        if options.method == MODEL_AVERAGING:
+            self.every = options.every_steps or ModelAveraging.default_every
+        self._outer = OuterOptimizer.from_config(options)
+        self.global_params = {name: param.detach().clone() for name, param in params.items()}
+        self.velocity = {name: torch.zeros_like(param) for name, param in params.items()}
+        # The outer step writes here and then swaps, so the snapshot can refer to the old values instead of copying.
+        self._spare = {name: (torch.empty_like(param), torch.zeros_like(param)) for name, param in params.items()}
+        # Fragments divide the whole model, so that all ranks agree on them whatever shard they hold.
+        sizes = {n: p.numel() for n, p in unwrap_compiled(self.shard.model).named_parameters() if p.requires_grad}
+        names, groups = list(sizes), split_into_fragments(list(sizes.values()), options.fragments or 1)
+        self.fragments = [[names[i] for i in group if names[i] in params] for group in groups]
+        self.unsynced = [SampleCount() for _ in self.fragments]
+        self.replicas_drift = len(self.fragments) > 1
+        self._last_merged: list[int] = []
+        self.compressor = make_compressor(
+            self.config.compression, self.shard.exclusive_params, self.shard.replica_group
         )
-        self._exchanged: set[int] = set()
-        """Parameters of the newest exchange."""
+        # With privacy the optimizer state is discarded at every sync point, so none of it is ever saved.
+        self.shares_optimizer_state = ctx.average_deltas is not None
 
-    @override
-    def join(self, group: Group) -> None:
-        """Of an exchange that was broken off it may be that what was before is still kept in what was spare."""
-        super().join(group)
-        self._spare = [
-            (torch.empty_like(c), torch.zeros_like(v)) for c, v in zip(self.common, self.velocity, strict=True)
-        ]
+    def get_due_fragments(self, finished: int) -> list[int]:
+        """Return the fragments that are exchanged after this many steps."""
+        count = len(self.fragments)
+        if finished == self.task.total_steps or 0 < finished <= (self.config.synchronization.synchronous_steps or 0):
+            return list(range(count))
+        return [f for f in range(count) if finished % self.every == (f + 1) * self.every // count % self.every]
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        """Once in H steps, so that no fragment is exchanged twice before the next copy is kept: what it was lies in the spare memory
-        until then. The last step exchanges all once more, so each of the turns just before it is a meeting."""
-        late = self.task.total_steps - finished < self.every
-        return self.gathers(finished) and (finished % self.every == 0 or finished <= self.synchronous_steps or late)
+        # No fragment may be exchanged twice between snapshots, because the second exchange would overwrite the values
+        # that the snapshot refers to. The last step exchanges all fragments, so the turns just before it need one each.
+        is_near_end = self.task.total_steps - finished < self.every
+        is_synchronous = finished <= (self.config.synchronization.synchronous_steps or 0)
+        return bool(self.get_due_fragments(finished)) and (finished % self.every == 0 or is_synchronous or is_near_end)
 
     @override
-    def gathers(self, finished: int) -> bool:
-        return bool(self.due(finished))
-
-    def due(self, finished: int) -> list[int]:
-        """Fragments that are exchanged after so many steps; in the end all are."""
-        return due(finished, self.task.total_steps, self.every, len(self.fragments), self.synchronous_steps)
+    def count_samples(self, local: float, total: float) -> None:
+        super().count_samples(local, total)
+        for count in self.unsynced:
+            count.add(local, total)
 
     @override
-    def count(self, own: float, total: float) -> None:
-        super().count(own, total)
-        for untold in self.untold:
-            untold.add(own, total)
+    def exchange(self, step: StepInfo) -> None:
+        if self.replicas_drift and self.get_due_fragments(step.finished) and not self.is_sync_step(step.finished):
+            self.hooks.enter(Phase.EXCHANGING)
+            self.synchronize(step)
+            self.group.wait_for_device()
 
     @override
     @torch.no_grad()
-    def come_together(self) -> None:
-        due = self.due(self.finished)
-        self._exchanged = {i for f in due for i in self.fragments[f]}
-        for f in due:
-            places = self.fragments[f]
-            common, live = [self.common[i] for i in places], [self.live[i] for i in places]
-            if self.compressed:
-                deltas = self.compressed.total(f, common, live, self.untold[f].weight, self.room)
-            else:
-                deltas = weighted_sum(common, self.untold[f].weight, self.room, minus=live)
-            self.outer_step(places, deltas)
-            self.untold[f] = Samples()
+    def merge_replicas(self, step: StepInfo) -> None:
+        self._last_merged = self.get_due_fragments(step.finished)
+        for fragment in self._last_merged:
+            for name, delta in zip(self.fragments[fragment], self._average_deltas(fragment, step), strict=True):
+                old = self.global_params[name], self.velocity[name]
+                self._outer.step(*old, delta, out=self._spare[name])
+                (self.global_params[name], self.velocity[name]), self._spare[name] = self._spare[name], old
+                self.shard.params[name].copy_(self.global_params[name])
+            self.unsynced[fragment] = SampleCount()
+        if self.ctx.average_deltas is not None:
+            self.state.optimizer.state.clear()  # No noise covers it.
 
-    def outer_step(self, places: Sequence[int], deltas: Sequence[Tensor]) -> None:
-        """These parameters of the common model, by these outer gradients; the replica becomes the same."""
-        for i, delta in zip(places, deltas, strict=True):
-            before = self.common[i], self.velocity[i]
-            self.outer.step(*before, delta, into=self._spare[i])
-            (self.common[i], self.velocity[i]), self._spare[i] = self._spare[i], before
-            self.live[i].copy_(self.common[i])
-
-    @override
-    def copies(self) -> Mapping[Place, Tensor]:
-        """The common model and its velocity stay as they are until an exchange makes others, elsewhere."""
-        return {place_of(t): t for t in (*self.common, *self.velocity)}
+    def _average_deltas(self, fragment: int, step: StepInfo) -> list[Tensor]:
+        """Return the outer gradient Δ of this rank's parameters in a fragment. Collective."""
+        global_params = {name: self.global_params[name] for name in self.fragments[fragment]}
+        local_params = {name: self.shard.params[name] for name in global_params}
+        if self.ctx.average_deltas is not None:
+            return self.ctx.average_deltas(step.finished, global_params, local_params)
+        weight, local = self.unsynced[fragment].weight, list(local_params.values())
+        if self.compressor is not None:
+            return self.compressor.weighted_sum(global_params, weight, self.pool, minus=local)
+        return weighted_sum(list(global_params.values()), weight, self.pool, local, group=self.shard.replica_group)
 
     @override
-    def _keep(self, copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
-        """They are as good as copies at any time, not only at a meeting."""
-        super()._keep(copies or self.copies())
-
-    @override
-    def catch_up(self, live: Sequence[Tensor], common: Sequence[Tensor]) -> None:
-        for i, value in enumerate(live):
-            if i not in self._exchanged:
-                self.live[i].data.copy_(value)
-        for f in self.due(self.finished):
-            self.untold[f] = Samples()
-
-    @override
-    def forget(self) -> None:
-        super().forget()
-        self.compressed.taken()
+    def commit(self) -> None:
+        if self.compressor is not None:
+            self.compressor.commit()
 
     @override
     def rollback(self) -> None:
-        self.compressed.rollback()
-        super().rollback()
+        if self.compressor is not None:
+            self.compressor.rollback()
 
     @override
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.compressed.load_state_dict(state)
-        super().load_state_dict(state)
+    def reset(self) -> None:
+        super().reset()
+        copy_all(self.params, list(self.global_params.values()))
+        self.unsynced = [SampleCount() for _ in self.fragments]
 
     @override
-    def rank_local_state(self) -> Mapping[str, Any]:
-        return {**super().rank_local_state(), **self.compressed.rank_local_state()}
+    def prepare_catch_up(self) -> Callable[[], None]:
+        """Keep the progress in the fragments that were not due."""
+        others = {f: count for f, count in enumerate(self.unsynced) if f not in self._last_merged}
+        params = [self.shard.params[name] for fragment in others for name in self.fragments[fragment]]
+        values = [param.detach().clone() for param in params]
+
+        def restore() -> None:
+            copy_all(values, params)
+            for fragment, count in others.items():
+                self.unsynced[fragment] = count
+
+        return restore
 
     @override
-    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
-        self.compressed.load_rank_local_state(parts, self.group.rank, self.group.world_size)
-        super().load_rank_local_state(parts)
+    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
+        return {storage_key(tensor): tensor for tensor in (*self.global_params.values(), *self.velocity.values())}
+
+    @override
+    def per_param_state(self) -> Mapping[str, Mapping[str, Tensor]]:
+        return {VELOCITY_KEY: self.velocity}
 
     @override
     def state_dict(self) -> Mapping[str, Any]:
-        outer = {str(i): v for i, v in enumerate(self.velocity)}
-        return {**super().state_dict(), **self.compressed.state_dict(), OUTER: outer}
+        return {} if self.compressor is None else self.compressor.state_dict()
 
     @override
-    def become(self, state: Mapping[str, Any]) -> None:
-        super().become(state)
-        copy([state[OUTER][str(i)] for i in range(len(self.velocity))], self.velocity)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self.compressor is not None:
+            self.compressor.load_state_dict(state)
+
+    @override
+    def rank_local_state_dict(self) -> Mapping[str, Any]:
+        state = save_local_progress(self.shard, self.unsynced) if self.replicas_drift else {}
+        return state if self.compressor is None else {**state, **self.compressor.rank_local_state_dict()}
+
+    @override
+    def load_rank_local_state_dict(
+        self, states: Sequence[Mapping[str, Any]], replica_index: int, num_replicas: int
+    ) -> None:
+        if self.compressor is not None:
+            self.compressor.load_rank_local_state_dict(states, replica_index, num_replicas)
+        if self.replicas_drift:
+            # After a resize, taking over another replica's progress would count it twice.
+            state = states[replica_index] if len(states) == num_replicas else {}
+            self.unsynced = load_local_progress(self.shard, self.global_params, state, len(self.fragments))
 
 
-def fragments(sizes: Sequence[int], count: int) -> list[tuple[int, ...]]:
-    """Parameters of these sizes in so many runs, as equal as can be; none is empty. Pure."""
+def split_into_fragments(sizes: Sequence[int], count: int) -> list[tuple[int, ...]]:
+    """Divide the indices of parameters with these sizes into at most `count` non-empty groups of similar total size."""
     total, count = sum(sizes), min(count, len(sizes))
-    found: list[list[int]] = [[] for _ in range(count)]
-    for i, (size, end) in enumerate(zip(sizes, accumulate(sizes), strict=True)):
-        middle = int((end - size / 2) * count / max(1, total))
-        lowest, highest = max(0, count - (len(sizes) - i)), min(i, count - 1)
-        found[min(max(middle, lowest), highest)].append(i)
-    return [tuple(places) for places in found]
-
-
-def names_by_fragment(model: nn.Module, chosen: Synchronization) -> list[list[str]]:
-    """Of the parameters that train. Alike on all ranks, whatever of the model is where."""
-    named = [(name, p.numel()) for name, p in model.named_parameters() if p.requires_grad]
-    return [[named[i][0] for i in places] for places in fragments([n for _, n in named], chosen.fragments or 1)]
-
-
-def due(finished: int, last: int, every: int, count: int, synchronous: int = 0) -> list[int]:
-    """Which of so many fragments are exchanged after so many steps: all after the last one, and after the first `synchronous`. Pure."""
-    if finished == last or 0 < finished <= synchronous:
-        return list(range(count))
-    return [f for f in range(count) if finished % every == (f + 1) * every // count % every]
+    fragments: list[list[int]] = [[] for _ in range(count)]
+    for index, (size, end) in enumerate(zip(sizes, accumulate(sizes), strict=True)):
+        by_midpoint = int((end - size / 2) * count / max(1, total))
+        lowest, highest = max(0, count - (len(sizes) - index)), min(index, count - 1)
+        fragments[min(max(by_midpoint, lowest), highest)].append(index)
+    return [tuple(indices) for indices in fragments]

@@ -1,230 +1,151 @@
-"""Random pairs: after every step each rank gives half of its model to one other rank, and the news spreads.
+"""The `gossip` method: every H steps, each replica averages its parameters with one randomly chosen peer.
 
-Push-sum (Assran et al. 2019, "Stochastic Gradient Push for Distributed Deep Learning"):
+    x_r ← ½ x_r + ½ x_i        where replica i sends to replica r
 
-    x_r ← ½ x_r + ½ x_i        i is the rank that sends to r
+This is push-sum (Assran et al. 2019, "Stochastic Gradient Push for Distributed Deep Learning"). Replicas are paired
+anew for each exchange, and if their number is odd, three of them form a cycle. Every replica thus sends and receives
+exactly once, so Σ x_r is preserved and all x_r converge to the mean. For the same reason the weights of push-sum are
+always 1, and are omitted.
 
-The ranks are paired anew in each exchange, by a pseudo-random permutation of the step; when their number is odd, the last
-three form a circle. So each rank sends to exactly one and hears from exactly one: nothing is lost, nothing counts twice,
-Σ x_r stays what it is, every x_r goes to the mean, and the weights that push-sum keeps for uneven numbers of
-letters are 1 for ever, which is why there are none here.
+Each optimizer step u_r is scaled by the replica's share w_r of the samples, so that Σ x_r moves by W Σ_r w_r u_r. The
+share counts samples even if the task defines `weight`, because all replicas would have to wait for each other to find
+the total.
 
-A step counts as many times as its share of the samples: Σ x_r moves by W Σ_r w_r u_r, u_r being the optimizer's change. Of samples
-also where the task counts something else: to know what the others have, all would have to wait for each other.
-
-With compression C what travels is how far a rank has come since the last meeting, where all were at a:
+With a compressor C, replicas send their change since the last sync point, at which all were equal to a:
 
     x_r ← x_r + ½ C(x_i - a) - ½ C(x_r - a)
 
-A rank gives away just what the other one gets, so Σ x_r stays here, too, and what a letter leaves out stays in the replica (Carli et al. 2010,
-"Gossip consensus algorithms via quantized communication", the compensating rule).
+A replica subtracts exactly what its peer adds, so Σ x_r is still preserved, and what C drops stays in the replica (the
+compensating rule of Carli et al. 2010, "Gossip consensus algorithms via quantized communication").
 
-Eventually consistent: at a meeting all take the mean. `replicaDistance` is what it was before, relative to the mean:
-sqrt(Σ_r |x_r - mean|² / W) / |mean|.
+At a sync point all replicas are replaced by their mean. The metric `replicaDistance` is their relative distance from
+it just before that: sqrt(Σ_r |x_r - mean|² / W) / |mean|.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from types import MappingProxyType
+from collections.abc import Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS, StrategyConfig
-from disttrain_runtime.distributed.buckets import Room, laid_out, pack, unpack, weighted_sum
+from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS
+from disttrain_runtime.distributed.buckets import BufferPool, allocate_buckets, copy_all, pack, unpack, weighted_sum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.rng import permutation
-from disttrain_runtime.strategies.compression import names_of
-from disttrain_runtime.strategies.compression.payload import Letters
-from disttrain_runtime.strategies.snapshot import Place
-from disttrain_runtime.strategies.sync.global_params import copy
-from disttrain_runtime.strategies.sync.local_sgd import Local
-from disttrain_runtime.strategies.sync.synchronizer import Part, Talk
-from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.sampler import BatchSlice
+from disttrain_runtime.strategies.compression import Compressor
+from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
+from disttrain_runtime.strategies.sync.synchronizer import StepInfo, SyncContext
 
-_SEED = 0x60551
-"""Pairs need to be alike on all ranks and otherwise unlike each other; that they are alike in all runs does no harm."""
+_PAIRING_SEED = 0x60551
+"""The pairing must be the same on all ranks and vary between steps. It may be the same in every job."""
 
 
-class Gossip(Local):
-    """Every rank with one other."""
+class Gossip(LocalSynchronizer):
+    """Averages random pairs of replicas between sync points."""
 
-    has_rank_local_state = mixes = True
-    default_every = 1
+    exchanges_between_steps = True
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        self.meet_every = config.synchronization.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
-        self._distance = 0.0
-        self._post = Post(self.live, names_of(self.model), config, self.room)
+    def __init__(self, ctx: SyncContext) -> None:
+        super().__init__(ctx)
+        self.sync_every = self.config.synchronization.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
+        self._compressor, compressed, plain = self.make_payload_compressor()
+        self._compressed = [self.shard.params[name] for name in compressed]
+        self._plain = [self.shard.params[name] for name in plain]
+        self._anchor = [torch.empty_like(param) for param in self._compressed]
+        """The values of the compressed parameters at the last sync point."""
+        self._before_step: list[Tensor] = []
+        self._sq_distance = 0.0
 
     @override
     def join(self, group: Group) -> None:
         super().join(group)
-        self._post = Post(self.live, names_of(self.model), self.config, self.room)
+        self._receive_pool, self._delta_pool = BufferPool(), BufferPool()
 
     @override
-    def _keep(self, copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
-        super()._keep(copies)
-        self._post.begin()
-
-    @override
-    def rollback(self) -> None:
-        super().rollback()
-        self._post.begin()
-
-    @override
-    def move(self, share: BatchSlice) -> None:
-        moved(self.live, self.update, share.weight(self.group.world_size))
-
-    @override
-    def exchange(self) -> None:
-        if self.finished % self.every == 0:
-            self._post.mix(self.finished)
+    def before_optimizer_step(self, step: StepInfo, *, overflowed: bool) -> None:
+        self._before_step = [param.detach().clone() for param in self.params] if step.relative_batch_size != 1.0 else []
 
     @override
     @torch.no_grad()
-    def come_together(self) -> None:
-        mean = weighted_sum(list(self.live), 1 / self.group.world_size, self.room)
-        self._distance = float(sum((p - m).double().square_().sum() for p, m in zip(self.live, mean, strict=True)))
-        for p, value in zip(self.live, mean, strict=True):
-            p.copy_(value)
+    def exchange(self, step: StepInfo) -> None:
+        for param, old in zip(self.params, self._before_step, strict=False):
+            param.copy_(old + step.relative_batch_size * (param - old))
+        self._before_step = []
+        if step.finished % self.every or self.shard.num_replicas == 1:
+            return
+        targets = choose_targets(step.finished, self.shard.num_replicas)
+        self._mix_plain(targets)
+        if self._compressor is not None:
+            self._mix_compressed(targets, self._compressor)
+
+    def _mix_plain(self, targets: Sequence[int]) -> None:
+        params = self._plain
+        outgoing, incoming = pack(params, self.pool), allocate_buckets(params, self._receive_pool)
+        for sent, received in zip(outgoing, incoming, strict=True):
+            self._send_and_receive(targets, sent.flat, received.flat)
+        peer_values = unpack(incoming, params)
+        if params and all(param.dtype == value.dtype for param, value in zip(params, peer_values, strict=True)):
+            torch._foreach_add_(params, peer_values)
+            torch._foreach_mul_(params, 0.5)
+            return
+        # 16-bit parameters are averaged in the buckets, so that they are rounded only once.
+        for param, value, peer_value in zip(params, unpack(outgoing, params), peer_values, strict=True):
+            param.copy_(value.add_(peer_value).mul_(0.5))
+
+    def _mix_compressed(self, targets: Sequence[int], compressor: Compressor) -> None:
+        buckets = pack(self._compressed, self._delta_pool, minus=self._anchor)
+        for index, bucket in enumerate(buckets):
+            sent = compressor.encode(index, bucket.flat).clone()  # The payload may share the bucket's memory.
+            received = torch.empty_like(sent)
+            self._send_and_receive(targets, sent, received)
+            compressor.decode_add(index, bucket.flat.zero_(), received, 0.5)
+            compressor.decode_add(index, bucket.flat, sent, -0.5)
+        for param, change in zip(self._compressed, unpack(buckets, self._compressed), strict=True):
+            param.add_(change)
+
+    def _send_and_receive(self, targets: Sequence[int], outgoing: Tensor, incoming: Tensor) -> None:
+        group, replica = self.shard.replica_group, self.shard.replica_index
+        operations = [
+            dist.P2POp(dist.isend, outgoing, group=group, group_peer=targets[replica]),
+            dist.P2POp(dist.irecv, incoming, group=group, group_peer=targets.index(replica)),
+        ]
+        for work in dist.batch_isend_irecv(operations):
+            work.wait()
+
+    @override
+    @torch.no_grad()
+    def merge_replicas(self, step: StepInfo) -> None:
+        means = weighted_sum(self.params, 1 / self.shard.num_replicas, self.pool, group=self.shard.replica_group)
+        for param, mean in zip(self.params, means, strict=True):
+            param.sub_(mean)  # In place, to measure the distance without another copy of the model.
+        self._sq_distance = float(self.shard.global_sq_norm(self.shard.params))
+        copy_all(means, self.params)
+
+    @override
+    def commit(self) -> None:
+        copy_all(self._compressed, self._anchor)
+
+    @override
+    def reset(self) -> None:
+        super().reset()
+        copy_all(self._compressed, self._anchor)
 
     @override
     def metrics(self) -> Mapping[str, float]:
-        """How far replicas were from their mean when they last met."""
-        (squares,) = self.group.sum_floats([self._distance])
-        return _distance(
-            squares / self.group.world_size, float(sum(p.detach().double().square().sum() for p in self.live))
-        )
+        (total,) = self.group.sum_floats([self._sq_distance])  # Every rank of a replica has that replica's value.
+        sq_norm = float(self.shard.global_sq_norm(self.shard.params))
+        return {"replicaDistance": (total / self.group.world_size / sq_norm) ** 0.5} if sq_norm else {}
 
 
-class Pairs(Talk):
-    """The same between replicas of several ranks: a replica sends to one other, and each of its ranks its part."""
-
-    default_every = Gossip.default_every
-
-    def __init__(self, config: StrategyConfig, part: Part) -> None:
-        super().__init__(config, part)
-        self._room = Room()
-        self._post = Post(part.live, part.names, config, self._room, part.twins)
-        self._squares = self._norm = 0.0
-
-    @override
-    def begin(self) -> None:
-        self._post.begin()
-
-    @override
-    def move(self, update: Callable[[], None], share: float) -> None:
-        moved(self.part.live, update, share * self.part.twins.size())
-
-    @override
-    def exchange(self, finished: int, counted: float) -> None:
-        if finished % self.every == 0:
-            self._post.mix(finished)
-
-    @override
-    def agree(self, finished: int, counted: float) -> Sequence[Tensor]:
-        self.exchange(finished, counted)
-        live = self.part.live
-        mean = weighted_sum(live, 1 / self.part.twins.size(), self._room, over=self.part.twins)
-        self._squares = float(self.part.squares([p - m for p, m in zip(live, mean, strict=True)]))
-        self._norm = float(self.part.squares(mean))
-        return mean
-
-    @override
-    def metrics(self, group: Group) -> Mapping[str, float]:
-        (squares,) = group.sum_floats([self._squares])  # the ranks of a replica all have its sum
-        return _distance(squares / group.world_size, self._norm)
-
-
-@torch.no_grad()
-def moved(live: Sequence[Tensor], update: Callable[[], object], factor: float) -> None:
-    """Take a step that counts so many times."""
-    before = [p.detach().clone() for p in live] if factor != 1.0 else []
-    update()
-    for p, old in zip(live, before, strict=False):
-        p.copy_(old + factor * (p - old))
-
-
-class Post:
-    """Gives half to one rank and takes half from another one."""
-
-    def __init__(
-        self, live: Sequence[Tensor], names: Mapping[Tensor, str], config: StrategyConfig, room: Room,
-        over: dist.ProcessGroup | None = None,
-    ) -> None:  # fmt: skip
-        """`names`: of the first of `live`, those that may be compressed. `room`: for what leaves. `over`: not all ranks, but these."""
-        self._letters = Letters.of(config.compression, names)
-        first = len(names) if self._letters is not None else 0
-        self._compressed, self._plain, self._over = live[:first], live[first:], over
-        self._met = [torch.empty_like(p) for p in self._compressed]
-        self._leaving, self._arriving, self._changes = room, Room(), Room()
-
-    def begin(self) -> None:
-        """All replicas are alike."""
-        copy(self._compressed, self._met)
-
-    @torch.no_grad()
-    def mix(self, step: int) -> None:
-        """Behind this step. A collective."""
-        if dist.get_world_size(self._over) == 1:
-            return
-        trade = partial(_trade, sends(step, dist.get_world_size(self._over)), self._over)
-        _halve(self._plain, self._leaving, self._arriving, trade)
-        if self._letters is None:
-            return
-        buckets = pack(self._compressed, self._changes, minus=self._met)
-        for number, bucket in enumerate(buckets):
-            mine = self._letters.write(number, bucket.flat).clone()  # it may lie in the values
-            theirs = torch.empty_like(mine)
-            trade(mine, theirs)
-            self._letters.add(number, bucket.flat.zero_(), theirs, 0.5)
-            self._letters.add(number, bucket.flat, mine, -0.5)
-        for p, change in zip(self._compressed, unpack(buckets, self._compressed), strict=True):
-            p.add_(change)
-
-
-def _trade(targets: Sequence[int], over: dist.ProcessGroup | None, leaves: Tensor, arrives: Tensor) -> None:
-    rank = dist.get_rank(over)
-    talks = [
-        dist.P2POp(dist.isend, leaves, group=over, group_peer=targets[rank]),
-        dist.P2POp(dist.irecv, arrives, group=over, group_peer=targets.index(rank)),
-    ]
-    for work in dist.batch_isend_irecv(talks):
-        work.wait()
-
-
-def _halve(live: Sequence[Tensor], leaving: Room, arriving: Room, trade: Callable[[Tensor, Tensor], None]) -> None:
-    """What travels as it is."""
-    buckets, others = pack(live, leaving), laid_out(live, arriving)
-    for bucket, other in zip(buckets, others, strict=True):
-        trade(bucket.flat, other.flat)
-    theirs = unpack(others, live)
-    if live and all(p.dtype == told.dtype for p, told in zip(live, theirs, strict=True)):
-        torch._foreach_add_(list(live), theirs)
-        torch._foreach_mul_(list(live), 0.5)
-        return
-    for p, mine, told in zip(live, unpack(buckets, live), theirs, strict=True):
-        p.copy_(mine.add_(told).mul_(0.5))  # what was widened is rounded once
-
-
-def _distance(squares: float, norm: float) -> dict[str, float]:
-    return {"replicaDistance": (squares / norm) ** 0.5} if norm else {}
-
-
-def sends(step: int, ranks: int) -> list[int]:
-    """To whom each rank sends after a step: a permutation. Pure, so all ranks come to the same."""
-    order = [int(r) for r in permutation(_SEED, step, ranks)]
-    targets = list(range(ranks))
-    paired = ranks - 3 if ranks % 2 and ranks > 1 else ranks - ranks % 2
-    circles = [order[i : i + 2] for i in range(0, paired, 2)] + [order[paired:]]
-    for circle in circles:
-        for sender, receiver in zip(circle, circle[1:] + circle[:1], strict=True):
+def choose_targets(step: int, num_replicas: int) -> list[int]:
+    """Return the replica to which each replica sends after a step. The result is the same on all ranks."""
+    order = [int(replica) for replica in permutation(_PAIRING_SEED, step, num_replicas)]
+    num_paired = num_replicas - 3 if num_replicas % 2 and num_replicas > 1 else num_replicas - num_replicas % 2
+    targets = list(range(num_replicas))
+    for cycle in [*(order[i : i + 2] for i in range(0, num_paired, 2)), order[num_paired:]]:
+        for sender, receiver in zip(cycle, cycle[1:] + cycle[:1], strict=True):
             targets[sender] = receiver
     return targets

@@ -1,217 +1,154 @@
-"""Replicas that train alone and come together from time to time: what all methods that exchange parameters share.
+"""`LocalSynchronizer`: the base class of the methods in which replicas train independently and exchange parameters.
 
-Between two meetings a step is an ordinary step of one process on this rank's share of the global batch. A rank weighs as
-much as the samples that it trained on, so shares of unequal size, and shares without a sample, count as they should:
-a rank without samples makes its step with a gradient of zero.
+Between sync points, each replica takes ordinary optimizer steps on its slice of each global batch. A replica without
+samples steps with a zero gradient. When replicas are averaged, each is weighted by the samples that it trained on, so
+uneven slices count correctly.
 
-State of the inner optimizer is either averaged and alike on all ranks (`has_rank_local_state` False) or each rank's own. A rank that
-takes the place of a dead one begins with an optimizer that has seen nothing then; the learning rate goes on as it was.
+By default every replica has its own optimizer state. A replica that loses a rank continues with a new optimizer at the
+current learning rate.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from types import MappingProxyType
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.checkpoint.manifest import Fingerprint
-from disttrain_runtime.distributed.buckets import Room, Samples, average_
+from disttrain_runtime.distributed.buckets import BufferPool, average_, copy_all
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.strategies.precision import SCALER_KEY as SCALER
-from disttrain_runtime.strategies.replica import Replica, lasting
-from disttrain_runtime.strategies.snapshot import Kept, Place
-from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice
+from disttrain_runtime.strategies.compression import Compressor, make_compressor
+from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 
-MOMENTS, GROUPS = "moments", "groups"
+_LOCAL_PARAMS, _UNSYNCED_SAMPLES = "replica", "unsynced"
 
 
-class Local(Replica):
-    """A replica that trains alone, with a copy of what it was at the last meeting."""
+@dataclass(slots=True)
+class SampleCount:
+    """How much this replica and all replicas together trained on in some span of steps."""
 
-    default_every: ClassVar[int]
-    """Steps between exchanges if the job does not say."""
+    local: float = 0
+    total: float = 0
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        self.every = config.synchronization.every_steps or self.default_every
-        self.meet_every = self.every
-        self.live: list[nn.Parameter] = [p for p in self.model.parameters() if p.requires_grad]
-        """What is exchanged. A frozen parameter is alike on all ranks anyway."""
-        self.samples = Samples()
-        """Samples since all last came together."""
-        self.finished = 0
-        """Steps, as of the newest update."""
-        self.room = Room()
-        """For what goes round at a meeting."""
-        self._kept, self._kept_own = Kept(), Kept()
+    def add(self, local: float, total: float) -> None:
+        """Count one step."""
+        self.local += local
+        self.total += total
 
-    @abstractmethod
-    def come_together(self) -> None:
-        """At a meeting: exchange what makes `state` alike on all ranks. No rank may leave before all have come."""
+    @property
+    def weight(self) -> float:
+        """This replica's share. The shares of all replicas add up to 1."""
+        return self.local / self.total if self.total else 0.0
 
-    def exchange(self) -> None:
-        """After every update: what goes on between meetings."""
 
-    @override
-    def is_sync_step(self, finished: int) -> bool:
-        return finished % self.meet_every == 0 or finished == self.task.total_steps
+class LocalSynchronizer(Synchronizer):
+    """A method that exchanges parameters. Subclasses implement `merge_replicas`, and optionally `exchange`.
 
-    def gathers(self, finished: int) -> bool:
-        """Whether all `come_together` after so many steps: at each meeting, and perhaps in between, of which no copy is kept."""
-        return self.is_sync_step(finished)
+    Attributes:
+        default_every: The value of `every` if the job does not set `everySteps`.
+        every: The number of steps between exchanges.
+        sync_every: The number of steps between sync points. It equals `every` unless a subclass changes it.
+        params: This rank's trainable parameters, as plain tensors.
+        samples: What was trained on since the last `merge_replicas`.
+        pool: Reusable memory for messages.
+    """
 
-    @override
-    def warm_up(self, batch: Batch) -> None:
-        self._keep_buffers()
-        torch.autograd.backward(self.loss(batch))
-        Replica.rollback(self)
+    loss_scope = LossScope.REPLICA
+    uses_snapshot = True
+    shares_optimizer_state = False
+    default_every: ClassVar[int] = 1
+
+    def __init__(self, ctx: SyncContext) -> None:
+        super().__init__(ctx)
+        self.every = self.sync_every = self.config.synchronization.every_steps or self.default_every
+        self.params = list(self.shard.params.values())
+        self.samples = SampleCount()
+        self.pool = BufferPool()
+
+    def exchange(self, step: StepInfo) -> None:
+        """Exchange data with other replicas. Called after every optimizer step, including those before a sync point."""
+
+    def merge_replicas(self, step: StepInfo) -> None:
+        """Make `params`, or else `global_params`, bitwise identical on all replicas. Collective."""
+        raise NotImplementedError
+
+    def count_samples(self, local: float, total: float) -> None:
+        """Record what was trained on. With `Task.weight`, the total is added only just before `merge_replicas`."""
+        self.samples.add(local, total)
 
     @override
     def join(self, group: Group) -> None:
-        super().join(group)
-        self.room = Room()
-        self.optimizer.zero_grad(set_to_none=True)
+        self.pool = BufferPool()
 
     @override
-    def broadcast_initial_state(self) -> None:
-        super().broadcast_initial_state()
-        self._keep()
+    def is_sync_step(self, finished: int) -> bool:
+        return finished % self.sync_every == 0 or finished == self.task.total_steps
 
     @override
-    def step(self, batch: Batch) -> Tensor:
-        self.optimizer.zero_grad(set_to_none=True)
-        loss = self.backward(batch, 1.0 if batch.loss_weight else 0.0)
-        self.move(batch.share)
-        self.finished = batch.share.step + 1
-        self.count(batch.loss_weight, batch.share.global_batch_size if batch.weights is None else 0)
-        gathers = self.gathers(self.finished)
-        self.enter(Phase.EXCHANGING if gathers else Phase.SYNCHRONIZING)
-        self.exchange()
-        if gathers:
-            if batch.weights is not None:
-                self._count_all()
+    def after_update(self, step: StepInfo) -> None:
+        self.count_samples(step.loss_terms, step.global_loss_terms or 0)
+        self.hooks.enter(Phase.EXCHANGING if self.is_sync_step(step.finished) else Phase.SYNCHRONIZING)
+        self.exchange(step)
+
+    @override
+    def synchronize(self, step: StepInfo) -> None:
+        if step.global_loss_terms is None:
+            (total,) = self.shard.sum_over_replicas([self.samples.local])
+            # If no replica had anything to train on, all get the same weight.
+            self.count_samples(*((0, total) if total else (1, self.shard.num_replicas)))
+        if self.config.privacy is None:  # With privacy, buffers are constant and must not be sent without noise.
             self._average_buffers()
-            self.come_together()
-            self.group.wait_for_device()
-            self.samples = Samples()
-            if self.is_sync_step(self.finished):
-                self.forget()
-                self._keep(self.copies())
-        return loss
-
-    def move(self, share: BatchSlice) -> None:
-        """Take the step that the gradients say."""
-        self.update()
-
-    def count(self, own: float, total: float) -> None:
-        """What this step adds to the rank's weight: samples, or what the task counts. Of that the total is known at a meeting only."""
-        self.samples.add(own, total)
-
-    def _count_all(self) -> None:
-        """What all ranks have counted since the last meeting. If that is nothing, all weigh the same."""
-        (total,) = self.group.sum_floats([self.samples.own])
-        self.count(*((0, total) if total else (1, self.group.world_size)))
-
-    def forget(self) -> None:
-        """A meeting is over: what was counted and held since the last one is of no use any more."""
-        self.samples = Samples()
+        self.merge_replicas(step)
+        self.samples = SampleCount()
 
     @override
-    def rollback(self) -> None:
-        if not self._kept:
-            super().rollback()
-            return
-        self.forget()
-        self.become(self._kept.give())
-        self.become_own(self._kept_own.give())
-
-    @override
-    def state_dict(self) -> Mapping[str, Any]:
-        whole = dict(super().state_dict())
-        if self.has_rank_local_state:
-            whole.pop(SCALER, None)
-            # Of the optimizer only the numbers: a schedule need not know how to find them again.
-            whole[GROUPS] = whole.pop("optimizer")["param_groups"]
-        return whole
-
-    @override
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.become(state)
-        self.forget()
-        self._keep()
-
-    def become(self, state: Mapping[str, Any]) -> None:
-        """What `state` said."""
-        if self.has_rank_local_state:
-            own = {"state": self.optimizer.state_dict()["state"], "param_groups": state[GROUPS]}
-            state = {**state, "optimizer": own}
-        super().load_state_dict(state)
-
-    @override
-    def rank_local_state(self) -> Mapping[str, Any]:
-        if not self.has_rank_local_state:
-            return {}
-        return {MOMENTS: self.optimizer.state_dict()["state"], **self.precision.state_dict()}
-
-    @override
-    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
-        """A group of another size: moments are estimates over the same data, and another rank's are as good as none lost."""
-        self.become_own(parts[self.group.rank % len(parts)] if parts else {})
-        self._keep()
-
-    def become_own(self, own: Mapping[str, Any]) -> None:
-        """What `own` said."""
-        if not self.has_rank_local_state:
-            return
-        self.optimizer.load_state_dict(
-            {"state": own.get(MOMENTS, {}), "param_groups": self.optimizer.state_dict()["param_groups"]}
-        )
-        self.precision.load_state_dict(own)
-
-    @override
-    def reapply_hyperparameters(self, finished: int) -> None:
-        super().reapply_hyperparameters(finished)
-        self._keep()
-
-    @override
-    def fingerprint(self) -> Fingerprint:
-        """Where ranks have state of their own, a checkpoint of another method lacks it."""
-        found = super().fingerprint()
-        if not self.has_rank_local_state:
-            return found
-        return replace(found, optimizer=f"{found.optimizer} in {self.config.synchronization.method}")
-
-    @override
-    def evaluation_model(self) -> nn.Module:
-        """Alike on all ranks since they have met."""
-        return self.model
+    def reset(self) -> None:
+        self.samples = SampleCount()
 
     def _average_buffers(self) -> None:
-        """Batch statistics are averaged; what counts or indexes is rank 0's."""
-        buffers = list(lasting(self.model))
-        floating = [b for b in buffers if b.is_floating_point()]
+        """Average floating-point buffers, such as batch statistics. Counters and indices are the first replica's."""
+        buffers = self.shard.buffers
+        floating = [buffer for buffer in buffers if buffer.is_floating_point()]
         if floating:
-            average_(floating, self.samples.weight)
-        self.group.broadcast_tensors(b for b in buffers if not b.is_floating_point())
+            average_(floating, self.samples.weight, group=self.shard.replica_group)
+        self.shard.broadcast_from_first_replica(buffer for buffer in buffers if not buffer.is_floating_point())
 
-    def copies(self) -> Mapping[Place, Tensor]:
-        """Of the state behind this meeting: those that there are anyway. Whoever gives them never writes there again."""
-        return {}
+    def make_payload_compressor(self) -> tuple[Compressor | None, list[str], list[str]]:
+        """Build a compressor for a method that leaves the compression error in the replica's parameters.
 
-    def own_to_keep(self) -> Mapping[str, Any]:
-        """What `become_own` needs of `own` to come back to this meeting."""
-        return self.rank_local_state()
+        Returns:
+            The compressor, or None without compression; the names of the parameters that it covers; and the names of
+            those that must be sent as they are.
+        """
+        exclusive, group = self.shard.exclusive_params, self.shard.replica_group
+        compressor = make_compressor(self.config.compression, exclusive, group, error_feedback=False)
+        compressed = {} if compressor is None else exclusive
+        return compressor, list(compressed), [name for name in self.shard.params if name not in compressed]
 
-    def _keep(self, copies: Mapping[Place, Tensor] = MappingProxyType({})) -> None:
-        self._kept.keep(self.state_dict(), copies)
-        self._kept_own.keep(self.own_to_keep())
+
+def save_local_progress(shard: ModelShard, unsynced: Sequence[SampleCount]) -> dict[str, Any]:
+    """Return the rank-local state of a replica that differs from the global parameters at a sync point.
+
+    Args:
+        shard: This rank's shard.
+        unsynced: For each fragment of the model, the samples whose effect is not in the global parameters yet.
+    """
+    return {_LOCAL_PARAMS: dict(shard.params), _UNSYNCED_SAMPLES: [[count.local, count.total] for count in unsynced]}
+
+
+def load_local_progress(
+    shard: ModelShard, global_params: Mapping[str, Tensor], state: Mapping[str, Any], num_fragments: int
+) -> list[SampleCount]:
+    """Restore what `save_local_progress` returned, or start from the global parameters if `state` does not fit.
+
+    Returns:
+        The unsynced samples of each fragment.
+    """
+    fits = _LOCAL_PARAMS in state and len(state[_UNSYNCED_SAMPLES]) == num_fragments
+    source = state[_LOCAL_PARAMS] if fits else global_params
+    copy_all([source[name] for name in shard.params], list(shard.params.values()))
+    return [SampleCount(*counts) for counts in (state[_UNSYNCED_SAMPLES] if fits else [()] * num_fragments)]

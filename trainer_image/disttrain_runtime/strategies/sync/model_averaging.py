@@ -1,71 +1,78 @@
-"""Each rank trains alone; every H steps the replicas become their average.
+"""The `modelAveraging` method: replicas train independently and are replaced by their average every H steps.
 
-    x ← Σ_r w_r x_r        w_r = samples of rank r since the last meeting / samples of all
+    x ← Σ_r w_r x_r        w_r = replica r's share of the samples since the last sync point
 
-McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized Data"; Stich 2019, "Local SGD
-Converges Fast and Communicates Little"; with the first steps synchronous it is post-local SGD (Lin et al. 2020, "Don't
-Use Large Mini-Batches, Use Local SGD").
+See McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized Data", and Stich 2019,
+"Local SGD Converges Fast and Communicates Little". With `synchronousSteps` it is post-local SGD (Lin et al. 2020,
+"Don't Use Large Mini-Batches, Use Local SGD").
 
-State of the optimizer is averaged as well (Yu, Jin and Yang 2019, "On the Linear Speedup Analysis of Communication
-Efficient Momentum SGD"): everything is alike at a meeting then, so a replacement lacks nothing, a recovery costs no bit,
-and with H = 1 momentum SGD is what all-reduce is. The price is bytes: AdamW has two moments, so three times the model
-travels, every H steps.
+The optimizer state is averaged too (Yu, Jin and Yang 2019, "On the Linear Speedup Analysis of Communication Efficient
+Momentum SGD"). All state is then identical at a sync point, so recovery is bit-exact, and momentum SGD with H = 1
+equals all-reduce. The price is traffic: AdamW has two moments, so three times the model is sent every H steps.
+
+With compression or worker-level privacy only deltas may be sent, and `DiLoCo` implements this method instead.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 
-import torch
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.distributed.buckets import Room, average_
+from disttrain_runtime.distributed.buckets import BufferPool, average_
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.strategies.snapshot import Place, place_of
-from disttrain_runtime.strategies.sync.local_sgd import Local
-from disttrain_runtime.strategies.sync.moments import Moments
-from disttrain_runtime.task import Task
+from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
+from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
+from disttrain_runtime.strategies.sync.moments import MomentCollector
+from disttrain_runtime.strategies.sync.synchronizer import NoisePlacement, StepInfo, SyncContext
 
 
-class ModelAveraging(Local):
-    """Average everything."""
+class ModelAveraging(LocalSynchronizer):
+    """Averages parameters and optimizer state."""
 
+    shares_optimizer_state = True
+    noise_placement = NoisePlacement.PER_REPLICA
     default_every = 8
-    """Lin et al. see no loss of accuracy up to 8 or 16 local steps."""
+    """Lin et al. see no loss of accuracy with up to 8 or 16 local steps."""
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        self.synchronous_steps = config.synchronization.synchronous_steps or 0
-        self._forget_copies()
+    def __init__(self, ctx: SyncContext) -> None:
+        super().__init__(ctx)
+        self._synchronous_steps = self.config.synchronization.synchronous_steps or 0
+        self._averages: dict[StorageKey, Tensor] = {}
 
     @override
     def join(self, group: Group) -> None:
         super().join(group)
-        self._forget_copies()
-
-    def _forget_copies(self) -> None:
-        self._resting = Room()
-        """What the copy of the last meeting lies in."""
-        self._means: dict[Place, Tensor] = {}
-        self._moments = Moments()
+        self._snapshot_pool = BufferPool()
+        self._moments = MomentCollector(self.shard.replica_group, self.shard.device if self.shard.is_sharded else None)
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        return finished <= self.synchronous_steps or super().is_sync_step(finished)
+        return finished <= self._synchronous_steps or super().is_sync_step(finished)
 
     @override
-    def come_together(self) -> None:
-        if self.config.precision == "fp16" and self.group.all_reduce_max([not self.optimizer.state])[0]:
-            self.optimizer.state.clear()  # all steps of some rank have overflowed so far: the moments of all begin anew
-        tensors = [*self.live, *self._moments.alike(self.optimizer.state_dict()["state"])]
-        means = average_(tensors, self.samples.weight, self.room)
-        self._means = {place_of(t): mean for t, mean in zip(tensors, means, strict=True) if t.numel()}
-        self.share_scale()
+    def merge_replicas(self, step: StepInfo) -> None:
+        optimizer, precision = self.state.optimizer, self.state.precision
+        if self.config.precision == "fp16" and self.shard.sum_over_replicas([not optimizer.state])[0]:
+            optimizer.state.clear()  # Every step of some replica has overflowed so far, so it has no moments.
+        tensors = [*self.params, *self._moments.collect(self.state.optimizer_state_dict()["state"])]
+        averages = average_(tensors, self.samples.weight, self.pool, self.shard.replica_group)
+        self._averages = {storage_key(t): mean for t, mean in zip(tensors, averages, strict=True) if t.numel()}
+        if loss_scale := precision.state_dict():
+            precision.load_state_dict(json.loads(self.group.broadcast_bytes(json.dumps(loss_scale).encode())))
 
     @override
-    def copies(self) -> Mapping[Place, Tensor]:
-        """The averages themselves. The next ones are made where the copy before this one lies, which nobody needs any more."""
-        self.room, self._resting = self._resting, self.room
-        return self._means
+    def commit(self) -> None:
+        # The averages become the snapshot, and the next ones are computed in the memory of the previous snapshot.
+        self.pool, self._snapshot_pool = self._snapshot_pool, self.pool
+
+    @override
+    def reset(self) -> None:
+        super().reset()
+        self._averages = {}
+
+    @override
+    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
+        return self._averages

@@ -1,10 +1,13 @@
-"""What the optimizers of several ranks keep, where it is averaged: all must hold the same kinds of tensors, in the same order."""
+"""Selection of the optimizer state that `ModelAveraging` averages.
+
+An optimizer creates its state lazily, so replicas may hold different tensors. Before these are averaged, the replicas
+check that they have the same ones. Step counters are not averaged, but set to their maximum.
+"""
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -14,63 +17,59 @@ from torch import Tensor
 from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.errors import TaskError
 
-_CPU = torch.device("cpu")
 
+class MomentCollector:
+    """Lists the tensors to average. It remembers the last layout, so each process group needs a new instance.
 
-class Moments:
-    """Of one group of ranks; begin with another one in the next."""
+    Args:
+        group: The ranks that average together, or None for all.
+        device: The device of the messages, or None for the CPU.
+    """
 
-    def __init__(self, over: dist.ProcessGroup | None = None, device: torch.device = _CPU) -> None:
-        """`over`: not all ranks, but these, who tell each other on this device."""
-        self._over, self._device = over, device
-        self._agreed = _Layout()
-        """At the last meeting."""
+    def __init__(self, group: dist.ProcessGroup | None = None, device: torch.device | None = None) -> None:
+        self._group, self._device = group, device
+        self._digest, self._num_counters = -1, 0
 
-    def alike(self, state: Mapping[Any, Any]) -> list[Tensor]:
-        """The floating tensors, alike in number and shape on all ranks. Those that count steps become the largest of all ranks'.
+    def collect(self, state: Mapping[Any, Any]) -> list[Tensor]:
+        """Return the moments in an optimizer's state, and set its step counters to their maximum. Collective.
 
-        One exchange, as long as nothing changes: its length is what all ranks agreed on before.
+        While the layout stays the same this takes one all-reduce, whose length the ranks know from the previous call.
+
+        Raises:
+            TaskError: The ranks hold state for different parameters.
         """
-        _, groups = flatten_state({"optimizer": state})
-        tensors = groups.get("optimizer", {})
-        floating = {name: t for name, t in tensors.items() if t.is_floating_point()}
-        counting = _counting(floating)
-        counts = [floating[name] for name in counting]
-        shapes = repr([(name, tuple(t.shape)) for name, t in tensors.items()]).encode()
-        layout = _Layout(zlib.crc32(shapes), len(counts))
-        if self._largest(layout.digest, counts, self._agreed.counts) != self._agreed.digest:
-            self._largest(layout.digest, counts, layout.counts)
-            self._agreed = layout
-        return [t for name, t in floating.items() if name not in counting]
+        _, files = flatten_state({"optimizer": state})
+        tensors = files.get("optimizer", {})
+        floating = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
+        counter_names = _find_counters(floating)
+        counters = [floating[name] for name in counter_names]
+        digest = zlib.crc32(repr([(name, tuple(tensor.shape)) for name, tensor in tensors.items()]).encode())
+        self._compare_and_maximize(digest, counters, self._num_counters)
+        if digest != self._digest:
+            self._digest, self._num_counters = digest, len(counters)
+            self._compare_and_maximize(digest, counters, self._num_counters)
+        return [tensor for name, tensor in floating.items() if name not in counter_names]
 
-    def _largest(self, digest: int, counts: Sequence[Tensor], known: int) -> float:
-        """Agree on so many counts. Gives the digest that all have; raises TaskError if they differ."""
-        fits = len(counts) == known
-        told = torch.stack([c.detach().double() for c in counts]).tolist() if fits and counts else [0.0] * known
-        values = torch.tensor([digest, -digest, *told], dtype=torch.float64, device=self._device)
-        dist.all_reduce(values, op=dist.ReduceOp.MAX, group=self._over)
-        largest, negative_smallest, *found = values.tolist()
-        if largest != -negative_smallest:
+    def _compare_and_maximize(self, digest: int, counters: Sequence[Tensor], length: int) -> None:
+        """Check that all ranks have this digest. If there are exactly `length` counters, maximize them as well."""
+        fits = len(counters) == length
+        values = torch.stack([c.detach().double() for c in counters]).tolist() if fits and counters else [0.0] * length
+        message = torch.tensor([digest, -digest, *values], dtype=torch.float64, device=self._device)
+        dist.all_reduce(message, op=dist.ReduceOp.MAX, group=self._group)
+        largest, negated_smallest, *maxima = message.tolist()
+        if largest != -negated_smallest:
             raise TaskError(
-                "Task: the optimizer holds state for other parameters on this rank than on another: some parameter had a gradient "
-                "on some ranks only, so there is no average; train with synchronization.method diLoCo, or let all parameters take part in every loss"
+                "Task: the optimizer holds state for different parameters on different ranks, so it cannot be "
+                "averaged. Some parameter had a gradient on some ranks only. Use synchronization.method diLoCo, or "
+                "let every parameter contribute to every loss"
             )
         if fits:
-            for count, value in zip(counts, found, strict=True):
-                count.fill_(value)
-        return float(largest)
+            for counter, value in zip(counters, maxima, strict=True):
+                counter.fill_(value)
 
 
-def _counting(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Single numbers, but for the moments of a parameter that is a single number itself."""
-    of = {name: name.rpartition(".")[0] for name in tensors}
-    larger = {of[name] for name, tensor in tensors.items() if tensor.dim()}
-    return [n for n, t in tensors.items() if not t.dim() and (of[n] in larger or n.endswith(".step"))]
-
-
-@dataclass(frozen=True, slots=True)
-class _Layout:
-    """What the optimizer keeps. The first one is nobody's: no digest is negative."""
-
-    digest: int = -1
-    counts: int = 0
+def _find_counters(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the scalar tensors, except for the moments of parameters that are scalars themselves."""
+    owners = {name: name.rpartition(".")[0] for name in tensors}
+    non_scalar = {owners[name] for name, tensor in tensors.items() if tensor.dim()}
+    return [n for n, t in tensors.items() if not t.dim() and (owners[n] in non_scalar or n.endswith(".step"))]

@@ -1,79 +1,251 @@
-"""What replicas of several ranks tell each other while they train alone, part by part: the interface between `apart` and a method.
+"""`Synchronizer`: the interface of a method that keeps the replicas of a model in agreement.
 
-Each rank talks with those that hold the same part of the model, one in every replica. The ranks of a replica say the same at the same
-step, so what several of them hold alike stays alike.
+A synchronizer sees the model only as a `ModelShard` and communicates over the shard's replica group, so the same code
+runs under every parallel plan. `Strategy` calls its hooks in this order in every step:
+
+    before_forward -> (forward, backward) -> reduce_gradients -> before_optimizer_step -> (optimizer) -> commit
+
+That is all a method needs if it keeps the replicas identical in every step, as all-reduce does. A method that lets
+them differ sets `uses_snapshot`, and its steps end differently:
+
+    (optimizer) -> after_update -> at sync points only: synchronize -> commit -> (snapshot)
+
+Such a method needs no recovery code. After a failure, `Strategy` restores the snapshot of the last sync point, so the
+hooks may change the model and the optimizer freely. `LocalSynchronizer` is the usual base class for these methods.
+
+To add a method, subclass one of the two and add a line to `disttrain_contract.strategy.METHODS`.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from enum import Enum, auto
+from typing import Any, ClassVar
 
-import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS, StrategyConfig, Synchronization
+from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.strategies.hooks import StrategyHooks
+from disttrain_runtime.strategies.parallel.plan import GradHook
+from disttrain_runtime.strategies.snapshot import StorageKey
+from disttrain_runtime.strategies.train_state import TrainState
+from disttrain_runtime.task import Task
+
+DeltaAverager = Callable[[int, Mapping[str, Tensor], Mapping[str, Tensor]], list[Tensor]]
+"""Maps the number of finished steps and the global and local parameters to the mean of `global - local`."""
+
+
+class LossScope(Enum):
+    """How a replica's gradients are scaled when `reduce_gradients` is called."""
+
+    GLOBAL_SUM = auto()
+    """Their sum over the replicas is the gradient of the global batch's mean loss."""
+    GLOBAL_MEAN = auto()
+    """Their mean over the replicas is the gradient of the global batch's mean loss."""
+    REPLICA = auto()
+    """They are the gradient of the mean loss over this replica's samples."""
+
+
+class NoisePlacement(Enum):
+    """Where DP-SGD adds its noise under a synchronization method."""
+
+    AFTER_REDUCTION = auto()
+    """Once, to the sum of the replicas' gradients."""
+    BEFORE_REDUCTION = auto()
+    """The first replica adds all of it to its own gradients, because no training rank sees the sum."""
+    PER_REPLICA = auto()
+    """Each replica adds all of it, because replicas update their models independently."""
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """What a rank holds, and who else is concerned."""
+class StepInfo:
+    """The step that is being trained. It is identical on all ranks of a replica.
 
-    live: Sequence[Tensor]
-    """Its parameters: they train."""
-    names: Mapping[Tensor, str]
-    """The first of them: those of which nobody else in this replica has the same, by name. Compression would make of the others something else on
-    each of their ranks."""
-    device: torch.device
-    twins: dist.ProcessGroup
-    """The ranks that hold the same, one in each replica."""
-    anywhere: Callable[[bool], bool]
-    """Whether it is so on any rank of this replica. A collective among them."""
-    squares: Callable[[Sequence[Tensor]], Tensor]
-    """Their sum over this replica's whole model, of a value for each of `live`. A collective among them."""
+    The sample counts are provided under `LossScope.REPLICA` only.
+
+    Attributes:
+        finished: The number of steps that are complete once this one is.
+        loss_terms: What this replica's mean loss averages over: samples, or the sum of `Task.weight`.
+        global_loss_terms: The same for all replicas together, or None if it takes a collective to find out.
+        relative_batch_size: This replica's number of samples divided by the mean over the replicas.
+    """
+
+    finished: int
+    loss_terms: float = 0.0
+    global_loss_terms: float | None = None
+    relative_batch_size: float = 1.0
 
 
-class Talk(ABC):
-    """Of one cut of the model, in one group."""
+@dataclass(frozen=True, slots=True)
+class SyncContext:
+    """The arguments of every synchronizer.
 
-    default_every: ClassVar[int]
-    """Steps between exchanges if the job does not say."""
+    Attributes:
+        task: The task to train.
+        config: The job's strategy.
+        state: This rank's model shard, optimizer, schedule and loss scale.
+        hooks: Receives the phases of each step.
+        gradients_are_reduced: Whether the gradients are already summed over the replicas after the backward pass.
+        average_deltas: The clipped and noisy average of DP-FedAvg, if the job asks for worker-level privacy.
+    """
 
-    def __init__(self, config: StrategyConfig, part: Part) -> None:
-        self.part, self.every = part, config.synchronization.every_steps or self.default_every
+    task: Task
+    config: StrategyConfig
+    state: TrainState
+    hooks: StrategyHooks
+    gradients_are_reduced: bool = False
+    average_deltas: DeltaAverager | None = None
 
-    @classmethod
-    def meets_every(cls, chosen: Synchronization, replicas: int) -> int:
-        """Steps between two meetings of so many replicas."""
-        return chosen.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
 
-    def begin(self) -> None:  # noqa: B027 - some remember nothing
-        """All replicas are alike: they have just met, or loaded the same."""
+class Synchronizer:
+    """Base class of the synchronization methods. Every hook has a default that does nothing.
 
-    def move(self, update: Callable[[], None], share: float) -> None:
-        """Take the step that the gradients say. `share`: of the global batch's samples, what this replica has trained on."""
-        update()
+    One instance serves one `ModelShard`. With an unsharded model it lives as long as the process and joins each new
+    group. A sharded model gets a new instance for each group. The constructor must not communicate.
 
-    @abstractmethod
-    def exchange(self, finished: int, counted: float) -> None:
-        """Behind so many steps, between two meetings. `counted`: what this replica has trained on in the last one."""
+    Attributes:
+        loss_scope: How the gradients are scaled.
+        overlaps_with_backward: Whether the method is a plain sum of gradients, which DDP or FSDP may compute during
+            the backward pass.
+        uses_snapshot: Whether replicas may differ between sync points, so that recovery needs a copy of the last one.
+        owns_update: Whether the method updates the parameters itself. `Strategy` then neither clips nor applies the
+            gradients, but still advances the schedule and the loss scale.
+        exchanges_between_steps: Whether parameters from other replicas arrive between sync points.
+        noise_placement: Where DP-SGD adds noise, or None if the method does not support it.
+        shares_optimizer_state: Whether the optimizer state and the loss scale are identical on all replicas at a sync
+            point. If not, `Strategy` saves them per rank.
+        has_rank_local_state: Whether `rank_local_state_dict` returns anything. It must be equal on all ranks.
+        replicas_drift: Whether a replica's parameters may differ from `global_params` at a sync point.
+        global_params: The parameters that all replicas agree on, keyed like `shard.params`, if the method stores them
+            apart from the model. They take the model's place in checkpoints and evaluations.
+    """
 
-    @abstractmethod
-    def agree(self, finished: int, counted: float) -> Sequence[Tensor]:
-        """The same at a meeting: what the live parameters become, with the same bits in all replicas. A collective."""
+    loss_scope: ClassVar[LossScope] = LossScope.GLOBAL_SUM
+    overlaps_with_backward: ClassVar[bool] = False
+    uses_snapshot: ClassVar[bool] = False
+    owns_update: ClassVar[bool] = False
+    exchanges_between_steps: ClassVar[bool] = False
+    noise_placement: ClassVar[NoisePlacement | None] = None
 
-    def metrics(self, group: Group) -> Mapping[str, float]:
-        """What this method measures of itself; see `Strategy.metrics`."""
+    shares_optimizer_state = True
+    has_rank_local_state = False
+    replicas_drift = False
+    global_params: dict[str, Tensor] | None = None
+
+    def __init__(self, ctx: SyncContext) -> None:
+        self.ctx = ctx
+        self.task, self.config, self.state, self.hooks = ctx.task, ctx.config, ctx.state, ctx.hooks
+        self.shard = ctx.state.shard
+
+    @property
+    def group(self) -> Group:
+        """All ranks of the job."""
+        return self.shard.group
+
+    def join(self, group: Group) -> None:
+        """Prepare to communicate in a new process group. Collective."""
+
+    def leave(self) -> None:
+        """Stop the threads that belong to the previous group, whose connections are closed. Must not change state."""
+
+    def grad_hook(self) -> GradHook | None:
+        """Return a replacement for DDP's all-reduce, if `overlaps_with_backward` is set and one is needed."""
+        return None
+
+    def is_sync_step(self, finished: int) -> bool:
+        """Return whether there is a sync point after this many steps.
+
+        The answer must be the same on all ranks, and true after the last step. It may be false only with
+        `uses_snapshot`.
+        """
+        return True
+
+    def before_forward(self, step: int) -> None:
+        """Prepare the parameters for the step with this zero-based index."""
+
+    def reduce_gradients(self, step: StepInfo) -> None:
+        """Exchange the gradients, which are still multiplied by the loss scale."""
+
+    def before_optimizer_step(self, step: StepInfo, *, overflowed: bool) -> None:
+        """Act immediately before the optimizer step.
+
+        Args:
+            step: The current step.
+            overflowed: Whether this replica's fp16 gradients overflowed. It is provided with `owns_update` only, and
+                the gradients are then unscaled and not clipped.
+        """
+
+    def after_update(self, step: StepInfo) -> None:
+        """Exchange data after the optimizer step. Called in every step, with `uses_snapshot` only."""
+
+    def synchronize(self, step: StepInfo) -> None:
+        """Make the shared state identical on all replicas. Collective. Called at sync points, with `uses_snapshot`.
+
+        No rank may return before all ranks have entered.
+        """
+
+    def commit(self) -> None:
+        """Make everything since the previous sync point final. Must not communicate."""
+
+    def rollback(self) -> None:
+        """Discard what `commit` would have made final, because the step was aborted or overflowed."""
+
+    def reset(self) -> None:
+        """Start from the model and optimizer as they are now, which is the same on all replicas.
+
+        This is called whenever they were overwritten: at the start, after a rollback and after a state was loaded.
+        """
+
+    def prepare_catch_up(self) -> Callable[[], None]:
+        """Save local progress before the state of the sync point that this rank failed to finish is loaded.
+
+        Returns:
+            A function that applies the progress again after the load.
+        """
+        return lambda: None
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the method's state that is identical across the replica group at a sync point.
+
+        For a sharded model it is checkpointed together with the rank-local state, so set `has_rank_local_state`.
+        """
         return {}
 
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the entries of `state_dict` from a larger state, in which they may be missing."""
 
-def total(counted: Sequence[float], ranks: dist.ProcessGroup | None, device: torch.device) -> list[float]:
-    """Of each number, over these ranks; None: all. A collective."""
-    told = torch.tensor(counted, dtype=torch.float64, device=device)
-    dist.all_reduce(told, group=ranks)
-    found: list[float] = told.tolist()
-    return found
+    def per_param_state(self) -> Mapping[str, Mapping[str, Tensor]]:
+        """Return shared state that has the shapes of `shard.params`, by checkpoint key and parameter name.
+
+        `Strategy` saves it, loads it in place, and reshards it like the parameters when the layout changes.
+        """
+        return {}
+
+    def rank_local_state_dict(self) -> Mapping[str, Any]:
+        """Return the state that only this rank has. Tensors need not be copies."""
+        return {}
+
+    def load_rank_local_state_dict(
+        self, states: Sequence[Mapping[str, Any]], replica_index: int, num_replicas: int
+    ) -> None:
+        """Load the rank-local state.
+
+        Args:
+            states: What `rank_local_state_dict` returned for this shard in each replica. It is empty if nothing usable
+                was saved, and its length differs from `num_replicas` after a resize.
+            replica_index: The entry that belongs to this rank if the lengths are equal.
+            num_replicas: The current number of replicas.
+        """
+
+    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
+        """Return existing copies of state tensors that the snapshot may keep instead of making its own.
+
+        The method must not write to them until the next snapshot has been taken.
+        """
+        return {}
+
+    def metrics(self) -> Mapping[str, float]:
+        """Return the method's own metrics, which must be equal on all ranks. Collective. Called at sync points."""
+        return {}

@@ -1,1 +1,5 @@
-"""What a pipeline needs besides ranks: where to cut the model, at what cost, and in which order to run the pieces."""
+"""Pipeline parallelism on top of `torch.distributed.pipelining`.
+
+`plan` is the entry point. It partitions the model's layers into virtual stages, which are ranges of consecutive layers.
+Each pipeline rank runs one virtual stage, or two with an interleaved schedule.
+"""

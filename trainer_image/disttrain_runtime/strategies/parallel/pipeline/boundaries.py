@@ -1,7 +1,8 @@
-"""What passes from one run of layers to the next: shapes and dtypes, found without computing anything.
+"""Inference of the shapes and dtypes that pass between pipeline stages.
 
-torch would find them by running the first microbatch twice and sending pickled descriptions. That would draw random numbers which
-an uninterrupted run has not drawn. Every rank knows all layers, so each finds them by itself, on tensors without memory.
+PyTorch would infer them by running the first microbatch an extra time and sending pickled metadata. That would consume
+random numbers, so a recovered run would differ from an uninterrupted one. Every rank knows all layers, so the pipeline
+plan runs them on the meta device instead, without communication.
 """
 
 from __future__ import annotations
@@ -18,43 +19,53 @@ from disttrain_runtime.strategies.parallel.pipeline.stage import Values, as_tupl
 from disttrain_runtime.task import call_model
 
 Boundary = tuple[Tensor, ...]
-"""Tensors without memory, of the right shape, dtype and need for a gradient."""
-_NOWHERE = torch.device("meta")
+"""Meta tensors with the shape, dtype and `requires_grad` of a virtual stage's outputs."""
+_META = torch.device("meta")
 
 
 def copy_to_meta(layers: Sequence[nn.Module]) -> list[nn.Module]:
-    """Copies that know their shapes, and nothing else."""
-    return [copy.deepcopy(layer).to(_NOWHERE).eval() for layer in layers]  # a single sample has a shape, too
+    """Return copies of the layers on the meta device, in evaluation mode."""
+    # In training mode, batch norm would reject a single sample.
+    return [copy.deepcopy(layer).to(_META).eval() for layer in layers]
 
 
-def infer_boundaries(runs: Sequence[Sequence[nn.Module]], inputs: Any) -> list[Boundary]:
-    """After each run of layers without memory, for inputs like these. The dtypes are those without autocast: nothing is lost."""
-    found: list[Boundary] = []
-    with _NOWHERE:
-        value: Any = _imagined(inputs)
-        for number, run in enumerate(runs):
-            for layer in run:
+def infer_boundaries(stages: Sequence[Sequence[nn.Module]], inputs: Any) -> list[Boundary]:
+    """Infer the outputs of each virtual stage.
+
+    Args:
+        stages: The layers of each virtual stage, from `copy_to_meta`.
+        inputs: A microbatch. Only its shapes and dtypes are used.
+
+    Returns:
+        One boundary per virtual stage. The dtypes are those without autocast, so sending loses no precision.
+
+    Raises:
+        TaskError: A stage returns something other than a tensor or a tuple of tensors.
+    """
+    boundaries: list[Boundary] = []
+    with _META:
+        value: Any = _to_meta(inputs)
+        for index, stage in enumerate(stages):
+            for layer in stage:
                 value = call_model(layer, value)
-            found.append(tuple(_told(t, number) for t in as_tuple(value)))
-    return found
+            boundaries.append(tuple(_describe_output(t, index) for t in as_tuple(value)))
+    return boundaries
 
 
 def move_to_meta_(layer: nn.Module) -> None:
-    """Free its memory, in place. What is shared inside stays shared, which `nn.Module.to` forgets."""
-    known: dict[int, nn.Parameter] = {}
+    """Free a layer's parameters and buffers in place. Unlike `nn.Module.to`, this keeps tied parameters tied."""
+    replacements: dict[int, nn.Parameter] = {}
     for module in layer.modules():
         for name, parameter in module._parameters.items():
             if parameter is not None:
-                empty = nn.Parameter(
-                    torch.empty_like(parameter, device=_NOWHERE), requires_grad=parameter.requires_grad
-                )
-                module._parameters[name] = known.setdefault(id(parameter), empty)
+                empty = nn.Parameter(torch.empty_like(parameter, device=_META), requires_grad=parameter.requires_grad)
+                module._parameters[name] = replacements.setdefault(id(parameter), empty)
         for name, buffer in module._buffers.items():
-            module._buffers[name] = buffer if buffer is None else torch.empty_like(buffer, device=_NOWHERE)
+            module._buffers[name] = buffer if buffer is None else torch.empty_like(buffer, device=_META)
 
 
 def get_shape_signature(value: Any) -> Values:
-    """Equal for inputs that lead to equal boundaries."""
+    """Return a hashable key that is equal for inputs with the same structure, shapes and dtypes."""
     if isinstance(value, Tensor):
         return (tuple(value.shape), value.dtype)
     if isinstance(value, Mapping):
@@ -62,20 +73,20 @@ def get_shape_signature(value: Any) -> Values:
     return tuple(map(get_shape_signature, value)) if isinstance(value, (list, tuple)) else (type(value),)
 
 
-def _imagined(value: Any) -> Any:
+def _to_meta(value: Any) -> Any:
     if isinstance(value, Tensor):
-        return torch.empty_like(value, device=_NOWHERE)
+        return torch.empty_like(value, device=_META)
     if isinstance(value, Mapping):
-        return {k: _imagined(v) for k, v in value.items()}
+        return {k: _to_meta(v) for k, v in value.items()}
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*map(_imagined, value))
-    return type(value)(map(_imagined, value)) if isinstance(value, (list, tuple)) else value
+        return type(value)(*map(_to_meta, value))
+    return type(value)(map(_to_meta, value)) if isinstance(value, (list, tuple)) else value
 
 
-def _told(value: Any, run: int) -> Tensor:
+def _describe_output(value: Any, stage: int) -> Tensor:
     if not isinstance(value, Tensor):
         raise TaskError(
-            f"Task: run {run} of the pipeline's layers gives a {type(value).__name__}: what passes between stages, and the model's "
-            f"outputs, must be a tensor or a tuple of tensors"
+            f"Task: virtual stage {stage} of the pipeline returns a {type(value).__name__}, but only tensors can pass "
+            "between stages. Make each layer, including the last, return a tensor or a tuple of tensors."
         )
     return torch.empty_like(value, requires_grad=value.requires_grad)

@@ -1,4 +1,4 @@
-"""Forward only, for evaluation: a batch passes through the runs of layers, rank by rank."""
+"""Forward-only execution of a pipeline for evaluation, with blocking sends and no schedule."""
 
 from __future__ import annotations
 
@@ -15,46 +15,63 @@ from disttrain_runtime.strategies.parallel.pipeline.stage import StepState, Virt
 
 
 class PipelineEvaluator(nn.Module):
-    """All ranks of a replica call it with the same inputs; who has the last run gets the outputs, the others None."""
+    """Wraps a pipeline so that the evaluation loop can call it like a model.
+
+    All ranks of a replica must call it with the same inputs. The rank with the last virtual stage gets the outputs, and
+    the others get None.
+
+    Args:
+        model: The model that the virtual stages belong to.
+        chunks: This rank's virtual stages by index.
+        stage_ranks: The rank in `group` of each virtual stage.
+        group: The ranks of this replica's pipeline.
+        device: The device on which activations are received.
+        get_boundaries: Returns the output metadata of each virtual stage for the given inputs.
+    """
 
     def __init__(
-        self, model: nn.Module, chunks: Mapping[int, VirtualStage], homes: Sequence[int], group: dist.ProcessGroup,
-        device: torch.device, between: Callable[[Any], list[Boundary]],
-    ) -> None:  # fmt: skip
+        self,
+        model: nn.Module,
+        chunks: Mapping[int, VirtualStage],
+        stage_ranks: Sequence[int],
+        group: dist.ProcessGroup,
+        device: torch.device,
+        get_boundaries: Callable[[Any], list[Boundary]],
+    ) -> None:
         super().__init__()
         self.model = model  # Registered so that eval() reaches the whole model: a loss may read `model.training`.
         self.chunks = nn.ModuleList([chunk for _, chunk in sorted(chunks.items())])
-        self._numbers = sorted(chunks)
-        self._homes, self._group, self._device, self._between = homes, group, device, between
+        self._indices = sorted(chunks)
+        self._stage_ranks, self._group, self._device, self._get_boundaries = stage_ranks, group, device, get_boundaries
 
     @override
-    def forward(self, *inputs: Any, **named: Any) -> Any:
-        given = named if named else inputs[0]
-        between = self._between(given)
-        made: dict[int, Any] = {}
-        for number, chunk in zip(self._numbers, self.chunks, strict=True):
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        batch = kwargs if kwargs else inputs[0]
+        boundaries = self._get_boundaries(batch)
+        pending: dict[int, Any] = {}
+        for index, chunk in zip(self._indices, self.chunks, strict=True):
             assert isinstance(chunk, VirtualStage)
-            if number == 0:
-                chunk.step_state = StepState([given])
-                arrived: tuple[Any, ...] = ()
-            elif self._homes[number - 1] == self._homes[number]:
-                arrived = made.pop(number - 1)
+            if index == 0:
+                chunk.step_state = StepState([batch])
+                stage_inputs: tuple[Any, ...] = ()
+            elif self._stage_ranks[index - 1] == self._stage_ranks[index]:
+                stage_inputs = pending.pop(index - 1)
             else:
-                arrived = self._receive(between[number - 1], self._homes[number - 1])
-            outputs = chunk(*arrived)
-            if number + 1 == len(self._homes):
+                stage_inputs = self._receive(boundaries[index - 1], self._stage_ranks[index - 1])
+            outputs = chunk(*stage_inputs)
+            if index + 1 == len(self._stage_ranks):
                 return outputs
-            made[number] = as_tuple(outputs)
-            if self._homes[number + 1] != self._homes[number]:
-                self._send(made.pop(number), self._homes[number + 1])
+            pending[index] = as_tuple(outputs)
+            if self._stage_ranks[index + 1] != self._stage_ranks[index]:
+                self._send(pending.pop(index), self._stage_ranks[index + 1])
         return None
 
-    def _send(self, tensors: Sequence[Tensor], to: int) -> None:
+    def _send(self, tensors: Sequence[Tensor], dst: int) -> None:
         for tensor in tensors:
-            dist.send(tensor.contiguous(), group=self._group, group_dst=to)
+            dist.send(tensor.contiguous(), group=self._group, group_dst=dst)
 
-    def _receive(self, like: Boundary, giver: int) -> tuple[Tensor, ...]:
-        empty = tuple(torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in like)
-        for tensor in empty:
-            dist.recv(tensor, group=self._group, group_src=giver)
-        return empty
+    def _receive(self, like: Boundary, src: int) -> tuple[Tensor, ...]:
+        buffers = tuple(torch.buffers(t.shape, dtype=t.dtype, device=self._device) for t in like)
+        for tensor in buffers:
+            dist.recv(tensor, group=self._group, group_src=src)
+        return buffers

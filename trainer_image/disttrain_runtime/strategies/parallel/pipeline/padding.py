@@ -1,7 +1,7 @@
-"""A batch as microbatches of one size: a pipeline's buffers have one shape.
+"""Splitting of a batch into microbatches of equal size, because a pipeline's buffers have a fixed shape.
 
-The last ones may have fewer samples than the others, or none. They are filled up with samples that are there already; what
-comes out for these is cut off before the loss, so no gradient flows through them.
+If the batch does not divide evenly, the last microbatches are padded with repeated samples. Their outputs are removed
+before the loss is computed, so they contribute no gradient.
 """
 
 from __future__ import annotations
@@ -19,55 +19,70 @@ from disttrain_runtime.trainer.data import Batch
 
 @dataclass(frozen=True, slots=True)
 class PaddedMicrobatch:
-    """One microbatch."""
+    """A pipeline microbatch.
+
+    Attributes:
+        inputs: Model inputs, with `size` samples along dimension 0.
+        targets: Targets of the valid samples, or None if there are none.
+        valid_samples: Number of leading samples that are not padding.
+        size: Number of samples, including padding.
+        weight: Weight of this microbatch's mean loss in the mean loss of the global batch.
+        sample_weights: Weight of each sample, of shape (size,), or None if all weights are 1.
+    """
 
     inputs: Any
     targets: Any
-    """Of the samples that count; None if there are none."""
     valid_samples: int
     size: int
-    """Samples that go in."""
     weight: float
-    """Of its mean loss in the mean over the global batch."""
     sample_weights: Tensor | None = None
-    """How many times each sample counts, where they do not all count once."""
 
 
 def split_and_pad(batch: Batch, count: int, total: float) -> list[PaddedMicrobatch]:
-    """So many. `total` is to the global batch what `batch.loss_weight` is to this one; 0 if nothing counts."""
+    """Split a batch into `count` microbatches of equal size.
+
+    Args:
+        batch: This replica's batch.
+        count: Number of microbatches.
+        total: Sum of `batch.loss_weight` over the global batch. If it is 0, all weights are 0.
+    """
     samples = len(batch.share.indices)
     size = -(-samples // count)
-    return [_piece(batch, number * size, size, samples, total) for number in range(count)]
+    return [_make_microbatch(batch, index * size, size, samples, total) for index in range(count)]
 
 
-def strip_padding(piece: PaddedMicrobatch, outputs: Any) -> Any:
-    """Those that count."""
-    return outputs if piece.valid_samples == piece.size else slice_samples(outputs, 0, piece.valid_samples, piece.size)
+def strip_padding(microbatch: PaddedMicrobatch, outputs: Any) -> Any:
+    """Return the outputs for the valid samples of a microbatch."""
+    return (
+        outputs
+        if microbatch.valid_samples == microbatch.size
+        else slice_samples(outputs, 0, microbatch.valid_samples, microbatch.size)
+    )
 
 
-def _piece(batch: Batch, first: int, size: int, samples: int, total: float) -> PaddedMicrobatch:
+def _make_microbatch(batch: Batch, first: int, size: int, samples: int, total: float) -> PaddedMicrobatch:
     end = min(first + size, samples)
     if first >= samples:
         return PaddedMicrobatch(slice_samples(batch.inputs, 0, size, samples), None, 0, size, 0.0)
-    inputs = _filled(slice_samples(batch.inputs, first, end, samples), end - first, size)
-    if not (part := compute_loss_fraction(batch, first, end)):
+    inputs = _pad(slice_samples(batch.inputs, first, end, samples), end - first, size)
+    if not (fraction := compute_loss_fraction(batch, first, end)):
         return PaddedMicrobatch(inputs, None, 0, size, 0.0)
     targets = slice_samples(batch.targets, first, end, samples)
-    return PaddedMicrobatch(inputs, targets, end - first, size, part * batch.loss_weight / total if total else 0.0)
+    return PaddedMicrobatch(inputs, targets, end - first, size, fraction * batch.loss_weight / total if total else 0.0)
 
 
-def _filled(value: Any, have: int, want: int) -> Any:
-    """The last sample, again and again."""
-    if have == want:
+def _pad(value: Any, samples: int, size: int) -> Any:
+    """Pad a collated value from `samples` to `size` samples by repeating the last one."""
+    if samples == size:
         return value
     if isinstance(value, Tensor):
-        return torch.cat([value, value[-1:].expand(want - have, *value.shape[1:])])
+        return torch.cat([value, value[-1:].expand(size - samples, *value.shape[1:])])
     if isinstance(value, Mapping):
-        return {k: _filled(v, have, want) for k, v in value.items()}
+        return {k: _pad(v, samples, size) for k, v in value.items()}
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*(_filled(v, have, want) for v in value))
+        return type(value)(*(_pad(v, samples, size) for v in value))
     if isinstance(value, (list, tuple)):
-        if len(value) == have and not any(isinstance(v, Tensor) for v in value):
-            return type(value)([*value, *[value[-1]] * (want - have)])
-        return type(value)(_filled(v, have, want) for v in value)
+        if len(value) == samples and not any(isinstance(v, Tensor) for v in value):
+            return type(value)([*value, *[value[-1]] * (size - samples)])
+        return type(value)(_pad(v, samples, size) for v in value)
     return value

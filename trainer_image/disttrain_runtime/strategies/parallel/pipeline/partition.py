@@ -1,4 +1,7 @@
-"""Where to cut a chain of layers, and which rank gets which run of them. Pure."""
+"""Partitioning of a model's layers into virtual stages, and their assignment to pipeline ranks.
+
+The functions are pure. The pipeline plan calls them with measured layer costs or with the names in `pipeline.split`.
+"""
 
 from __future__ import annotations
 
@@ -8,101 +11,125 @@ from itertools import combinations, pairwise
 from disttrain_runtime.errors import EntrypointError
 
 VIRTUAL_STAGES_PER_RANK = {"gpipe": 1, "1f1b": 1, "interleaved1f1b": 2, "zeroBubble": 2}
-"""By schedule: how many runs of layers a rank has. Two are what interleaving needs least; ZB-V is made for two."""
+"""Virtual stages per rank for each schedule. Interleaving needs at least two, and ZB-V is defined for two."""
 
 LayerRange = tuple[int, int]
-"""Layers from the first number up to the second, which is the next run's."""
+"""The half-open range of layer indices that form a virtual stage."""
 
 
 def get_stage_rank(chunk: int, stages: int, schedule: str) -> int:
-    """Which stage of the grid has a run: one after the other, round and round; in a V for the zero-bubble schedule."""
-    lap, place = divmod(chunk, stages)
-    return stages - 1 - place if schedule == "zeroBubble" and lap % 2 else place
+    """Return the pipeline rank of virtual stage `chunk`. Placement is round-robin, or V-shaped for zeroBubble."""
+    round_index, offset = divmod(chunk, stages)
+    return stages - 1 - offset if schedule == "zeroBubble" and round_index % 2 else offset
 
 
-def check_layer_count(count: int, parts: int) -> None:
-    """Raises EntrypointError when there are fewer layers than runs of them."""
-    if parts > count:
+def check_layer_count(count: int, num_chunks: int) -> None:
+    """Raise `EntrypointError` if there are fewer layers than virtual stages."""
+    if num_chunks > count:
         raise EntrypointError(
-            f"strategy.parallelism.pipeline wants {parts} runs of layers, but the model has {count} layers: "
-            f"fewer stages, or cut the model finer"
+            f"strategy.parallelism.pipeline needs {num_chunks} virtual stages, but the model has {count} "
+            f"layer{'' if count == 1 else 's'}. Use fewer stages, or divide the model into more layers."
         )
 
 
 def partition_by_cost(costs: Sequence[float], stages: int, schedule: str) -> list[LayerRange]:
-    """The cut in which the dearest rank is as cheap as can be, with all its runs.
+    """Partition layers so that the most expensive rank costs as little as possible.
 
-    With two runs a rank it begins with runs that are even, and passes single layers on for as long as that makes the dearest rank cheaper, or
-    the next one. That is the best cut of equal blocks, whatever the first and the last layer cost; where all layers differ a better one may exist.
+    With one virtual stage per rank, the result is optimal. With two, a local search starts from evenly priced stages
+    and moves single layers while that lowers the sorted rank costs. This is optimal for equal blocks between an
+    arbitrary first and last layer, but may not be if all layers differ.
+
+    Args:
+        costs: Cost of each layer, in any unit.
+        stages: Number of pipeline ranks.
+        schedule: Name of the pipeline schedule.
+
+    Returns:
+        The layer range of each virtual stage.
+
+    Raises:
+        EntrypointError: There are fewer layers than virtual stages.
     """
-    parts = VIRTUAL_STAGES_PER_RANK[schedule] * stages
-    check_layer_count(len(costs), parts)
-    ends = _even_runs(costs, parts)
-    price = _by_rank(costs, ends, stages, schedule)
+    num_chunks = VIRTUAL_STAGES_PER_RANK[schedule] * stages
+    check_layer_count(len(costs), num_chunks)
+    ends = _minimize_max_cost(costs, num_chunks)
+    current_cost = _compute_rank_costs(costs, ends, stages, schedule)
     while VIRTUAL_STAGES_PER_RANK[schedule] > 1:
-        cheapest, there = min((_by_rank(costs, near, stages, schedule), near) for near in _neighbours(ends))
-        if cheapest >= price:
+        best_cost, best_ends = min(
+            (_compute_rank_costs(costs, candidate, stages, schedule), candidate) for candidate in _list_neighbors(ends)
+        )
+        if best_cost >= current_cost:
             break
-        price, ends = cheapest, there
+        current_cost, ends = best_cost, best_ends
     return list(pairwise(ends))
 
 
-def _by_rank(costs: Sequence[float], ends: Sequence[int], stages: int, schedule: str) -> list[float]:
-    """What ranks cost, the dearest first."""
+def _compute_rank_costs(costs: Sequence[float], ends: Sequence[int], stages: int, schedule: str) -> list[float]:
+    """Return the total cost of each rank in descending order."""
     ranks = [0.0] * stages
     for chunk, (first, end) in enumerate(pairwise(ends)):
         ranks[get_stage_rank(chunk, stages, schedule)] += sum(costs[first:end])
     return sorted(ranks, reverse=True)
 
 
-def _neighbours(ends: list[int]) -> Iterator[list[int]]:
-    """This cut, and all in which one run gives a layer to another one, and those in between pass it on."""
+def _list_neighbors(ends: list[int]) -> Iterator[list[int]]:
+    """Yield this partition and all that move one layer from one stage to another by shifting the bounds between."""
     yield ends
     for first, last in combinations(range(1, len(ends)), 2):
         for shift in (-1, 1):
-            near = [*ends[:first], *(end + shift for end in ends[first:last]), *ends[last:]]
-            if near[first - 1] < near[first] and near[last - 1] < near[last]:
-                yield near
+            candidate = [*ends[:first], *(end + shift for end in ends[first:last]), *ends[last:]]
+            if candidate[first - 1] < candidate[first] and candidate[last - 1] < candidate[last]:
+                yield candidate
 
 
-def _even_runs(costs: Sequence[float], parts: int) -> list[int]:
-    """Where runs end so that the dearest one is as cheap as can be; among those, early runs are the short ones.
+def _minimize_max_cost(costs: Sequence[float], num_chunks: int) -> list[int]:
+    """Return the stage bounds that minimize the cost of the most expensive stage. Ties favor short early stages.
 
-    Dynamic programming over the last cut, O(parts × layers²): `best[p][n]` is the price of the first n layers in p runs.
+    This is dynamic programming in O(num_chunks × layers²). `best[p][n]` is the optimum for n layers in p stages.
     """
     count = len(costs)
-    before = [0.0]
+    prefix_sums = [0.0]
     for cost in costs:
-        before.append(before[-1] + cost)
-    best = [[float("inf")] * (count + 1) for _ in range(parts + 1)]
-    last = [[0] * (count + 1) for _ in range(parts + 1)]
+        prefix_sums.append(prefix_sums[-1] + cost)
+    best = [[float("inf")] * (count + 1) for _ in range(num_chunks + 1)]
+    last = [[0] * (count + 1) for _ in range(num_chunks + 1)]
     best[0][0] = 0.0
-    for part in range(1, parts + 1):
-        for end in range(part, count + 1):
-            for cut in range(part - 1, end):
-                price = max(best[part - 1][cut], before[end] - before[cut])
-                if price < best[part][end]:
-                    best[part][end], last[part][end] = price, cut
+    for chunk in range(1, num_chunks + 1):
+        for end in range(chunk, count + 1):
+            for start in range(chunk - 1, end):
+                current_cost = max(best[chunk - 1][start], prefix_sums[end] - prefix_sums[start])
+                if current_cost < best[chunk][end]:
+                    best[chunk][end], last[chunk][end] = current_cost, start
     ends = [count]
-    for part in range(parts, 0, -1):
-        ends.append(last[part][ends[-1]])
+    for chunk in range(num_chunks, 0, -1):
+        ends.append(last[chunk][ends[-1]])
     return ends[::-1]
 
 
-def partition_by_names(names: Sequence[str], begins: Sequence[str], parts: int) -> list[LayerRange]:
-    """The cut that the job says: names of the layers that begin a run, all but the first."""
-    unknown = [name for name in begins if name not in names]
+def partition_by_names(names: Sequence[str], split: Sequence[str], num_chunks: int) -> list[LayerRange]:
+    """Partition layers at the names in `pipeline.split`.
+
+    Args:
+        names: Names of all layers in order.
+        split: Name of the first layer of each virtual stage except the first.
+        num_chunks: Number of virtual stages.
+
+    Raises:
+        EntrypointError: A name is unknown or out of order, or the number of names is wrong.
+    """
+    unknown = [name for name in split if name not in names]
     if unknown:
         raise EntrypointError(
             f"strategy.parallelism.pipeline.split names {unknown[0]!r}, but the model's layers are: {', '.join(names)}"
         )
-    if len(begins) != parts - 1:
+    if len(split) != num_chunks - 1:
         raise EntrypointError(
-            f"strategy.parallelism.pipeline.split has {len(begins)} names, but {parts} runs of layers begin at {parts - 1} cuts"
+            f"strategy.parallelism.pipeline.split has {len(split)} name{'' if len(split) == 1 else 's'}, but "
+            f"{num_chunks} virtual stages need {num_chunks - 1}. Name the first layer of each stage except the first."
         )
-    ends = [0, *(names.index(name) for name in begins), len(names)]
+    ends = [0, *(names.index(name) for name in split), len(names)]
     if any(first >= end for first, end in zip(ends, ends[1:], strict=False)):
         raise EntrypointError(
-            "strategy.parallelism.pipeline.split must name layers in their order, each once, and not the first layer"
+            "strategy.parallelism.pipeline.split must list layers in model order, each once, and not the first layer."
         )
     return list(zip(ends, ends[1:], strict=False))

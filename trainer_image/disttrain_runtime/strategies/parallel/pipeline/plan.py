@@ -1,10 +1,13 @@
-"""The layers are spread over ranks, and microbatches pass through them: torch.distributed.pipelining.
+"""The pipeline plan: consecutive layers are placed on different ranks, and microbatches flow through them.
 
-A step is that of one process: the gradient is the sum over the microbatches of each one's mean loss times its share of the global
-batch. Replicas of a stage (the data axis) add their gradients up when all microbatches are through. Bytes a rank sends each
-step: 2 × activations of its boundaries (there and back), and 2 (D - 1) / D × its parameters with D replicas. With `shard` these are
-cut over the replicas (FSDP2): gathered before the first microbatch and scattered, as gradients, behind the last one, for the same bytes.
-With `hybrid` each worker is a stage, which is cut over its ranks only.
+It is built on `torch.distributed.pipelining`. The layer chain is divided into *chunks* (virtual stages), one or two per
+rank depending on the schedule. The gradient equals that of a single process: it is the sum over the microbatches of
+each one's mean loss times its share of the global batch. Each rank sends twice the activations at its boundaries per
+step, once in each direction.
+
+A stage can be sharded further. With `tensor` its layers are tensor parallel. With `shard` its parameters are sharded by
+FSDP, over all data-parallel ranks (`full`) or over the ranks of one worker (`hybrid`). They are then gathered once
+before the first microbatch, and the gradients are reduce-scattered after the last one.
 """
 
 from __future__ import annotations
@@ -17,20 +20,25 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.modules.batchnorm import _BatchNorm
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import NONE, StrategyConfig
+from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.mesh import CUT, DATA, STAGE, TENSOR, Mesh, spot_of
+from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, get_layer_chain
-from disttrain_runtime.strategies.parallel.fsdp import policy_of, ranks_of_worker, spread
+from disttrain_runtime.strategies.compression import make_half_cast
+from disttrain_runtime.strategies.parallel.fsdp import (
+    apply_fsdp,
+    fsdp_spans_all_ranks,
+    get_hybrid_shard_size,
+    make_precision_policy,
+)
 from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
     Boundary,
     copy_to_meta,
@@ -51,281 +59,294 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import (
 )
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan, check_loss
 from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel, reduce_partial_gradients
-from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
-from disttrain_runtime.strategies.parallel.tensor import begins_of, cut_layers, plan_of
-from disttrain_runtime.strategies.strategy import DataParallelInfo
+from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.parallel.tensor import find_stage_starts, resolve_tensor_plan, shard_layers
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import split_range
 
-_PER_STAGE = 4
-"""Microbatches for each stage, if the job does not say: a bubble of a fifth at most (see schedules)."""
+_DEFAULT_MICROBATCHES_PER_STAGE = 4
+"""This limits the pipeline bubble to a fifth of the step."""
 
 
-class Pipeline(ShardedStrategy):
-    """Pipeline × data × tensor."""
+class Pipeline(ShardedPlan):
+    """Implements pipeline parallelism, optionally combined with tensor parallelism and FSDP.
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        self._plan = config.parallelism
-        self._over: tuple[str, ...] = ()
-        """Axes over whose ranks FSDP takes the mean of gradients; it cuts over the last one."""
-        self._count = self._plan.microbatches or _PER_STAGE * self._plan.stages
-        self._whole = [layer for _, layer in get_layer_chain(task.model)]
-        self._shapes = copy_to_meta(self._whole)
-        self._names = [name for name, _ in get_layer_chain(task.model)]
-        self._runs = VIRTUAL_STAGES_PER_RANK[self._plan.schedule] * self._plan.stages
-        self._begins = list(range(len(self._names)))
-        """Of layers with which a run may begin."""
-        if self._plan.tensor > 1:
-            self._begins = begins_of(task.model, task.tensor_plan, self._names)
-        self._bounds: list[LayerRange] = (
-            partition_by_names(self._names, self._plan.split, self._runs) if self._plan.split else []
-        )
-        check_layer_count(len(self._names), self._runs)
-        self._require_pairs()
-        self._chunks: dict[int, VirtualStage] = {}
-        self._costs: list[float] = []
-        self._told: list[LayerRange] = []
-        """Where the layers were cut in the group that this one goes on from."""
+    Attributes:
+        chunks: This rank's chunks, by their position in the pipeline.
+    """
+
+    def __init__(self, ctx: PlanContext) -> None:
+        super().__init__(ctx)
+        self._options = options = ctx.config.parallelism
+        chain = get_layer_chain(ctx.task.model)
+        self._layer_names, self._source_layers = [name for name, _ in chain], [layer for _, layer in chain]
+        self._num_chunks = VIRTUAL_STAGES_PER_RANK[options.schedule] * options.stages
+        self._allowed_starts = list(range(len(chain)))
+        if options.tensor > 1:
+            self._allowed_starts = find_stage_starts(ctx.task.model, ctx.task.tensor_plan, self._layer_names)
+        self._ranges: list[LayerRange] = []
+        if options.split:
+            self._ranges = partition_by_names(self._layer_names, options.split, self._num_chunks)
+        check_layer_count(len(chain), self._num_chunks)
+        self._check_pairs_stay_together()
+        self.chunks: dict[int, VirtualStage] = {}
+        self._meta_layers: list[nn.Module] = []
+        self._layer_costs: list[float] = []
+        self._adopted_ranges: list[LayerRange] = []
+        self._fsdp_axes: tuple[str, ...] = ()
+        """FSDP averages gradients over these axes and shards over the last of them."""
         self._schedules: dict[Any, Schedule] = {}
         self._losses: list[tuple[Tensor, float]] = []
-        """Of this step's microbatches, with their weights."""
+        """The mean loss and the weight of each microbatch of the current step."""
 
     @property
     @override
-    def microbatches(self) -> int:  # type: ignore[override]
-        return self._count
-
-    @override
-    def warm_up_batch_size(self, batch_size: int) -> int:
-        """A microbatch, as large as it may be."""
-        return -(-batch_size // self._count)
-
-    @override
-    def warm_up(self, batch: Batch) -> None:
-        """What do the layers cost? Nobody needs to know who has said already where to cut."""
-        if not self._plan.split:
-            self._costs = measure_layer_costs(self._whole, batch.inputs, self.device)
-
-    @override
-    def join(self, group: Group) -> None:
-        self._group = group
-        stages, tensor, shard = self._plan.stages, self._plan.tensor, self._plan.shard
-        cut = ranks_of_worker(group, tensor) // tensor if shard == "hybrid" else 1
-        spot = spot_of(group.rank, group.world_size, stages, tensor, cut)
-        _check_batch_norm(self.task, spot.replicas, self._count)  # before a collective: each rank says it by itself
-        self._mesh = Mesh(group, stages, tensor, cut)
-        self._over = {NONE: (), "full": (DATA,), "hybrid": (CUT,) if self.inside else (DATA, CUT)}[shard]
-        self._told = []
-        # Without replicas a death sends all back to copies anyway; and late stages update while early ones are still on the way back.
-        self.lockstep = group.world_size > self.num_shards
+    def num_microbatches(self) -> int:
+        return self._options.microbatches or _DEFAULT_MICROBATCHES_PER_STAGE * self._options.stages
 
     @property
-    def inside(self) -> bool:
-        """With `hybrid`: FSDP knows the ranks of one worker only, as what travels between workers is not what it would send."""
-        return self.config.compression.method != NONE
+    @override
+    def reduces_gradients(self) -> bool:
+        return self._options.shard != NONE and fsdp_spans_all_ranks(self.ctx)
+
+    @property
+    @override
+    def num_averaged_ranks(self) -> int:
+        return math.prod(self._mesh.get_group(axis).size() for axis in self._fsdp_axes)
 
     @property
     @override
     def num_shards(self) -> int:
-        held = self._mesh.ranks(self._over[-1]).size() if self._over else 1
-        return held * self._plan.stages * self._plan.tensor
+        fsdp_size = self._mesh.get_group(self._fsdp_axes[-1]).size() if self._fsdp_axes else 1
+        return fsdp_size * self._options.stages * self._options.tensor
 
+    @property
     @override
-    def cuts(self) -> Mapping[str, Any]:
-        return {"bounds": self._bounds}
-
-    @override
-    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
-        self._told = [(first, end) for first, end in layout["bounds"]]
+    def needs_lockstep(self) -> bool:
+        # With one replica, a lost rank sends all ranks back to their buddy copies anyway. Without lockstep, late stages
+        # can update while early ones are still in their backward passes.
+        return self.group.world_size > self.num_shards
 
     @property
     @override
     def dp_info(self) -> DataParallelInfo:
-        spot = self._mesh.spot
-        last = spot.stage == self._home(self._runs - 1)
-        return DataParallelInfo(spot.replica, spot.replicas, spot.replica, owns_loss=last and spot.shard == 0)
-
-    @property
-    @override
-    def donor(self) -> bool:
-        return self._mesh.spot.replica == 0 and self._mesh.spot.shard == 0
+        position = self._mesh.coordinate
+        owns_loss = position.stage == self._get_stage(self._num_chunks - 1) and position.tp_rank == 0
+        return DataParallelInfo(position.dp_rank, position.dp_size, position.dp_rank, owns_loss)
 
     @override
-    def twins(self) -> dist.ProcessGroup:
-        return self._mesh.ranks(DATA)
+    def warm_up_batch_size(self, batch_size: int) -> int:
+        """Return the size of the largest possible microbatch."""
+        return -(-batch_size // self.num_microbatches)
 
     @override
-    def norm_axes(self) -> Sequence[dist.ProcessGroup]:
-        return (self._mesh.ranks(STAGE),)
+    def warm_up(self, batch: Batch) -> None:
+        """Measure the time that each layer takes, unless the job names the split points."""
+        if not self._options.split:
+            self._layer_costs = measure_layer_costs(self._source_layers, batch.inputs, self.device)
 
     @override
-    def cut_axes(self) -> Mapping[str, dist.ProcessGroup]:
-        cut = [*self._over[-1:], *([TENSOR] if self._plan.tensor > 1 else [])]
-        return {axis: self._mesh.ranks(axis) for axis in cut}
+    def join(self, group: Group) -> None:
+        self.group = group
+        stages, tp_size, shard = self._options.stages, self._options.tensor, self._options.shard
+        dp_shard_size = get_hybrid_shard_size(group, tp_size) // tp_size if shard == "hybrid" else 1
+        position = get_coordinate(group.rank, group.world_size, stages, tp_size, dp_shard_size)
+        # This comes before the first collective, so that every rank reports the error itself.
+        _check_batch_norm(self.task, position.dp_size, self.num_microbatches)
+        self._mesh = Mesh(group, stages, tp_size, dp_shard_size)
+        hybrid_axes = (DATA, DP_SHARD) if self.reduces_gradients else (DP_SHARD,)
+        self._fsdp_axes = {NONE: (), "full": (DATA,), "hybrid": hybrid_axes}[shard]
+        self._adopted_ranges = []
 
     @override
-    def part(self, model: nn.Module) -> nn.Module:
-        self._bounds = self._agree_on_bounds()
-        self._chunks, self._schedules = {}, {}
-        layers = [layer for _, layer in get_layer_chain(model)]
-        for number, (first, end) in enumerate(self._bounds):
-            run = layers[first:end]
-            if self._home(number) != self._mesh.spot.stage:
-                for layer in run:
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
+        self._adopted_ranges = [(first, end) for first, end in layout["bounds"]]
+
+    @override
+    def _shard_model(self, model: nn.Module) -> ModelShard:
+        # Not done in the constructor, where the parameters that the optimizer omits are not frozen yet.
+        self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
+        self._ranges = self._choose_ranges()
+        self.chunks, self._schedules = {}, {}
+        position, layers = self._mesh.coordinate, [layer for _, layer in get_layer_chain(model)]
+        for index, (first, end) in enumerate(self._ranges):
+            if self._get_stage(index) == position.stage:
+                self.chunks[index] = self._build_chunk(model, first, end)
+            else:
+                for layer in layers[first:end]:
                     move_to_meta_(layer)
-                continue
-            for layer in run:
-                layer.to(self.device)
-            if self._plan.tensor > 1:
-                plan, axis = plan_of(self.task.model, self.task.tensor_plan), self._mesh.axis(TENSOR)
-                if self._plan.sequence:
-                    apply_sequence_parallel(get_layer_chain(model)[first:end], plan, axis)
-                else:
-                    cut_layers(model, plan, axis, self._names[first:end])
-            if self.config.activation_checkpointing:
-                apply_activation_checkpointing(run)
-            chunk = self._chunks[number] = VirtualStage(run, first, self.precision)
-            if self._over:
-                policy, narrow = policy_of(chunk, self.precision.dtype), self.narrow if DATA in self._over else None
-                spread(chunk, self._mesh.axis(*self._over), policy, keep=True, narrow=narrow)
-        return model
+        sharded_axes = [*self._fsdp_axes[-1:], *([TENSOR] if self._options.tensor > 1 else [])]
+        return self._make_shard(
+            model,
+            {"bounds": self._ranges},
+            replica_group=self._mesh.get_group(DATA),
+            shard_groups={axis: self._mesh.get_group(axis) for axis in sharded_axes},
+            stage_group=self._mesh.get_group(STAGE),
+            saves_unsharded_tensors=position.dp_rank == 0 and position.tp_rank == 0,
+        )
+
+    def _build_chunk(self, model: nn.Module, first: int, end: int) -> VirtualStage:
+        """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
+        chain = get_layer_chain(model)[first:end]
+        layers = [layer.to(self.device) for _, layer in chain]
+        if self._options.tensor > 1:
+            styles, tp_mesh = resolve_tensor_plan(self.task.model, self.task.tensor_plan), self._mesh.submesh(TENSOR)
+            if self._options.sequence:
+                apply_sequence_parallel(chain, styles, tp_mesh)
+            else:
+                shard_layers(model, styles, tp_mesh, within=self._layer_names[first:end])
+        if self.config.activation_checkpointing:
+            apply_activation_checkpointing(layers)
+        chunk = VirtualStage(layers, first, self.precision)
+        if self._fsdp_axes:
+            apply_fsdp(
+                chunk,
+                self._mesh.submesh(*self._fsdp_axes),
+                make_precision_policy(chunk, self.precision.dtype),
+                reshard_after_forward=False,
+                cast=make_half_cast(self.config) if self.reduces_gradients else None,
+            )
+        return chunk
 
     @override
-    def find_remote_modules(self) -> Collection[nn.Module]:
-        local = {module for chunk in self._chunks.values() for module in chunk.modules()}
+    def _find_remote_modules(self) -> Collection[nn.Module]:
+        local = {module for chunk in self.chunks.values() for module in chunk.modules()}
         return {module for _, layer in get_layer_chain(self.model) for module in layer.modules()} - local
 
-    def _agree_on_bounds(self) -> list[LayerRange]:
-        """What rank 0 measured counts: clocks differ."""
-        if self._plan.split or self._told:
-            return self._told or self._bounds
-        said = self.group.broadcast_bytes(json.dumps(self._costs).encode() if self.group.is_rank_zero else None)
-        costs, ends = json.loads(said), [*self._begins, len(self._names)]
-        together = [sum(costs[first:end]) for first, end in pairwise(ends)]
-        return [
-            (ends[first], ends[end])
-            for first, end in partition_by_cost(together, self._plan.stages, self._plan.schedule)
-        ]
+    def _choose_ranges(self) -> list[LayerRange]:
+        """Return the layers of each chunk. Collective. Measurements differ between ranks, so rank zero's are used."""
+        if self._options.split or self._adopted_ranges:
+            return self._adopted_ranges or self._ranges
+        message = json.dumps(self._layer_costs).encode() if self.group.is_rank_zero else None
+        costs = json.loads(self.group.broadcast_bytes(message))
+        edges = [*self._allowed_starts, len(self._layer_names)]
+        merged_costs = [sum(costs[first:end]) for first, end in pairwise(edges)]
+        ranges = partition_by_cost(merged_costs, self._options.stages, self._options.schedule)
+        return [(edges[first], edges[end]) for first, end in ranges]
 
-    def _require_pairs(self) -> None:
-        if self._runs > len(self._begins):
+    def _check_pairs_stay_together(self) -> None:
+        if self._num_chunks > len(self._allowed_starts):
             raise TaskError(
-                f"Task: the pipeline wants {self._runs} runs of layers, but layers that tensor parallelism cuts as a pair (column, row) stay "
-                f"together, and leave {len(self._begins)} places to begin one: fewer stages, or a deeper model"
+                f"Task: the pipeline needs {self._num_chunks} virtual stages, but the model can be divided into at "
+                f"most {len(self._allowed_starts)}, because each tensor-parallel pair of layers (column, row) must "
+                "stay together. Use fewer stages or a deeper model"
             )
-        if wrong := [self._names[first] for first, _ in self._bounds if first not in self._begins]:
+        if invalid := [self._layer_names[first] for first, _ in self._ranges if first not in self._allowed_starts]:
             raise TaskError(
-                f"Task: parallelism.pipeline.split begins a stage with {wrong[0]!r}, between two layers that are cut as a pair in tensor parallelism "
-                "(column, row): put both into one module of the chain, or name another layer"
+                f"Task: parallelism.pipeline.split begins a stage at {invalid[0]!r}, which is between the two layers "
+                "of a tensor-parallel pair (column, row). Put both into one module, or name another layer"
             )
 
     @override
-    def step(self, batch: Batch) -> Tensor:
-        self.optimizer.zero_grad(set_to_none=True)
-        self._keep_buffers()
-        counted = self.total(batch)
-        self.enter(Phase.SYNCHRONIZING)  # most stages wait for the first microbatch
-        counted /= math.prod(self._mesh.ranks(axis).size() for axis in self._over)  # FSDP gives the mean, not the sum
-        self.through(split_and_pad(batch, self._count, counted))
-        total = _weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
-        require_finite(total, batch.share.step, self.group.rank)  # once for all microbatches: nothing has changed yet
-        if self._plan.sequence:
-            reduce_partial_gradients((p for p in self.model.parameters() if not p.is_meta), self._mesh.ranks(TENSOR))
-        if DATA not in self._over:
-            self.over_replicas()
-        self.update()
-        return total * (counted / batch.loss_weight) if batch.loss_weight else total
+    def forward_backward(self, batch: Batch, total: float) -> Tensor:
+        self.save_buffers()
+        self.hooks.enter(Phase.SYNCHRONIZING)  # Most stages now wait for the first microbatch.
+        total /= self.num_averaged_ranks
+        self.run_schedule(split_and_pad(batch, self.num_microbatches, total))
+        loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
+        require_finite(loss, batch.share.step, self.group.rank)  # One check is enough, as nothing was updated yet.
+        self.finish_backward()
+        return loss * (total / batch.loss_weight) if batch.loss_weight else loss
 
-    def through(self, cut: Sequence[PaddedMicrobatch], *, allow_split_backward: bool = True) -> None:
-        """All microbatches, forward and backward: adds up their gradients, and lists their losses. `allow_split_backward`: see `StepState`."""
-        schedule = self._schedule(cut)
-        # Behind that: where a schedule is new, torch moves its layers, and FSDP lets go of what was gathered.
-        if self._over:
-            self._gather()
-        for chunk in self._chunks.values():
-            chunk.step_state = StepState(
-                [piece.inputs for piece in cut],
-                torch.initial_seed(),
-                [piece.weight for piece in cut],
-                allow_split_backward,
-            )
-        self._losses = []
-        schedule.step(arg_mbs=[()] * self._count, target_mbs=cut, return_outputs=False)
+    @override
+    def finish_backward(self) -> None:
+        if self._options.sequence:
+            local = (param for param in self.model.parameters() if not param.is_meta)
+            reduce_partial_gradients(local, self._mesh.get_group(TENSOR))
 
-    def _gather(self) -> None:
-        """Parameters from the replicas, once for all microbatches. They go with the gradients, when the schedule is through."""
-        for module in self.model.modules():
+    def run_schedule(self, microbatches: Sequence[PaddedMicrobatch], *, allow_split_backward: bool = True) -> None:
+        """Run the forward and backward passes of all microbatches, accumulating their gradients. Collective.
+
+        Args:
+            microbatches: Exactly `num_microbatches` microbatches of equal size.
+            allow_split_backward: Whether the schedule may compute input and weight gradients in separate passes.
+        """
+        schedule = self._get_schedule(microbatches[0].inputs)
+        # This must come second: building a schedule moves the layers, which makes FSDP free what it has gathered.
+        for module in self.model.modules() if self._fsdp_axes else ():
             if isinstance(module, FSDPModule):
                 module.unshard()
+        inputs, weights = [m.inputs for m in microbatches], [m.weight for m in microbatches]
+        for chunk in self.chunks.values():
+            chunk.step_state = StepState(inputs, torch.initial_seed(), weights, allow_split_backward)
+        self._losses = []
+        schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
 
-    def _loss(self, outputs: Any, piece: PaddedMicrobatch) -> Tensor:
-        """On the last run of layers, of one microbatch."""
-        if not piece.valid_samples:
+    def _compute_microbatch_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> Tensor:
+        """Return the loss from which the last chunk starts its backward pass."""
+        if not microbatch.valid_samples:
             return zero_loss(outputs)
         with self.precision.autocast():
-            loss = self.task.loss(strip_padding(piece, outputs), piece.targets)
-        if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.requires_grad:
-            raise TaskError("Task: loss must give a scalar tensor that depends on the parameters")
-        self._losses.append((loss.detach(), piece.weight))
+            loss = check_loss(self.task.loss(strip_padding(microbatch, outputs), microbatch.targets))
+        self._losses.append((loss.detach(), microbatch.weight))
         return self.precision.scale_loss(loss)
 
-    def _schedule(self, cut: Sequence[PaddedMicrobatch]) -> Schedule:
-        """One for each shape of microbatch: buffers are made once."""
-        key = get_shape_signature(cut[0].inputs)
+    def _get_schedule(self, inputs: Any) -> Schedule:
+        """Return the schedule for microbatches of this shape. Each one allocates its buffers once."""
+        key = get_shape_signature(inputs)
         if key not in self._schedules:
-            between = self._between({}, cut[0].inputs)
-            group, shared = self._mesh.ranks(STAGE), TENSOR in self.cut_axes()
-            kind = PrefetchingStage if self.device.type == "cpu" else Stage
+            boundaries = self._prepare_boundaries({}, inputs)
+            stage_class = PrefetchingStage if self.device.type == "cpu" else Stage
             stages = [
-                kind(
-                    chunk, n, self._runs, between[n - 1] if n else (), between[n], self.device, group, self.enter, shared=shared
+                stage_class(
+                    chunk,
+                    index,
+                    self._num_chunks,
+                    boundaries[index - 1] if index else (),
+                    boundaries[index],
+                    self.device,
+                    self._mesh.get_group(STAGE),
+                    self.hooks.enter,
+                    shared=self._options.tensor > 1,
                 )
-                for n, chunk in sorted(self._chunks.items())
-            ]  # fmt: skip
-            self._schedules[key] = make_schedule(self._plan.schedule, stages, self._count, self._loss)
+                for index, chunk in sorted(self.chunks.items())
+            ]
+            self._schedules[key] = make_schedule(
+                self._options.schedule, stages, self.num_microbatches, self._compute_microbatch_loss
+            )
         return self._schedules[key]
 
-    def _between(self, cache: dict[Any, list[Boundary]], inputs: Any) -> list[Boundary]:
-        """What passes from run to run; the runs that are here cast to it.
+    def _prepare_boundaries(self, cache: dict[Any, list[Boundary]], inputs: Any) -> list[Boundary]:
+        """Return the shapes and dtypes of each chunk's outputs, and make the local chunks cast to those dtypes.
 
         Results are kept in `cache` by the shape of the inputs. Finding them runs the whole model on the meta device,
         where torch's operators are written in Python and take longer than a real forward pass of a small batch.
         """
         if (key := get_shape_signature(inputs)) not in cache:
-            cache[key] = infer_boundaries([self._shapes[a:b] for a, b in self._bounds], inputs)
-        found = cache[key]
-        for number, chunk in self._chunks.items():
-            chunk.dtypes = [t.dtype for t in found[number]]
-        return found
+            cache[key] = infer_boundaries([self._meta_layers[first:end] for first, end in self._ranges], inputs)
+        for index, chunk in self.chunks.items():
+            chunk.dtypes = [tensor.dtype for tensor in cache[key][index]]
+        return cache[key]
 
     @override
     def evaluation_model(self) -> nn.Module:
-        """Outputs come out of the last run of layers only; `dp_info` says who has it."""
-        homes = [self._home(number) for number in range(self._runs)]
-        return PipelineEvaluator(
-            self.model, self._chunks, homes, self._mesh.ranks(STAGE), self.device, partial(self._between, {})
-        )
+        """Return a module that relays inputs through the stages. Only the last chunk's rank gets the outputs."""
+        stages = [self._get_stage(index) for index in range(self._num_chunks)]
+        prepare = partial(self._prepare_boundaries, {})
+        return PipelineEvaluator(self.model, self.chunks, stages, self._mesh.get_group(STAGE), self.device, prepare)
 
-    def _home(self, number: int) -> int:
-        return get_stage_rank(number, self._plan.stages, self._plan.schedule)
+    def _get_stage(self, chunk: int) -> int:
+        return get_stage_rank(chunk, self._options.stages, self._options.schedule)
 
 
-def _weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
+def _sum_weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
     values = torch.stack([loss for loss, _ in losses])
     return (values * values.new_tensor([weight for _, weight in losses])).sum()
 
 
-def _check_batch_norm(task: Task, replicas: int, count: int) -> None:
-    """Its statistics would count the samples that fill up a microbatch."""
-    if not any(isinstance(m, _BatchNorm) for m in task.model.modules()):
+def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int) -> None:
+    """Reject batch normalization if a microbatch would be padded, because the padding would enter its statistics."""
+    if not any(isinstance(module, _BatchNorm) for module in task.model.modules()):
         return
-    sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
-    shares = {end - first for size in sizes for first, end in (split_range(size, r, replicas) for r in range(replicas))}
-    if any(share % count or share < 2 * count for share in shares):
+    batch_sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
+    ranges = (split_range(size, rank, dp_size) for size in batch_sizes for rank in range(dp_size))
+    sizes = sorted({end - first for first, end in ranges})
+    if any(size % num_microbatches or size < 2 * num_microbatches for size in sizes):
         raise TaskError(
-            f"Task: batch normalisation in a pipeline needs {count} equal microbatches of 2 samples or more in every step, but replicas get "
-            f"{', '.join(map(str, sorted(shares)))} samples: choose batch_size and pipeline.microbatches so that they divide, or layer normalisation"
+            f"Task: batch normalization in a pipeline needs {num_microbatches} equal microbatches of at least 2 "
+            f"samples in every step, but the replicas get {', '.join(map(str, sizes))} samples. Choose batch_size and "
+            "pipeline.microbatches so that they divide evenly, or use layer normalization"
         )

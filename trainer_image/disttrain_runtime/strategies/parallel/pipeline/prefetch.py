@@ -1,7 +1,8 @@
-"""A stage asks for its next microbatches before it needs them, so that they arrive while it computes (docs/decisions/0029).
+"""Early posting of receives, so that a stage's next microbatches arrive while it computes.
 
-gloo sends nothing until the receiver has asked, and torch's schedules ask when the stage has nothing else to do: it idles for a round trip and
-a transfer at each microbatch. Only on a CPU: NCCL has no tags, and takes sends and receives of a pair in the order in which they were begun.
+gloo sends nothing until the receiver has posted a receive, and PyTorch's schedules post one only when the stage is
+idle. Each microbatch would then wait for a round trip and a transfer (docs/decisions/0029). `PrefetchingStage` uses
+this module on CPUs only, because NCCL has no tags and matches sends and receives in the order of posting.
 """
 
 from __future__ import annotations
@@ -14,34 +15,44 @@ Messages = list[dist.P2POp]
 
 
 class RecvPrefetcher:
-    """What comes to one run of layers from one side, by microbatch."""
+    """Posts the receives of one virtual stage in one direction ahead of time.
 
-    def __init__(self, receives: Callable[[int], Messages], tag: int, ahead: int, microbatches: int) -> None:
-        """`receives`: of a microbatch, with memory for it. `ahead`: so many are asked for beyond the one that is needed."""
-        self._receives, self._tag, self._ahead, self._microbatches = receives, tag, ahead, microbatches
-        self._asked: dict[int, list[dist.Work]] = {}
+    Args:
+        get_recv_ops: Returns the receive operations of a microbatch, with allocated buffers.
+        tag: The tag that the sender uses, from `get_tag`.
+        ahead: Number of microbatches to post beyond the one that is needed.
+        microbatches: Number of microbatches per step.
+    """
 
-    def ask(self, microbatch: int) -> None:
-        """For this one and the next ones of the step. Microbatches come in their order."""
-        for number in range(microbatch, min(microbatch + self._ahead + 1, self._microbatches)):
-            if number not in self._asked:
-                self._asked[number] = [
-                    m.group.recv([m.tensor], m.group_peer, self._tag) for m in self._receives(number)
+    def __init__(self, get_recv_ops: Callable[[int], Messages], tag: int, ahead: int, microbatches: int) -> None:
+        self._get_recv_ops, self._tag, self._ahead, self._microbatches = get_recv_ops, tag, ahead, microbatches
+        self._posted: dict[int, list[dist.Work]] = {}
+
+    def post(self, microbatch: int) -> None:
+        """Post the receives of this microbatch and the following ones. Call it in microbatch order."""
+        for index in range(microbatch, min(microbatch + self._ahead + 1, self._microbatches)):
+            if index not in self._posted:
+                self._posted[index] = [
+                    m.group.recv([m.tensor], m.group_peer, self._tag) for m in self._get_recv_ops(index)
                 ]
 
     def wait(self, microbatch: int) -> None:
-        """Until it is there. What another run on this rank hands over was never asked for."""
-        for work in self._asked.pop(microbatch, ()):
+        """Wait for a microbatch. Return at once if it comes from a virtual stage on the same rank."""
+        for work in self._posted.pop(microbatch, ()):
             work.wait()
 
 
-def get_tag(run: int, *, backward: bool) -> int:
-    """Of an inbox. Two ranks may have several runs each, which ask in another order than their neighbours send. 0 is everybody else's."""
-    return 1 + 2 * run + backward
+def get_tag(stage_index: int, *, backward: bool) -> int:
+    """Return the tag of messages to a virtual stage.
+
+    Two ranks can have several virtual stages each, which post receives in a different order than their peers send. Tag
+    0 is left to other traffic.
+    """
+    return 1 + 2 * stage_index + backward
 
 
 def set_tag(messages: Messages, tag: int) -> Messages:
-    """Sends, to the inbox of this tag."""
+    """Set the tag of send operations in place, and return them."""
     for message in messages:
         message.tag = tag
     return messages

@@ -1,4 +1,8 @@
-"""One run of layers on one rank, as torch's schedules want it."""
+"""Adapters between a range of layers and the stage interface of PyTorch's pipeline schedules.
+
+`VirtualStage` is the module that runs the layers. `Stage` wraps it for a schedule, weights the losses and reports the
+rank's phase to hang detection. `PrefetchingStage` also posts receives early.
+"""
 
 from __future__ import annotations
 
@@ -22,55 +26,60 @@ Values = tuple[Any, ...]
 
 
 def as_tuple(value: Any) -> Values:
-    """What travels: one tensor or several."""
+    """Wrap a single value in a tuple, and return a tuple unchanged."""
     return value if isinstance(value, tuple) else (value,)
 
 
 @dataclass(slots=True)
 class StepState:
-    """What a run of layers goes through next. Apart from the module, which looks at each thing that is set in it."""
+    """Per-step state of a virtual stage, stored outside the module because `nn.Module.__setattr__` is slow.
+
+    Attributes:
+        inputs: Model inputs by microbatch. Only the first virtual stage reads them.
+        seed: RNG seed of the step.
+        loss_weights: Weight of each microbatch's loss. Only the last virtual stage reads them.
+        allow_split_backward: Whether a schedule may compute input and weight gradients in separate passes.
+        microbatch: Index of the microbatch that is being computed.
+        inputs_require_grad: Whether any input of a microbatch requires a gradient. PyTorch records this too, but
+            under a private name that differs between versions.
+    """
 
     inputs: Sequence[Any] = ()
-    """Of the first run of a model, by microbatch."""
-    luck: int = 0
+    seed: int = 0
     loss_weights: Sequence[float] = ()
-    """Of the last run: by which each microbatch's loss counts."""
     allow_split_backward: bool = True
-    """Whether a schedule may go backward to the inputs first, and to the weights later."""
     microbatch: int = 0
     inputs_require_grad: dict[int, bool] = field(default_factory=dict)
-    """By microbatch. torch records this too, but under a private name that differs between versions."""
 
 
 class VirtualStage(nn.ModuleList):
-    """The layers. The first run of a model is given nothing, and takes its inputs, of whatever make, from its turn."""
+    """Consecutive layers that run on one rank.
+
+    The first virtual stage is called without arguments and reads its inputs from `step_state`, because model inputs can
+    have any structure and schedules pass only tensors.
+    """
 
     def __init__(self, layers: Sequence[nn.Module], first_layer: int, precision: Precision) -> None:
         super().__init__(layers)
         self.first_layer, self.precision = first_layer, precision
         self.step_state = StepState()
         self.dtypes: Sequence[torch.dtype] = ()
-        """Of what comes out, as its reader expects it."""
+        """The output dtypes that the next stage expects."""
 
     @override
     def forward(self, *values: Tensor) -> Any:
-        step_state = self.step_state
-        step_state.inputs_require_grad[step_state.microbatch] = any(
-            isinstance(v, Tensor) and v.requires_grad for v in values
-        )
-        value: Any = (
-            step_state.inputs[step_state.microbatch]
-            if not self.first_layer
-            else values[0]
-            if len(values) == 1
-            else values
-        )
-        luck = derive_key(step_state.luck, step_state.microbatch)
+        state = self.step_state
+        state.inputs_require_grad[state.microbatch] = any(isinstance(v, Tensor) and v.requires_grad for v in values)
+        if self.first_layer:
+            value: Any = values[0] if len(values) == 1 else values
+        else:
+            value = state.inputs[state.microbatch]
+        key = derive_key(state.seed, state.microbatch)
         with self.precision.autocast():
-            for number, layer in enumerate(self, self.first_layer):
+            for index, layer in enumerate(self, self.first_layer):
                 if self.training:
-                    # Each draws its own numbers: the same ones wherever the model is cut, in whatever order.
-                    reseed_torch(extend_key(luck, number))
+                    # A seed per layer makes random numbers independent of the partition and the schedule.
+                    reseed_torch(extend_key(key, index))
                 value = call_model(layer, value)
         if isinstance(value, tuple):
             return tuple(t.to(d) for t, d in zip(value, self.dtypes, strict=True))
@@ -78,47 +87,76 @@ class VirtualStage(nn.ModuleList):
 
 
 def get_forward_phase(device: torch.device, *, shared: bool) -> Phase:
-    """Whether a stage may wait for others while its layers run. On a GPU it always may: what a neighbour sends is waited for by the device, and the
-    processor runs ahead until it has to stop."""
+    """Return the phase to report during a stage's forward pass.
+
+    The phase is `SYNCHRONIZING` if the pass can block on other ranks. That is so if the layers are `shared` with them,
+    and always on a GPU, where the device waits for receives while the CPU runs ahead and can block anywhere.
+    """
     return Phase.SYNCHRONIZING if shared or device.type == "cuda" else Phase.FORWARD
 
 
 class Stage(PipelineStage):
-    """Says in which part of the step the rank is: what is not forward or backward is waiting for a neighbour."""
+    """A `PipelineStage` that reports its phase. Time outside the forward and backward passes counts as waiting.
+
+    Args:
+        chunk: The layers to run.
+        index: Index of this virtual stage.
+        num_chunks: Number of virtual stages in the pipeline.
+        input_meta: Meta tensors that describe the inputs.
+        output_meta: Meta tensors that describe the outputs.
+        device: The device of the layers.
+        group: The ranks of this replica's pipeline.
+        enter: Called with each new phase.
+        shared: Whether tensor parallelism shares the layers with other ranks.
+    """
 
     def __init__(
-        self, chunk: VirtualStage, number: int, of: int, before: Sequence[Tensor], after: Sequence[Tensor],
-        device: torch.device, group: dist.ProcessGroup, enter: Callable[[Phase], None], *, shared: bool,
-    ) -> None:  # fmt: skip
-        """`shared`: other ranks compute these layers, too, and each waits for the others on the way."""
+        self,
+        chunk: VirtualStage,
+        index: int,
+        num_chunks: int,
+        input_meta: Sequence[Tensor],
+        output_meta: Sequence[Tensor],
+        device: torch.device,
+        group: dist.ProcessGroup,
+        enter: Callable[[Phase], None],
+        *,
+        shared: bool,
+    ) -> None:
         super().__init__(
-            chunk, number, of, device, input_args=tuple(before), output_args=tuple(after), group=group
-        )  # fmt: skip
+            chunk, index, num_chunks, device, input_args=tuple(input_meta), output_args=tuple(output_meta), group=group
+        )
         self._chunk, self._enter = chunk, enter
-        self._forward = get_forward_phase(device, shared=shared)
+        self._forward_phase = get_forward_phase(device, shared=shared)
         self._peers: dict[int, int] = {}
-        self._in_one_go = set[int]()
+        self._unsplit_microbatches = set[int]()
 
     @override
     def _resolve_peer_global_rank(self, stage_idx: int) -> int:
-        """Neighbours stay who they are; torch looks them up for each message."""
+        """Cache the lookup, which PyTorch repeats for every message."""
         if stage_idx not in self._peers:
             self._peers[stage_idx] = super()._resolve_peer_global_rank(stage_idx)
         return self._peers[stage_idx]
 
     @override
     def _post_metadata_inference_cleanup(self) -> None:
-        """No shape has to be found out by running layers, so nothing is left behind. torch would let go of what FSDP has gathered, and replicas
-        whose microbatches have another size than before would gather again, alone."""
+        """Skip the cleanup, since no layers were run to infer shapes.
+
+        PyTorch would reshard the FSDP parameters here. A replica whose microbatch size has changed would then gather
+        them again without its peers, and hang.
+        """
 
     @override
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         self._chunk.step_state.microbatch = fwd_chunk_id
-        return self._within(self._forward, super().forward_one_chunk, (fwd_chunk_id, *args), kwargs)
+        return self._run_in_phase(self._forward_phase, super().forward_one_chunk, (fwd_chunk_id, *args), kwargs)
 
     @override
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, full_backward: bool = True, **kwargs: Any) -> Any:
-        """torch finds the second half of a backward pass on the way to the inputs: where none of them needs a gradient, there is only one half."""
+        """Run a backward pass, unsplit if no input requires a gradient.
+
+        PyTorch collects the weight pass while it traverses the graph to the inputs, so it cannot split that case.
+        """
         step_state = self._chunk.step_state
         step_state.microbatch = bwd_chunk_id
         if not (
@@ -126,9 +164,9 @@ class Stage(PipelineStage):
             or self.is_first
             or (step_state.inputs_require_grad[bwd_chunk_id] and step_state.allow_split_backward)
         ):
-            self._in_one_go.add(bwd_chunk_id)
+            self._unsplit_microbatches.add(bwd_chunk_id)
             full_backward = True
-        return self._within(
+        return self._run_in_phase(
             Phase.BACKWARD,
             super().backward_one_chunk,
             (bwd_chunk_id, *args),
@@ -137,47 +175,52 @@ class Stage(PipelineStage):
 
     @override
     def backward_maybe_with_nosync(self, backward_type: str, bwd_kwargs: Any, last_backward: bool = False) -> Any:
-        """A backward pass begins with the loss's weight where torch would begin with 1: a product would be two operations more."""
+        """Start the backward pass from the loss weight instead of 1, which saves two multiplications."""
         if self.is_last and backward_type != "weight":
             loss, step_state = bwd_kwargs["stage_output"], self._chunk.step_state
             weight = torch.full_like(as_tuple(loss)[0], step_state.loss_weights[step_state.microbatch])
             bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
+        if backward_type == "input":
+            # Before 2.16, PyTorch detaches the outputs in place, which raises for a view such as that of nn.Flatten.
+            bwd_kwargs["stage_output"] = tuple(
+                output.clone() if output._is_view() else output for output in as_tuple(bwd_kwargs["stage_output"])
+            )
         return super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
 
     @override
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        if bwd_chunk_id in self._in_one_go:
-            self._in_one_go.remove(bwd_chunk_id)
+        if bwd_chunk_id in self._unsplit_microbatches:
+            self._unsplit_microbatches.remove(bwd_chunk_id)
             return None
-        return self._within(Phase.BACKWARD, super().backward_weight_one_chunk, (bwd_chunk_id, *args), kwargs)
+        return self._run_in_phase(Phase.BACKWARD, super().backward_weight_one_chunk, (bwd_chunk_id, *args), kwargs)
 
-    def _within(self, phase: Phase, work: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def _run_in_phase(self, phase: Phase, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._enter(phase)
         try:
-            done = work(*args, **kwargs)
-        except RuntimeError as error:  # torch wraps what a layer raises: it is the layer's error that people must read
+            result = function(*args, **kwargs)
+        except RuntimeError as error:  # PyTorch wraps a layer's exception, but the user needs to see the original.
             raise error.__cause__ or error from None
         self._enter(Phase.SYNCHRONIZING)
-        return done
+        return result
 
 
 class PrefetchingStage(Stage):
-    """On a CPU. Its receives are under way before the schedule wants them (see `inbox`), so the schedule is given none."""
+    """A CPU stage that posts its own receives early, and therefore gives the schedule none to post."""
 
     def enable_prefetch(self, ahead: int, microbatches: int) -> None:
-        """Before the first step. Each microbatch that is asked for early takes the memory of what passes between two runs."""
-        run = self.stage_index
-        self._inputs = RecvPrefetcher(super().get_fwd_recv_ops, get_tag(run, backward=False), ahead, microbatches)
-        self._gradients = RecvPrefetcher(super().get_bwd_recv_ops, get_tag(run, backward=True), ahead, microbatches)
+        """Prefetch `ahead` microbatches, each of which needs a receive buffer. Call this before the first step."""
+        index = self.stage_index
+        self._inputs = RecvPrefetcher(super().get_fwd_recv_ops, get_tag(index, backward=False), ahead, microbatches)
+        self._gradients = RecvPrefetcher(super().get_bwd_recv_ops, get_tag(index, backward=True), ahead, microbatches)
 
     @override
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Messages:
-        self._inputs.ask(fwd_chunk_id)
+        self._inputs.post(fwd_chunk_id)
         return []
 
     @override
     def get_bwd_recv_ops(self, bwd_chunk_id: int) -> Messages:
-        self._gradients.ask(bwd_chunk_id)
+        self._gradients.post(bwd_chunk_id)
         return []
 
     @override

@@ -1,9 +1,9 @@
-"""The way of gradients to parameter servers and of parameters back, from one meeting to the next, beside training.
+"""The transport of gradients to the parameter servers and of parameters back, in background threads.
 
-The rank's own thread pushes and pulls. One thread for each server takes what that server sends; on a server, one more
-takes what all ranks push, updates, and sends. All know how many messages will come until the next meeting, so all
-end there by themselves; when the group breaks, their connections are cut, and the error that they get is raised where the
-rank's own thread waits next.
+The training thread pushes and pulls. One thread per remote server receives its parameters. On a server rank, another
+thread receives the gradients, updates the parameters and sends them out. Each thread knows the number of steps until
+the next sync point and ends there. If the group is aborted, the threads fail on their closed connections, and the
+training thread raises that error the next time it waits.
 """
 
 from __future__ import annotations
@@ -19,261 +19,246 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_runtime.distributed.buffer_pool import Pool, Row
+from disttrain_runtime.distributed.buffer_pool import Message, MessagePool
 from disttrain_runtime.distributed.group import require_work
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.strategies.compression.payload import Letters
-from disttrain_runtime.strategies.sync.parameter_server.server import ShardServer, common_dtype, cut, flat
+from disttrain_runtime.strategies.compression import Compressor
+from disttrain_runtime.strategies.sync.parameter_server.server import Server, flatten, get_common_dtype, unflatten
 
-_Coming = tuple[Row, dist.Work]
-"""The place of a message, and the wait for it."""
-_GRADIENT, _PARAMETERS, _NUMBER = 1, 2, 3
-"""Tags: what a message is."""
-_FORSAKEN_SECONDS = 10.0
-"""For a thread to notice that its connection was cut; it takes milliseconds."""
-
-
-@dataclass(frozen=True, slots=True)
-class Parts:
-    """Which parameters each server owns, by their place in the model."""
-
-    indices: tuple[tuple[int, ...], ...]
-
-    @property
-    def count(self) -> int:
-        """Of servers."""
-        return len(self.indices)
-
-    @classmethod
-    def of(cls, sizes: Sequence[int], servers: int) -> Parts:
-        """Whole tensors, the largest first, each to the server that has least. No server goes without. Pure."""
-        bins: list[list[int]] = [[] for _ in range(min(servers, len(sizes)))]
-        for index in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
-            min(bins, key=lambda held: (sum(sizes[i] for i in held), len(held))).append(index)
-        return cls(tuple(tuple(sorted(held)) for held in bins))
-
-    def divided(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
-        """One for each parameter → those of each server."""
-        return [[tensors[i] for i in indices] for indices in self.indices]
-
-
-@dataclass(frozen=True, slots=True)
-class Peers:
-    """Who talks to whom, by their ranks in the group."""
-
-    own: int
-    ranks: Sequence[int]
-    """Those that train the same parameters; the first of them are their servers."""
-    servers: Sequence[int]
-    """Of the whole model."""
-    channel: dist.ProcessGroup
-    """Of all ranks, for these messages only."""
+_Transfer = tuple[Message, dist.Work]
+_GRADIENT_TAG, _PARAMETERS_TAG, _NORM_TAG = 1, 2, 3
+_CANCEL_TIMEOUT_SECONDS = 10.0
+"""Time for a thread to notice that its connection was closed, which normally takes milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerTopology:
-    """What stays the same from leg to leg."""
+    """The assignment of one shard's parameters to servers. All ranks are global ranks.
 
-    peers: Peers
-    parts: Parts
-    trained: Sequence[Tensor]
-    """The memory of the parameters, as far as they are here."""
-    server: ShardServer | None
-    letters: Letters | None
-    """How gradients travel, a row for each server, if not as they are."""
-    staleness: int
-    punctual: bool = False
-    """No update is taken sooner than it has to be."""
-    pool: Pool = field(default_factory=Pool)
+    Attributes:
+        rank: This rank.
+        replica_ranks: The ranks that train this shard. The first `len(partitions)` of them are its servers.
+        all_servers: The servers of all shards, which together compute the gradient norm.
+        channel: A group of all ranks that carries only these messages.
+        params: Local views of the shard's trainable parameters.
+        partitions: For each server, its indices into `params`.
+    """
+
+    rank: int
+    replica_ranks: Sequence[int]
+    all_servers: Sequence[int]
+    channel: dist.ProcessGroup
+    params: Sequence[Tensor]
+    partitions: Sequence[Sequence[int]]
+    pool: MessagePool = field(default_factory=MessagePool)
+
+    def split(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+        """Group one tensor per parameter by server."""
+        return [[tensors[i] for i in indices] for indices in self.partitions]
 
 
 class SyncInterval:
-    """From one meeting to the next."""
+    """The exchange with the servers from one sync point to the next. Creating it starts the threads.
 
-    def __init__(self, route: ServerTopology, length: int) -> None:
-        """`length`: steps."""
-        self._route, self._length, self._staleness = route, length, route.staleness
-        self._peers, self._pool, self._letters = route.peers, route.pool, route.letters
-        self._place = route.peers.ranks.index(route.peers.own)
-        self._parts = route.parts.divided(route.trained)
-        self._kinds = [(sum(t.numel() for t in part), common_dtype(part)) for part in self._parts]
-        """By part: size and dtype of its messages."""
-        self._gradients = [
-            (route.letters.length(part, dtype), torch.uint8) if route.letters else (size, dtype)
-            for part, (size, dtype) in enumerate(self._kinds)
+    Args:
+        topology: The servers of this rank's shard.
+        server: This rank's server, or None if it is only a worker.
+        compressor: Compresses gradients, with one bucket per server. None sends them unchanged.
+        length: Number of steps until the next sync point.
+        staleness: Maximum number of updates that the parameters of a step may lack.
+        exact_staleness: Whether to hold back updates that arrive early, which makes the result independent of timing.
+    """
+
+    def __init__(
+        self,
+        topology: ServerTopology,
+        server: Server | None,
+        compressor: Compressor | None,
+        length: int,
+        staleness: int,
+        *,
+        exact_staleness: bool,
+    ) -> None:
+        self._topology, self._pool, self._compressor = topology, topology.pool, compressor
+        self._length, self._staleness, self._exact_staleness = length, staleness, exact_staleness
+        self._index = topology.replica_ranks.index(topology.rank)
+        self._partitions = topology.split(topology.params)
+        self._formats = [(sum(t.numel() for t in params), get_common_dtype(params)) for params in self._partitions]
+        """For each server, the size and dtype of its flat parameters."""
+        self._gradient_formats = [
+            (size, dtype) if compressor is None else (compressor.payload_size(index, dtype), torch.uint8)
+            for index, (size, dtype) in enumerate(self._formats)
         ]
         self._pushed = 0
-        self._updates = [0] * route.parts.count
-        """By part: how many updates are in the newest parameters that are here."""
-        self._come = [deque[Row]() for _ in self._parts]
-        """By part: those that are not in the model yet, the newest last."""
+        self._versions = [0] * len(self._partitions)
+        """For each server, the number of updates in the newest parameters that have arrived."""
+        self._received = [deque[Message]() for _ in self._partitions]
+        """For each server, the parameters that have arrived but are not yet in the model, oldest first."""
         self._error: Exception | None = None
         self._changed = Condition()
-        self._own: SimpleQueue[Row | None] = SimpleQueue()
-        """From the rank to the server that it is, too. None: there will be no more."""
-        self._pushes: list[_Coming] = []
+        self._local_gradients: SimpleQueue[Message | None] = SimpleQueue()
+        """Gradients from this rank to its own server. None cancels the server."""
+        self._pushes: list[_Transfer] = []
         self._threads: list[Thread] = []
-        for number in range(route.parts.count):
-            if number != self._place:
-                self._start(partial(self._take_parameters, number))
-        if route.server is not None:
-            self._start(partial(self._serve, route.server))
+        for index in range(len(self._partitions)):
+            if index != self._index:
+                self._start_thread(partial(self._receive_parameters, index))
+        if server is not None:
+            self._start_thread(partial(self._serve, server))
 
     def pull(self) -> int:
-        """Put the newest parameters into the model, as soon as no more updates are missing than may. Gives how many are."""
+        """Wait for parameters within the staleness bound, copy them into the model, and return their staleness."""
         return self._pull(self._staleness)
 
-    def _pull(self, staleness: int) -> int:
-        due = max(0, self._pushed - staleness)
-        with self._changed:
-            self._changed.wait_for(lambda: self._error or all(updates >= due for updates in self._updates))
-            if self._error is not None:
-                raise self._error
-            early = [updates - due if self._route.punctual else 0 for updates in self._updates]
-            taken = [[come.popleft() for _ in range(len(come) - n)] for come, n in zip(self._come, early, strict=True)]
-            missing = self._pushed - (due if self._route.punctual else min(self._updates))
-        with torch.no_grad():
-            for rows, parameters in zip(taken, self._parts, strict=True):
-                if rows:
-                    for parameter, value in zip(parameters, cut(rows[-1].values, parameters), strict=True):
-                        parameter.copy_(value)
-                for row in rows:
-                    row.done()
-        return missing
-
-    def push(self, gradients: Sequence[Tensor], *, sound: bool = True) -> None:
-        """Send each server its part; what is under way when this returns is waited for by the next one. Not `sound`: they overflowed, and
-        use up nothing of what was left to send."""
-        self._wait(self._pushes)
-        for to, part in enumerate(self._route.parts.divided(gradients)):
-            row = self._pool.take(*self._gradients[to])
-            self._write(part, to, row.values)
-            if to == self._place:
-                self._own.put(row)
+    def push(self, gradients: Sequence[Tensor]) -> None:
+        """Start sending one local gradient per parameter to the servers, after the previous push has completed."""
+        _wait_and_release(self._pushes)
+        for index, partition in enumerate(self._topology.split(gradients)):
+            message = self._encode(partition, index)
+            if index == self._index:
+                self._local_gradients.put(message)
             else:
-                self._pushes.append((row, self._send(row.values, self._peers.ranks[to], _GRADIENT)))
+                dst = self._topology.replica_ranks[index]
+                self._pushes.append((message, self._send(message.values, dst, _GRADIENT_TAG)))
         self._pushed += 1
-        if self._letters is not None:
-            self._letters.taken() if sound else self._letters.rollback()
 
-    def _write(self, gradients: Sequence[Tensor], to: int, row: Tensor) -> None:
-        """A message."""
-        if self._letters is None:
-            flat(gradients, row)
-            return
-        full = self._pool.take(*self._kinds[to])
-        flat(gradients, full.values)
-        row.copy_(self._letters.write(to, full.values))
-        full.done()
-
-    def _read(self, row: Row) -> Row:
-        """The gradient that a rank has sent this server."""
-        if self._letters is None:
-            return row
-        full = self._pool.take(*self._kinds[self._place])
-        self._letters.add(self._place, full.values.zero_(), row.values)
-        row.done()
-        return full
-
-    def end(self) -> None:
-        """Everything pushed, everything updated, everything here."""
-        self._wait(self._pushes)
+    def finish(self) -> None:
+        """Wait until all updates of the interval are in the model and the threads have ended."""
+        _wait_and_release(self._pushes)
         self._pull(0)
         for thread in self._threads:
             thread.join()
         if self._error is not None:
             raise self._error
 
-    def forsake(self) -> None:
-        """The group is gone, and its connections are cut: no thread may reach into what comes after."""
-        self._own.put(None)
+    def cancel(self) -> None:
+        """Wait for the threads to end after the group's connections were closed, so that none outlives the group."""
+        self._local_gradients.put(None)
         for thread in self._threads:
-            thread.join(_FORSAKEN_SECONDS)
+            thread.join(_CANCEL_TIMEOUT_SECONDS)
 
-    def _serve(self, server: ShardServer) -> None:
-        """Each step's gradients in the order of ranks, so that equal runs give equal bits."""
-        own, ranks = self._peers.own, self._peers.ranks
-        # Room for what may come before its turn; from any rank at once, gloo would not notice when one of them dies.
-        coming = {rank: self._expect(rank, self._staleness + 1) for rank in ranks if rank != own}
-        sends: list[_Coming] = []
-        for step in range(self._length):
-            rows: list[Row] = []
-            for rank in ranks:
-                rows.append(self._read(self._own_gradient() if rank == own else _arrival(coming[rank].popleft())))
-                server.add(rows[-1].values)
-                if len(rows) > 1:  # the first one is what the others are added to
-                    rows.pop().done()
-                if rank != own and step + self._staleness + 1 < self._length:
-                    coming[rank] += self._expect(rank, 1)
-            self._wait(sends)
-            new = self._pool.take(*self._kinds[self._place], users=len(ranks))
-            server.update(len(ranks), self._total, new.values)
-            rows[0].done()
-            sends += [(new, self._send(new.values, to, _PARAMETERS)) for to in ranks if to != own]
-            self._arrived(self._place, new)
-        self._wait(sends)
-
-    def _expect(self, rank: int, count: int) -> deque[_Coming]:
-        """This rank's next gradients."""
-        rows = [self._pool.take(*self._gradients[self._place]) for _ in range(min(count, self._length))]
-        return deque((row, require_work(dist.irecv(row.values, rank, self._peers.channel, _GRADIENT))) for row in rows)
-
-    def _own_gradient(self) -> Row:
-        row = self._own.get()
-        if row is None:
-            raise PeerGoneError("the group was over before its next meeting")
-        return row
-
-    def _arrived(self, number: int, row: Row) -> None:
+    def _pull(self, staleness: int) -> int:
+        required = max(0, self._pushed - staleness)
         with self._changed:
-            self._updates[number] += 1
-            come = self._come[number]
-            if come and not self._route.punctual:
-                come.pop().done()
-            come.append(row)
+            self._changed.wait_for(lambda: self._error or all(version >= required for version in self._versions))
+            if self._error is not None:
+                raise self._error
+            targets = [required] * len(self._versions) if self._exact_staleness else list(self._versions)
+            due = [
+                [queue.popleft() for _ in range(len(queue) - (newest - target))]
+                for queue, newest, target in zip(self._received, self._versions, targets, strict=True)
+            ]
+        with torch.no_grad():
+            for messages, params in zip(due, self._partitions, strict=True):
+                if messages:
+                    for param, value in zip(params, unflatten(messages[-1].values, params), strict=True):
+                        param.copy_(value)
+                for message in messages:
+                    message.release()
+        return self._pushed - min(targets, default=required)
+
+    def _encode(self, gradients: Sequence[Tensor], index: int) -> Message:
+        flat = self._pool.acquire(*self._formats[index])
+        flatten(gradients, flat.values)
+        if self._compressor is None:
+            return flat
+        payload = self._pool.acquire(*self._gradient_formats[index])
+        payload.values.copy_(self._compressor.encode(index, flat.values))
+        flat.release()
+        return payload
+
+    def _decode(self, payload: Message) -> Message:
+        if self._compressor is None:
+            return payload
+        flat = self._pool.acquire(*self._formats[self._index])
+        self._compressor.decode_add(self._index, flat.values.zero_(), payload.values)
+        payload.release()
+        return flat
+
+    def _serve(self, server: Server) -> None:
+        """Run the server's updates. Gradients are summed in rank order, which is deterministic."""
+        own_rank, ranks = self._topology.rank, self._topology.replica_ranks
+        # Receives are posted per rank, because gloo does not notice a dead peer in a receive from any source.
+        posted = {rank: self._post_receives(rank, self._staleness + 1) for rank in ranks if rank != own_rank}
+        sends: list[_Transfer] = []
+        for step in range(self._length):
+            gradients: list[Message] = []
+            for rank in ranks:
+                payload = self._get_local_gradient() if rank == own_rank else _wait(posted[rank].popleft())
+                gradients.append(self._decode(payload))
+                server.add_gradient(gradients[-1].values)
+                if len(gradients) > 1:  # The first one is the accumulator.
+                    gradients.pop().release()
+                if rank != own_rank and step + self._staleness + 1 < self._length:
+                    posted[rank] += self._post_receives(rank, 1)
+            _wait_and_release(sends)
+            updated = self._pool.acquire(*self._formats[self._index], users=len(ranks))
+            server.update(len(ranks), self._sum_over_servers, updated.values)
+            gradients[0].release()
+            sends += [(updated, self._send(updated.values, dst, _PARAMETERS_TAG)) for dst in ranks if dst != own_rank]
+            self._on_parameters(self._index, updated)
+        _wait_and_release(sends)
+
+    def _post_receives(self, src: int, count: int) -> deque[_Transfer]:
+        messages = [self._pool.acquire(*self._gradient_formats[self._index]) for _ in range(min(count, self._length))]
+        channel = self._topology.channel
+        return deque((m, require_work(dist.irecv(m.values, src, channel, _GRADIENT_TAG))) for m in messages)
+
+    def _get_local_gradient(self) -> Message:
+        if (message := self._local_gradients.get()) is None:
+            raise PeerGoneError("the group was aborted before its next sync point")
+        return message
+
+    def _receive_parameters(self, index: int) -> None:
+        src, channel = self._topology.replica_ranks[index], self._topology.channel
+        for _ in range(self._length):
+            message = self._pool.acquire(*self._formats[index])
+            dist.recv(message.values, src=src, group=channel, tag=_PARAMETERS_TAG)
+            self._on_parameters(index, message)
+
+    def _on_parameters(self, index: int, message: Message) -> None:
+        with self._changed:
+            self._versions[index] += 1
+            queue = self._received[index]
+            if queue and not self._exact_staleness:
+                queue.pop().release()
+            queue.append(message)
             self._changed.notify_all()
 
-    def _take_parameters(self, number: int) -> None:
-        for _ in range(self._length):
-            row = self._pool.take(*self._kinds[number])
-            dist.recv(row.values, src=self._peers.ranks[number], group=self._peers.channel, tag=_PARAMETERS)
-            self._arrived(number, row)
-
-    def _total(self, number: float) -> float:
-        """Over the servers, which all come here in the same step; added up in their order."""
-        own = self._peers.own
-        values = {rank: torch.tensor([number], dtype=torch.float64) for rank in self._peers.servers}
-        works = [self._send(values[own], to, _NUMBER) for to in values if to != own]
-        for giver, value in values.items():
-            if giver != own:
-                dist.recv(value, src=giver, group=self._peers.channel, tag=_NUMBER)
-        for work in works:
+    def _sum_over_servers(self, number: float) -> float:
+        """Sum a number over the servers of all shards in rank order. All of them call this in the same step."""
+        own_rank = self._topology.rank
+        values = {rank: torch.tensor([number], dtype=torch.float64) for rank in self._topology.all_servers}
+        sends = [self._send(values[own_rank], dst, _NORM_TAG) for dst in values if dst != own_rank]
+        for src, value in values.items():
+            if src != own_rank:
+                dist.recv(value, src=src, group=self._topology.channel, tag=_NORM_TAG)
+        for work in sends:
             work.wait()
         return float(sum(value.item() for value in values.values()))
 
-    def _send(self, row: Tensor, to: int, tag: int) -> dist.Work:
-        return require_work(dist.isend(row, to, self._peers.channel, tag))
+    def _send(self, tensor: Tensor, dst: int, tag: int) -> dist.Work:
+        return require_work(dist.isend(tensor, dst, self._topology.channel, tag))
 
-    def _wait(self, sends: list[_Coming]) -> None:
-        while sends:
-            row, work = sends.pop(0)
-            work.wait()
-            row.done()
-
-    def _start(self, run: Callable[[], None]) -> None:
-        def guarded() -> None:
+    def _start_thread(self, target: Callable[[], None]) -> None:
+        def run() -> None:
             try:
-                run()
+                target()
             except Exception as error:
                 with self._changed:
                     self._error = error
                     self._changed.notify_all()
 
-        self._threads.append(Thread(target=guarded, daemon=True))
+        self._threads.append(Thread(target=run, daemon=True))
         self._threads[-1].start()
 
 
-def _arrival(coming: _Coming) -> Row:
-    row, work = coming
+def _wait(transfer: _Transfer) -> Message:
+    message, work = transfer
     work.wait()
-    return row
+    return message
+
+
+def _wait_and_release(transfers: list[_Transfer]) -> None:
+    while transfers:
+        _wait(transfers.pop(0)).release()

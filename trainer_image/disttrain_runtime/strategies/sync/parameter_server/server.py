@@ -1,6 +1,7 @@
-"""What a parameter server does with its part of the model: add up, update. No threads, no messages.
+"""The computation of one parameter server: summing gradients and updating its partition of the parameters.
 
-It computes in memory of the CPU, where the messages arrive, beside whatever device the model trains on.
+This module has no threads and no communication; `push_pull` drives it. A server computes on the CPU, where the
+messages arrive, whatever device the model trains on.
 """
 
 from __future__ import annotations
@@ -21,102 +22,119 @@ from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.stale_model import ServerUpdateGuard
 from disttrain_runtime.task import Task
 
-Total = Callable[[float], float]
-"""A number of this server → its sum over all servers."""
-_EPSILON = 1e-6
-"""As in torch.nn.utils.clip_grad_norm_."""
+_CLIP_EPSILON = 1e-6
+"""The value that `torch.nn.utils.clip_grad_norm_` adds to the norm."""
 
 
-class ShardServer:
-    """Owns some parameters, and the optimizer's state that belongs to them."""
+def partition_parameters(sizes: Sequence[int], servers: int) -> list[list[int]]:
+    """Assign whole tensors to servers, largest first, each to the server that has the fewest values so far.
+
+    Args:
+        sizes: Number of values in each tensor.
+        servers: Maximum number of servers. Fewer are used if there are fewer tensors.
+
+    Returns:
+        The sorted tensor indices of each server. No list is empty.
+    """
+    partitions: list[list[int]] = [[] for _ in range(min(servers, len(sizes)))]
+    for index in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
+        min(partitions, key=lambda indices: (sum(sizes[i] for i in indices), len(indices))).append(index)
+    return [sorted(indices) for indices in partitions]
+
+
+class Server:
+    """Owns a copy of some parameters, with their optimizer state and a learning rate schedule.
+
+    Args:
+        task: The task whose optimizer and schedule are used.
+        model: The model that this rank trains.
+        partition: The parameters of `model` to serve. Of a sharded one, the server copies this rank's shard.
+        max_norm: The norm to which the whole model's gradient is clipped, or None.
+        skip_overflow: Whether to skip a step whose gradient is not finite on any server, as fp16 requires.
+        copies: For each parameter of `partition`, the number of servers that hold the same values. Defaults to 1.
+    """
 
     def __init__(
         self,
         task: Task,
         model: nn.Module,
-        own: Sequence[nn.Parameter],
+        partition: Sequence[nn.Parameter],
         max_norm: float | None,
         *,
-        scaled: bool = False,
+        skip_overflow: bool = False,
         copies: Sequence[int] | None = None,
     ) -> None:
-        """Of a parameter that is cut it owns this rank's piece. `scaled`: ranks scale their losses, and a step whose gradients overflow on any of
-        them is left out. `copies`: of each parameter, how many servers own the same; one, if not given."""
-        self._max_norm, self._scaled, self._copies = max_norm, scaled, copies or [1] * len(own)
-        mine = {id(parameter) for parameter in own}
-        # The optimizer may treat parameters by their shape or place, so it sees all; those of others have no memory.
-        held = {id(p): _like(p, "cpu" if id(p) in mine else "meta") for p in model.parameters()}
-        self._optimizer, self._schedule = build_optimizer(task, list(held.values()))
+        self._max_norm, self._skip_overflow, self._copies = max_norm, skip_overflow, copies or [1] * len(partition)
+        served = set(map(id, partition))
+        # An optimizer may treat parameters by shape or position, so it gets all of them, the others as meta tensors.
+        counterparts = {id(p): _copy_parameter(p, "cpu" if id(p) in served else "meta") for p in model.parameters()}
+        self._optimizer, self._schedule = build_optimizer(task, list(counterparts.values()))
         self._guard = ServerUpdateGuard(task.model)
-        self._own = [held[id(parameter)] for parameter in own]
-        self._names = {name: held[id(p)] for name, p in model.named_parameters() if id(p) in mine}
-        order = [p for group in self._optimizer.param_groups for p in group["params"]]
-        self._slots = frozenset(i for i, p in enumerate(order) if not p.is_meta)
-        """Where the optimizer's state has those parameters."""
-        self._sum: Tensor | None = None
+        self._parameters = [counterparts[id(p)] for p in partition]
+        ordered = [p for group in self._optimizer.param_groups for p in group["params"]]
+        self._state_indices = frozenset(i for i, p in enumerate(ordered) if not p.is_meta)
+        self._gradient_sum: Tensor | None = None
 
-    def add(self, gradient: Tensor) -> None:
-        """One rank's gradient of this step; the first one's tensor is ours until the update."""
-        self._sum = gradient if self._sum is None else self._sum.add_(gradient)
+    def add_gradient(self, gradient: Tensor) -> None:
+        """Add one replica's flat gradient. The first tensor of a step is used as the accumulator until `update`."""
+        self._gradient_sum = gradient if self._gradient_sum is None else self._gradient_sum.add_(gradient)
 
-    def update(self, ranks: int, total: Total, into: Tensor) -> None:
-        """All are there. Puts the new parameters into a row."""
-        assert self._sum is not None, "add first"
-        gradient, self._sum = self._sum.div_(ranks), None
-        norm = 0.0
-        if self._max_norm is not None or self._scaled:  # all servers leave out the same steps
-            pieces = zip(cut(gradient, self._own), self._copies, strict=True)
-            norm = total(sum(float(g.abs().double().square().sum()) / copies for g, copies in pieces)) ** 0.5
+    def update(self, replicas: int, sum_over_servers: Callable[[float], float], out: Tensor) -> None:
+        """Step the optimizer and the schedule with the mean of the added gradients.
+
+        Args:
+            replicas: Number of gradients that were added.
+            sum_over_servers: Sums a number over all servers of the model. It is called for the gradient norm.
+            out: Flat tensor that receives the updated parameters.
+        """
+        assert self._gradient_sum is not None, "no gradient was added"
+        gradient, self._gradient_sum = self._gradient_sum.div_(replicas), None
+        gradients, norm = unflatten(gradient, self._parameters), 0.0
+        if self._max_norm is not None or self._skip_overflow:
+            squares = (float(g.abs().double().square().sum()) / n for g, n in zip(gradients, self._copies, strict=True))
+            norm = sum_over_servers(sum(squares)) ** 0.5
         if self._max_norm is not None:
-            gradient *= min(1.0, self._max_norm / (norm + _EPSILON))
-        for parameter, part in zip(self._own, cut(gradient, self._own), strict=True):
-            parameter.grad = part.to(parameter.dtype)
-        if math.isfinite(norm) or not self._scaled:
+            gradient *= min(1.0, self._max_norm / (norm + _CLIP_EPSILON))
+        for parameter, value in zip(self._parameters, gradients, strict=True):
+            parameter.grad = value.to(parameter.dtype)
+        if math.isfinite(norm) or not self._skip_overflow:
             with self._guard if _runs_task_code(self._optimizer) else nullcontext():
                 self._optimizer.step()
         if self._schedule is not None:
             with self._guard:
                 self._schedule.step()
-        for parameter in self._own:
+        for parameter in self._parameters:
             parameter.grad = None
-        flat(self._own, into)
+        flatten(self._parameters, out)
 
-    def state_dict(self) -> Mapping[str, Any]:
-        """Of the optimizer, and of the schedule, which all servers have alike."""
-        state: dict[str, Any] = {"optimizer": self._optimizer.state_dict()}
-        return state | ({"schedule": self._schedule.state_dict()} if self._schedule is not None else {})
+    def get_optimizer_state(self) -> dict[str, Any]:
+        """Return the optimizer's state dict, with live tensors."""
+        return self._optimizer.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """This part of a whole state, whose tensors stay the caller's."""
-        for name, parameter in self._names.items():
-            parameter.data.copy_(state["model"][name])
+        """Copy the schedule and this partition's optimizer state from the state dict of the rank."""
         optimizer = state["optimizer"]
-        slots = {index: slot for index, slot in optimizer["state"].items() if index in self._slots}
-        self._optimizer.load_state_dict({**optimizer, "state": tree_map_only(Tensor, _taken, slots)})
+        entries = {index: entry for index, entry in optimizer["state"].items() if index in self._state_indices}
+        entries = tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), entries)
+        self._optimizer.load_state_dict({**optimizer, "state": entries})
         if self._schedule is not None:
             self._schedule.load_state_dict(state["schedule"])
 
 
-def joined(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """One state of those of all servers."""
-    slots = {index: slot for state in states for index, slot in state["optimizer"]["state"].items()}
-    return {**states[0], "optimizer": {**states[0]["optimizer"], "state": dict(sorted(slots.items()))}}
+def flatten(tensors: Sequence[Tensor], out: Tensor) -> None:
+    """Concatenate tensors into a flat CPU tensor."""
+    torch.cat([tensor.detach().reshape(-1).cpu() for tensor in tensors], out=out)
 
 
-def flat(tensors: Sequence[Tensor], into: Tensor) -> None:
-    """In one row, on the CPU."""
-    torch.cat([tensor.detach().reshape(-1).cpu() for tensor in tensors], out=into)
+def unflatten(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """Return views of a flat tensor with the shapes of `like`."""
+    chunks = torch.split(flat, [tensor.numel() for tensor in like])
+    return [chunk.view(tensor.shape) for chunk, tensor in zip(chunks, like, strict=True)]
 
 
-def common_dtype(tensors: Sequence[Tensor]) -> torch.dtype:
-    """Of a row that holds them all."""
+def get_common_dtype(tensors: Sequence[Tensor]) -> torch.dtype:
+    """Return the dtype that can represent the values of all tensors."""
     return reduce(torch.promote_types, (tensor.dtype for tensor in tensors))
-
-
-def cut(row: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """The inverse."""
-    parts = torch.split(row, [tensor.numel() for tensor in like])
-    return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
 def _runs_task_code(optimizer: Optimizer) -> bool:
@@ -124,9 +142,5 @@ def _runs_task_code(optimizer: Optimizer) -> bool:
     return bool(hooks) or not type(optimizer).__module__.startswith("torch.optim.")
 
 
-def _taken(value: Tensor) -> Tensor:
-    return value.to("cpu", copy=True)
-
-
-def _like(parameter: nn.Parameter, device: str) -> nn.Parameter:
-    return nn.Parameter(torch.empty_like(to_local(parameter), device=device), requires_grad=parameter.requires_grad)
+def _copy_parameter(parameter: nn.Parameter, device: str) -> nn.Parameter:
+    return nn.Parameter(to_local(parameter.detach()).to(device, copy=True), requires_grad=parameter.requires_grad)

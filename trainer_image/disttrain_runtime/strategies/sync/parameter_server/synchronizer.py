@@ -1,30 +1,31 @@
-"""Workers push gradients; servers average, update and send parameters back: Li et al. 2014, "Scaling Distributed Machine
-Learning with the Parameter Server".
+"""The parameter server method: ranks push gradients, and servers average them, update and send the parameters back.
 
-The servers are the first k ranks of the group: each trains like every other rank, and beside that owns a part of the model with
-the optimizer's state of that part. That needs no other kind of pod, leaves no processor idle, and a server that dies is a rank
-that dies. With N parameters in all and n of them in a server's part
+See Li et al. 2014, "Scaling Distributed Machine Learning with the Parameter Server". The servers of a shard are the
+ranks that hold it in the first k replicas. Each trains like any other rank, and also owns a partition of the shard's
+parameters and their optimizer state. This needs no other kind of pod and leaves no processor idle.
 
-    workers → server: g        server, once it has those of all W ranks: p ← optimizer(p, mean g)        server → workers: p
+    rank → server: g      server, with g from all D replicas: p ← optimizer(p, mean g)      server → rank: p
 
-Bytes per step over all ranks: 2 (W-1) · 4N, whatever k; k = W spreads them evenly, as a ring does. With `compression` gradients are letters, and
-parameters come back as they are, or what is left out would change the model.
+For N parameters, all ranks together send 2 (D-1) · 4N bytes per step, whatever k is. k = D spreads them evenly, like a
+ring. Compression applies to gradients only, because compressing the parameters would change the model.
 
-**Loss scaling.** Each rank scales by itself and sends its true gradients. Where they overflowed they are infinite, and no server takes that step.
-At a meeting all go on with the smallest scale.
+**Staleness.** Step t may begin when every partition has at least t - s updates (Ho et al. 2013, "More Effective
+Distributed ML via a Stale Synchronous Parallel Parameter Server"), and s = 0 is synchronous training. Update t always
+uses the gradients of step t from all replicas, so only the age of the parameters depends on s. An unsharded model takes
+updates as soon as they arrive. A sharded model is exactly s updates behind, because tensor-parallel ranks hold copies
+of some parameters, which would diverge if one rank took an update earlier than another.
 
-**Staleness.** A rank may begin its step t as soon as each part has at least t - s updates (bounded delay; Ho et al. 2013, "More
-Effective Distributed ML via a Stale Synchronous Parallel Parameter Server"). s = 0 is synchronous training. Whatever s is,
-update t is made from the gradients of step t of all ranks, added up in the order of ranks: uneven batches, schedules and
-optimizers mean what they mean elsewhere, and nothing but the age of the parameters differs.
+**Loss scaling.** Each replica scales its own loss and sends unscaled gradients. An overflow makes them infinite, and
+all servers skip that step. At a sync point, all ranks adopt the smallest scale.
 
-**Meetings.** Every `MEETING` steps everybody waits for all updates, and each server gives all ranks its optimizer's state: from
-there a group that breaks goes on, whoever died, also with other servers.
+**Sync points.** Every `SYNC_EVERY_STEPS` steps, the ranks wait for all updates, and the servers send their optimizer
+state to all replicas. Training can resume from there whichever rank fails, also with another number of servers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -32,204 +33,205 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import NONE, StrategyConfig
+from disttrain_contract.strategy import NONE
 from disttrain_runtime.checkpoint.structure import collect_tensors
-from disttrain_runtime.distributed.buffer_pool import Pool
 from disttrain_runtime.distributed.group import Group, new_p2p_group
-from disttrain_runtime.recovery.state_transfer import broadcast_state
-from disttrain_runtime.strategies.compression import names_of
-from disttrain_runtime.strategies.compression.half import remembers
-from disttrain_runtime.strategies.compression.payload import Letters
-from disttrain_runtime.strategies.replica import Replica, bare, lasting, rate_of
-from disttrain_runtime.strategies.snapshot import Kept, place_of
-from disttrain_runtime.strategies.sync.parameter_server.push_pull import Parts, Peers, ServerTopology, SyncInterval
-from disttrain_runtime.strategies.sync.parameter_server.server import ShardServer, joined
-from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.distributed.mesh import TENSOR
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.state_transfer import broadcast_state, recv_state, send_state
+from disttrain_runtime.strategies.compression import Compressor, is_stateful, make_compressor
+from disttrain_runtime.strategies.parallel.dtensor import is_sharded
+from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
+from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
+from disttrain_runtime.strategies.sync.parameter_server.push_pull import ServerTopology, SyncInterval
+from disttrain_runtime.strategies.sync.parameter_server.server import Server, partition_parameters
+from disttrain_runtime.strategies.sync.synchronizer import (
+    LossScope,
+    NoisePlacement,
+    StepInfo,
+    SyncContext,
+    Synchronizer,
+)
+from disttrain_runtime.strategies.train_state import OPTIMIZER
 
-MEETING = 16
-"""Steps between two meetings: so many are lost at most, and the optimizer's state travels once in so many steps."""
+SYNC_EVERY_STEPS = 16
+"""Steps between sync points. A failure loses fewer steps than this, and the optimizer state is sent this often."""
+_FULL_MATRIX_OPTIMIZERS = (torch.optim.Adafactor, torch.optim.Muon)
+"""PyTorch optimizers whose update of a slice of a matrix depends on the rest of the matrix."""
 
 
-class ParameterServer(Replica):
-    """One rank: a worker, and a server if it is one of the first k."""
+class ParameterServer(Synchronizer):
+    """One rank's side of the method. Every rank is a worker, and those of the first replicas are also servers.
 
-    def __init__(self, task: Task, config: StrategyConfig, device: torch.device) -> None:
-        super().__init__(task, config, device)
-        self.staleness = config.synchronization.max_staleness or 0
-        self.trained = [p for p in self.model.parameters() if p.requires_grad]
-        self._server: ShardServer | None = None
-        self._leg: SyncInterval | None = None
-        self._met = Kept()
-        """The state at the last meeting."""
-        self._letters: Letters | None = None
-        self._rest = Kept()
-        """What this rank had left to send then."""
-        self._meeting = False
-        """All was sent for the next meeting, and nobody can have come to it without."""
-        self.has_rank_local_state = remembers(config.compression)
-        self._ages: list[int] = []
-        """Since the last report: how many updates were missing at the beginning of each step."""
+    The rank's own optimizer never steps. It only holds the servers' state as of the last sync point, from which
+    snapshots and checkpoints are made and new servers start.
 
-    @override
-    def warm_up(self, batch: Batch) -> None:
-        self._keep_buffers()
-        torch.autograd.backward(self.loss(batch))
-        super().rollback()
+    Raises:
+        TaskError: The optimizer needs whole matrices, but the plan shards them.
+    """
+
+    loss_scope = LossScope.GLOBAL_MEAN
+    uses_snapshot = True
+    owns_update = True
+    noise_placement = NoisePlacement.BEFORE_REDUCTION
+
+    def __init__(self, ctx: SyncContext) -> None:
+        super().__init__(ctx)
+        parallelism, optimizer = self.config.parallelism, self.state.optimizer
+        if isinstance(optimizer, _FULL_MATRIX_OPTIMIZERS) and (parallelism.tensor > 1 or parallelism.shard != NONE):
+            raise TaskError(
+                f"Task: {type(optimizer).__name__} needs whole matrices, but with parallelism.tensor or shard a "
+                "parameter server holds only slices. Use an elementwise optimizer (SGD, AdamW), or choose another "
+                "synchronization.method."
+            )
+        self.has_rank_local_state = is_stateful(self.config.compression)
+        self._compressor: Compressor | None = None
+        self._server: Server | None = None
+        self._interval: SyncInterval | None = None
+        self._received_tensors: dict[StorageKey, Tensor] = {}
+        self._staleness_per_step: list[int] = []
 
     @override
     def join(self, group: Group) -> None:
-        super().join(group)
-        if self._leg is not None:
-            self._leg.forsake()
-        self._leg = None
-        count = min(self.config.synchronization.servers or group.world_size, group.world_size)
-        self.parts = Parts.of([p.numel() for p in self.trained], count)
-        self._peers = Peers(group.rank, range(group.world_size), range(self.parts.count), new_p2p_group())
-        self._pool = Pool()
-        if self.config.compression.method != NONE:
-            rows = self.parts.divided(self.trained)
-            left, self._letters = self._letters, Letters(self.config.compression, names_of(self.model), rows, rest=True)
-            self._letters.load_rank_local_state([left.rank_local_state()] if left is not None else [], 0, 1)
+        shard = self.shard
+        params = {name: value for name, value in shard.params.items() if value.numel()}
+        self._names = list(params)
+        serving_replicas = -(-(self.config.synchronization.servers or group.world_size) // shard.count)
+        partitions = partition_parameters(
+            [value.numel() for value in params.values()], min(serving_replicas, shard.num_replicas)
+        )
+        is_server = group.all_gather_int(int(shard.replica_index < len(partitions)))
+        self._topology = ServerTopology(
+            rank=group.rank,
+            replica_ranks=range(shard.index, group.world_size, shard.count),
+            all_servers=[rank for rank, serves in enumerate(is_server) if serves],
+            channel=new_p2p_group(),
+            params=list(params.values()),
+            partitions=partitions,
+        )
+        residuals = self.rank_local_state_dict()
+        self._compressor = make_compressor(
+            self.config.compression,
+            params,
+            buckets=[[self._names[i] for i in indices] for indices in partitions],
+            per_parameter=TENSOR in shard.shard_groups,
+        )
+        self.load_rank_local_state_dict([residuals], 0, 1)
 
     @override
-    def broadcast_initial_state(self) -> None:
-        super().broadcast_initial_state()
-        self._become(Replica.state_dict(self))
+    def leave(self) -> None:
+        if self._interval is not None:
+            self._interval.cancel()
+        self._interval = self._server = None
 
     @override
-    def step(self, batch: Batch) -> Tensor:
-        leg = self._leg = self._leg or self._begin_leg(batch.share.step)
-        self.enter(Phase.SYNCHRONIZING)
-        self._ages.append(leg.pull())
-        self.optimizer.zero_grad(set_to_none=True)
-        loss = self.backward(batch, self.weight(batch, self.group.world_size))
-        self.enter(Phase.SYNCHRONIZING)
-        gradients = [p.grad if p.grad is not None else torch.zeros_like(p) for p in self.trained]
-        finite = self.precision.unscale_gradients(gradients)
-        self.precision.update_scale(not finite)
-        leg.push(gradients, sound=finite)
-        if self.is_sync_step(batch.share.step + 1):
-            self._meet(leg)
-        return loss
+    def reset(self) -> None:
+        self._server, self._received_tensors = None, {}
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        return is_sync_step(finished, self.task.total_steps)
-
-    def _begin_leg(self, step: int) -> SyncInterval:
-        route = ServerTopology(
-            self._peers, self.parts, self.trained, self._server, self._letters, self.staleness, pool=self._pool
-        )
-        return SyncInterval(route, leg_length(step, self.task.total_steps))
-
-    def _meet(self, leg: SyncInterval) -> None:
-        """All updates, on all ranks; then the servers' share of the state."""
-        self._meeting = True
-        self.enter(Phase.EXCHANGING)
-        leg.end()
-        self._leg = None
-        self.precision.synchronize_scale(self.group.all_gather_floats)
-        self.group.broadcast_tensors(lasting(self.model))
-        mine = self._server.state_dict() if self._server is not None else {}
-        parts = [broadcast_state(mine, self.group, giver) for giver in range(self.parts.count)]
-        # What came from others has come into memory that is nobody else's: it need not be copied once more.
-        copies = {
-            place_of(t): t
-            for giver, part in enumerate(parts)
-            if giver != self.group.rank
-            for t in collect_tensors(part)
-        }
-        model = {"model": dict(bare(self.model).state_dict()), **self.precision.state_dict()}
-        self._met.keep({**model, **joined(parts)}, copies)
-        self._rest.keep(self._left())
-        self._meeting = False
+        return finished % SYNC_EVERY_STEPS == 0 or finished == self.task.total_steps
 
     @override
-    def rollback(self) -> None:
-        if self._met:
-            self._meeting = False
-            self.load_state_dict(self._met.give())
-
-    def _left(self) -> Mapping[str, Any]:
-        return self._letters.rank_local_state() if self._letters is not None and self.has_rank_local_state else {}
-
-    @override
-    def reapply_hyperparameters(self, finished: int) -> None:
-        """It is the servers' optimizers that step: this one, and its schedule, only tell what is new."""
-        if not finished:
-            return
-        state = self._met.give()
-        self.optimizer.load_state_dict({**state["optimizer"], "state": {}})
-        if self.schedule is not None:
-            self.schedule.load_state_dict(state["schedule"])
-        super().reapply_hyperparameters(finished)
-        state["optimizer"]["param_groups"] = self.optimizer.state_dict()["param_groups"]
-        if self.schedule is not None:
-            state["schedule"] = self.schedule.state_dict()
-        self._become(state)
-
-    @override
-    def rank_local_state(self) -> Mapping[str, Any]:
-        return self._rest.held()
-
-    @override
-    def load_rank_local_state(self, parts: Sequence[Mapping[str, Any]]) -> None:
-        if self._letters is not None:
-            self._letters.load_rank_local_state(parts, self.group.rank, self.group.world_size)
-            self._rest.keep(self._left())
-
-    @override
-    def state_dict(self) -> Mapping[str, Any]:
-        return self._met.held()
-
-    @override
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._before = {}
-        self.optimizer.zero_grad(set_to_none=True)
-        bare(self.model).load_state_dict(state["model"])
-        self.precision.load_state_dict(state)
-        if self._letters is not None and not self._meeting:
-            self._letters.load_rank_local_state([self._rest.give()] if self._rest else [], 0, 1)
-        self._rest.keep(self._left())
-        self._meeting = False
-        self._become(state)
-
-    def _become(self, state: Mapping[str, Any]) -> None:
-        """The model is there; the servers' part, and what to go back to."""
-        self._met.keep(state)
-        self._server = None
-        if self.group.rank < self.parts.count:
-            own = [self.trained[i] for i in self.parts.indices[self.group.rank]]
-            self._server = ShardServer(
-                self.task, bare(self.model), own, self.config.max_grad_norm, scaled=self.config.precision == "fp16"
+    def before_forward(self, step: int) -> None:
+        self.hooks.enter(Phase.SYNCHRONIZING)
+        if self._interval is None:
+            self.shard.reshard()
+            self._server = self._server or self._build_server()
+            self._interval = SyncInterval(
+                self._topology,
+                self._server,
+                self._compressor,
+                length=next(n for n in range(1, SYNC_EVERY_STEPS + 1) if self.is_sync_step(step + n)),
+                staleness=self.config.synchronization.max_staleness or 0,
+                exact_staleness=self.shard.is_sharded,
             )
-            self._server.load_state_dict(self._met.held())
+        self._staleness_per_step.append(self._interval.pull())
 
-    @property
     @override
-    def learning_rate(self) -> float | None:
-        """The servers': no other optimizer steps."""
-        return rate_of(self.state_dict()["optimizer"]["param_groups"])
+    def before_optimizer_step(self, step: StepInfo, *, overflowed: bool) -> None:
+        assert self._interval is not None
+        self.hooks.enter(Phase.SYNCHRONIZING)
+        gradients = self.shard.materialize_gradients()
+        self._interval.push([gradients[name] for name in self._names])
+        if self._compressor is not None:
+            self._compressor.rollback() if overflowed else self._compressor.commit()
+
+    @override
+    def synchronize(self, step: StepInfo) -> None:
+        assert self._interval is not None
+        self._interval.finish()
+        self._interval = None
+        self.state.precision.synchronize_scale(self.group.all_gather_floats)
+        self.shard.broadcast_from_first_replica(self.shard.buffers)
+        self._received_tensors = {}
+        for src in self._topology.replica_ranks[: len(self._topology.partitions)]:
+            state = self._share_server_state(src)
+            self._adopt_server_state(state[OPTIMIZER])
+            if src != self.group.rank:
+                self._received_tensors |= {storage_key(tensor): tensor for tensor in collect_tensors(state)}
+
+    @override
+    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
+        # Nothing ever writes to the state that came from other servers, so the snapshot need not copy it.
+        return self._received_tensors
+
+    @override
+    def rank_local_state_dict(self) -> Mapping[str, Any]:
+        return {} if self._compressor is None else self._compressor.rank_local_state_dict()
+
+    @override
+    def load_rank_local_state_dict(
+        self, states: Sequence[Mapping[str, Any]], replica_index: int, num_replicas: int
+    ) -> None:
+        if self._compressor is not None:
+            self._compressor.load_rank_local_state_dict(states, replica_index, num_replicas)
 
     @override
     def metrics(self) -> Mapping[str, float]:
-        ages, self._ages = self._ages, []
-        return ages_of(ages, self.group)
+        """Return the mean and maximum staleness over all ranks and the steps since the last call. Collective."""
+        values, self._staleness_per_step = self._staleness_per_step, []
+        total, steps = self.group.sum_floats([sum(values), len(values)])
+        (largest,) = self.group.all_reduce_max([max(values, default=0)])
+        return {"stalenessMean": total / steps, "stalenessMax": float(largest)} if steps else {}
 
+    def _build_server(self) -> Server | None:
+        """Return a server that starts from this rank's parameters and optimizer, or None if the rank is no server."""
+        shard, partitions = self.shard, self._topology.partitions
+        if shard.replica_index >= len(partitions):
+            return None
+        partition = [shard.trainable[self._names[i]] for i in partitions[shard.replica_index]]
+        server = Server(
+            self.task,
+            unwrap_compiled(shard.model),
+            partition,
+            self.config.max_grad_norm,
+            skip_overflow=self.config.precision == "fp16",
+            copies=[1 if is_sharded(param, TENSOR) else self.config.parallelism.tensor for param in partition],
+        )
+        server.load_state_dict(self.state.state_dict())
+        return server
 
-def is_sync_step(finished: int, last: int) -> bool:
-    """Whether there is a meeting after so many steps. Pure."""
-    return finished % MEETING == 0 or finished == last
+    def _share_server_state(self, src: int) -> Mapping[str, Any]:
+        """Return the optimizer state of the server on rank `src`. Collective over the replica group."""
+        state = {}
+        if src == self.group.rank:
+            assert self._server is not None
+            state = {OPTIMIZER: self._server.get_optimizer_state()}
+        if self.shard.count == 1:  # All ranks need it, and one broadcast is faster than separate transfers.
+            return broadcast_state(state, self.group, src)
+        if src != self.group.rank:
+            return recv_state(self.group, src)
+        for dst in self._topology.replica_ranks:
+            if dst != src:
+                send_state(state, self.group, dst)
+        return state
 
-
-def leg_length(finished: int, last: int) -> int:
-    """Steps from there to the next meeting. Pure."""
-    return next(n for n in range(1, MEETING + 1) if is_sync_step(finished + n, last))
-
-
-def ages_of(ages: Sequence[int], group: Group) -> Mapping[str, float]:
-    """How many updates were missing in the parameters that steps began with, over all ranks. A collective."""
-    total, steps = group.sum_floats([sum(ages), len(ages)])
-    (most,) = group.all_reduce_max([max(ages, default=0)])
-    return {"stalenessMean": total / steps, "stalenessMax": float(most)} if steps else {}
+    def _adopt_server_state(self, state: Mapping[str, Any]) -> None:
+        """Put one server's state into the rank's optimizer, without the copy to the device that a load would make."""
+        optimizer = self.state.optimizer
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        for index, entry in state["state"].items():
+            optimizer.state[params[index]] = dict(entry)
+        for group, served in zip(optimizer.param_groups, state["param_groups"], strict=True):
+            group.update(deepcopy({key: value for key, value in served.items() if key != "params"}))

@@ -1,0 +1,160 @@
+"""Local training methods with compressed deltas: bytes sent, accuracy, and recovery."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from tests.integration.gloo.strategies import test_async_ring, test_di_lo_co, test_gossip, test_round_robin
+from torch import Tensor
+
+from disttrain_contract.env import RunConfig
+from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
+from disttrain_runtime.strategies.compression import CODECS
+from support.cases import more
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate
+from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, run_job, start_paused, with_gates, with_strategy
+from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, weights
+from support.scenarios.strategies import measure_bytes_per_step, run_each, train_with_lagging_rank
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+DELTA_METHODS = ["diLoCo", "roundRobin", "asyncRing"]
+TOP_TENTH = Compression(method="topK", ratio=0.1)
+NEARLY_LOSSLESS = [
+    (Compression(method="powerSGD", rank=24), 1e-4),
+    (Compression(method="topK", ratio=1.0), 1e-4),
+    (Compression(method="bf16"), 4e-3),
+    (Compression(method="fp16"), 4e-3),
+]
+"""Settings and the tolerance that they need."""
+WIDE_TASK = {"width": 16384, "batch_size": 8, "samples": 48, "steps": 36}
+"""It has more steps than are measured, because the last one sends the remaining deltas uncompressed."""
+
+
+def make_job(method: str, compression: Compression, *args: str, **fields: Any) -> RunConfig:
+    job = with_strategy(config(method, *args, **fields), compression=compression)
+    # In the slow ring, results arrive as late as allowed, and not whenever they are ready.
+    return replace(job, entrypoint=SLOW_RING) if method == "asyncRing" else job
+
+
+def train(folder: Path, name: str, job: RunConfig) -> Tensor:
+    run_job(folder, name, job, WORLD)
+    return weights(folder, name)
+
+
+def keep_largest_tenth(delta: Tensor) -> Tensor:
+    indices = delta.abs().topk(max(1, math.ceil(0.1 * delta.numel()))).indices
+    return torch.zeros_like(delta).index_copy_(0, indices, delta[indices])
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("method", DELTA_METHODS)
+@pytest.mark.parametrize(("dtype", "tolerance"), [("bf16", 4e-3), ("fp16", 1e-3)])
+def test_16_bit_deltas_barely_change_weights(tmp_path: Path, method: str, dtype: str, tolerance: float) -> None:
+    expected = train(tmp_path, "baseline", make_job(method, Compression(), every_steps=4))
+    actual = train(tmp_path, "job", make_job(method, Compression(method=dtype, error_feedback=False), every_steps=4))
+    assert not torch.equal(actual, expected)
+    torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
+
+
+@pytest.mark.more
+def test_16_bit_deltas_halve_the_bytes() -> None:
+    def make_config(method: str, compression: Compression) -> StrategyConfig:
+        # The ring needs a sync point at the end of the measurement, or some bytes would still be in flight.
+        interval = 12 if method == "asyncRing" else None
+        synchronization = Synchronization(method=method, every_steps=2, global_sync_every_steps=interval)
+        return StrategyConfig(synchronization=synchronization, compression=compression)
+
+    compressions = Compression(), Compression(method="bf16", error_feedback=False)
+    configs = {(method, c.method): make_config(method, c) for method in DELTA_METHODS for c in compressions}
+    sent = run_on_ranks(3, run_each, configs, measure_bytes_per_step, WIDE_TASK, 12)
+    for method in DELTA_METHODS:
+        full, half = (sum(by_config[method, name] for by_config in sent) for name in ("none", "bf16"))
+        assert half / full == pytest.approx(0.5, rel=0.03), method
+
+
+RING = {"max_staleness": 3, "global_sync_every_steps": 8}
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "train_reference"),
+    [
+        # Compressed model averaging is DiLoCo with an outer step of 1, no momentum, and its own default interval.
+        ("modelAveraging", {}, partial(test_di_lo_co.expected, 3, 8, 1, 1.0, 0.0)),
+        *more(
+            ("diLoCo", {"every_steps": 4, "fragments": 1}, partial(test_di_lo_co.expected, 3, 4, 1, 0.7, 0.9)),
+            ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(test_di_lo_co.expected, 3, 4, 2, 0.7, 0.9)),
+            ("roundRobin", {"every_steps": 2}, partial(test_round_robin.expected, 3, 2)),
+            ("asyncRing", {"every_steps": 1, **RING}, partial(test_async_ring.expected, 3, 1, 3, 8)),
+            ("asyncRing", {"every_steps": 2, **RING}, partial(test_async_ring.expected, 3, 2, 3, 8)),
+            ("gossip", {"global_sync_every_steps": 6}, partial(test_gossip.expected, 3, 6)),
+        ),
+    ],
+    ids=["modelAveraging", "diLoCo", "diLoCo-fragments", "roundRobin", "asyncRing-1", "asyncRing-2", "gossip"],
+)
+def test_top_k_matches_reference(
+    tmp_path: Path, method: str, fields: dict[str, Any], train_reference: Callable[..., Tensor]
+) -> None:
+    """The last batch of an epoch has 2 samples, so the ranks' weights differ, and one of them is zero."""
+    actual = train(tmp_path, "job", make_job(method, TOP_TENTH, **fields))
+    torch.testing.assert_close(actual, train_reference(told=keep_largest_tenth), rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("method", ["roundRobin", "asyncRing", "gossip"])
+def test_nearly_lossless_compression_matches_uncompressed(tmp_path: Path, method: str) -> None:
+    expected = train(tmp_path, "baseline", make_job(method, Compression(), every_steps=4))
+    for compression, tolerance in NEARLY_LOSSLESS:
+        actual = train(tmp_path, compression.method, make_job(method, compression, every_steps=4))
+        torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
+
+
+@pytest.mark.more
+def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
+    """With plain SGD, the failed rank has no state of its own. Its replacement needs the last sync point's weights."""
+    job = make_job("gossip", TOP_TENTH, "--optimizer=sgd", global_sync_every_steps=4)
+    run_job(tmp_path, "baseline", job, WORLD)
+    kill_and_recover(*start_paused(tmp_path, job, WORLD, 13, rank=1), 1)
+    assert_bitwise_equal(tmp_path, STEPS)
+
+
+@pytest.mark.parametrize("method", ["sign", *more("powerSGD")])
+def test_round_robin_still_learns_after_failure(tmp_path: Path, method: str) -> None:
+    job = make_job("roundRobin", Compression(method=method), every_steps=2)
+    ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1)
+    kill_and_recover(ranks, gate, 1)
+    assert ranks.reports.restores[-1].step == 12
+    assert ranks.reports.progress.metrics["accuracy"] > 0.6
+
+
+@pytest.mark.more
+def test_diloco_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
+    job, gate = make_job("diLoCo", TOP_TENTH, save=4, every_steps=4, fragments=2), StepGate(tmp_path, 13)
+    run_job(tmp_path, "baseline", job, WORLD)
+    with Ranks(tmp_path / "logs", with_gates(job, tmp_path, [13], 1), WORLD, job_dir=tmp_path / "job") as ranks:
+        gate.arrive()
+        ranks.kill(1)
+        ranks.ended()
+    assert run_job(tmp_path, "job", job, WORLD, incarnation=2).reports.restores[0].step == 12
+    assert_bitwise_equal(tmp_path, STEPS)
+
+
+@pytest.mark.more
+def test_lagging_rank_keeps_residual_of_the_delta_it_sent() -> None:
+    """The rank is interrupted at the sync point of step 5, after its peers have received its delta."""
+    diloco = Synchronization(method="diLoCo", every_steps=2)
+    configs = {m: StrategyConfig(synchronization=diloco, compression=Compression(method=m)) for m in sorted(CODECS)}
+    for by_method in run_on_ranks(3, run_each, configs, train_with_lagging_rank, 5, 12, "outer_step"):
+        for method, (expected, actual) in by_method.items():
+            assert actual == expected, method

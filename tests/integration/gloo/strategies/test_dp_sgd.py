@@ -1,0 +1,483 @@
+"""DP-SGD under every plan and synchronizer: the trained weights, the size of the noise, and the privacy ledger."""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+pytest.importorskip("opacus")
+
+import torch
+from torch import Tensor, nn
+
+from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
+from disttrain_contract.messages import Progress
+from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
+from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.strategies.privacy.accountant import Span
+from disttrain_runtime.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.strategies.privacy.noise import add_noise
+from disttrain_runtime.strategies.privacy.sampling import sample_poisson
+from disttrain_runtime.task import Task
+from support.cases import more
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
+from support.scenarios.jobs import assert_bitwise_equal, run_job, with_args, with_strategy
+from support.scenarios.privacy import (
+    REPLICA_PLANS,
+    SECRET,
+    assert_recovery_is_exact,
+    compute_opacus_epsilon,
+    delete_checkpoints,
+    load_model,
+    read_spans,
+    run_private_job,
+    run_through_gate,
+    start_private_job,
+    with_gate,
+)
+from support.tasks import basic, parallel, private
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+STEPS, SAMPLES, BATCH_SIZE, SYNC_INTERVAL = 12, 60, 10, 5
+PRIVACY = Privacy(noise_multiplier=1.1, max_grad_norm=0.5, delta=1e-3)
+NEGLIGIBLE_NOISE = replace(PRIVACY, noise_multiplier=1e-6)
+"""For sharded models, whose noise is drawn per shard and so differs from that of the reference."""
+ONLY_NOISE = replace(PRIVACY, max_grad_norm=1e-6, noise_multiplier=1e6)
+AVERAGING = Synchronization(method="modelAveraging", every_steps=SYNC_INTERVAL)
+SERVERS = Synchronization(method="parameterServer", max_staleness=0)
+
+SIZES: dict[str, Any] = {"steps": STEPS, "samples": SAMPLES, "batch_size": BATCH_SIZE}
+SIZE_ARGS = (f"--steps={STEPS}", f"--samples={SAMPLES}", f"--batch-size={BATCH_SIZE}")
+JOB = RunConfig(
+    entrypoint="support.tasks.basic:build",
+    args=(*SIZE_ARGS, "--noise=0", "--dropout=0", "--norm=false"),
+    strategy=StrategyConfig(privacy=PRIVACY),
+    checkpoint=CheckpointConfig(every_steps=5, asynchronous=False),
+)
+build_basic_task = partial(basic.build, **SIZES, noise=0, dropout=0, norm=False)
+compute_epsilon = partial(compute_opacus_epsilon, PRIVACY, BATCH_SIZE / SAMPLES)
+
+PLANS = {
+    "tensor": (2, Parallelism(tensor=2)),
+    "fsdp": (3, Parallelism(shard="full")),
+    "hybrid": (4, Parallelism(shard="hybrid")),
+    "pipeline": (2, Parallelism(stages=2, microbatches=2)),
+    "fsdp-tensor": (4, Parallelism(shard="full", tensor=2)),
+    "pipeline-data": (4, Parallelism(stages=2, microbatches=3, schedule="gpipe")),
+    "pipeline-tensor": (4, Parallelism(stages=2, microbatches=2, tensor=2)),
+    "pipeline-fsdp": (4, Parallelism(stages=2, microbatches=2, shard="full")),
+}
+"""World size and plan."""
+TRANSFORMER_PLANS = {
+    "sequence": (2, Parallelism(tensor=2, sequence=True)),
+    "zero-bubble": (2, Parallelism(stages=2, microbatches=2, schedule="zeroBubble")),
+    "fsdp-sequence": (4, Parallelism(shard="full", tensor=2, sequence=True)),
+    "pipeline-sequence": (4, Parallelism(stages=2, microbatches=2, tensor=2, sequence=True)),
+    "pipeline-hybrid": (4, Parallelism(stages=2, microbatches=2, shard="hybrid")),
+    "fsdp": PLANS["fsdp"],
+}
+
+
+def make_sharded_job(plan: Parallelism, privacy: Privacy, builder: str = "build", **fields: Any) -> RunConfig:
+    return replace(
+        JOB,
+        entrypoint=f"support.tasks.parallel:{builder}",
+        args=(*SIZE_ARGS, "--sgd=0.5", "--planned=true"),
+        strategy=StrategyConfig(privacy=privacy, parallelism=plan, **fields),
+    )
+
+
+def get_parallel_builder(builder: str = "build") -> Callable[[], Task]:
+    return partial(getattr(parallel, builder), **SIZES, sgd=0.5)
+
+
+def train_reference(
+    span: Span,
+    build_task: Callable[[], Task] = build_basic_task,
+    privacy: Privacy = PRIVACY,
+    *,
+    secret: bytes = SECRET,
+    max_grad_norm: float | None = None,
+    replicas: int | None = None,
+    ranks_per_replica: int = 1,
+) -> dict[str, Tensor]:
+    """Train in one process by the formula of DP-SGD, one sample at a time.
+
+    Args:
+        max_grad_norm: Clips the total gradient after the noise is added.
+        replicas: Number of replicas that add their own noise and average their models; None for synchronous steps.
+        ranks_per_replica: Ranks of a replica that have samples of their own.
+    """
+    reseed(0, RngStream.BUILD, 0, 0)
+    task, count = build_task(), replicas or 1
+    models = [copy.deepcopy(task.model) for _ in range(count)]
+    optimizers = [task.optimizer(model.parameters()) for model in models]
+    assert task.schedule is not None
+    schedules = [task.schedule(optimizer) for optimizer in optimizers]
+    std = privacy.noise_multiplier * privacy.max_grad_norm
+    for step in range(STEPS):
+        batch = sample_poisson(secret, span, step, SAMPLES)
+        for replica, model in enumerate(models):
+            indices = [i for i in batch if i % (count * ranks_per_replica) // ranks_per_replica == replica]
+            sums = sum_clipped_gradients(task, model, indices, privacy.max_grad_norm)
+            key = derive_noise_key(secret, span, step, replica if replicas else None)
+            for parameter, total in zip(model.parameters(), add_noise(sums, std, key), strict=True):
+                parameter.grad = total * count / BATCH_SIZE
+            if max_grad_norm is not None:
+                nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
+            optimizers[replica].step()
+            schedules[replica].step()
+        if replicas and ((step + 1) % SYNC_INTERVAL == 0 or step + 1 == STEPS):
+            average_([model.state_dict() for model in models])
+            states = [optimizer.state_dict()["state"] for optimizer in optimizers]
+            for moment in ("exp_avg", "exp_avg_sq"):
+                average_([{i: entry[moment] for i, entry in state.items() if moment in entry} for state in states])
+    return dict(models[0].state_dict())
+
+
+def sum_clipped_gradients(task: Task, model: nn.Module, indices: Sequence[int], bound: float) -> list[Tensor]:
+    parameters = list(model.parameters())
+    sums = [torch.zeros_like(parameter) for parameter in parameters]
+    for index in indices:
+        inputs, target = task.train_data[index]
+        loss = task.loss(model(inputs[None]), target[None])
+        gradients = torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True)
+        norm = float(torch.stack([gradient.square().sum() for gradient in gradients]).sum().sqrt())
+        for total, gradient in zip(sums, gradients, strict=True):
+            total += gradient * min(1.0, bound / (norm + 1e-6))
+    return sums
+
+
+def average_(states: Sequence[dict[Any, Tensor]]) -> None:
+    for key in states[0]:
+        mean = torch.stack([state[key] for state in states]).mean(0)
+        for state in states:
+            state[key].copy_(mean)
+
+
+def assert_sharded_job_matches_reference(
+    folder: Path, config: RunConfig, world: int, builder: str = "build", **reference_options: Any
+) -> None:
+    reports = run_private_job(folder, config, world).reports
+    (span,) = read_spans(folder)
+    expected = train_reference(span, get_parallel_builder(builder), NEGLIGIBLE_NOISE, **reference_options)
+    torch.testing.assert_close(load_model(folder, STEPS), expected, rtol=1e-4, atol=2e-5)
+    assert reports.progress.loss is None
+
+
+def load_flat_model(folder: Path, step: int, name: str = "job") -> Tensor:
+    return torch.cat([value.flatten() for _, value in sorted(load_model(folder, step, name).items())])
+
+
+def list_spans(folder: Path) -> list[tuple[int, int, int]]:
+    return sorted((span.world_size, span.first, span.end) for span in read_spans(folder))
+
+
+@pytest.mark.parametrize(("world", "accumulate"), [(3, 3), *more((2, 2), (4, 1))])
+def test_all_reduce_matches_reference(tmp_path: Path, world: int, accumulate: int) -> None:
+    """Poisson batches leave some ranks without samples. A layer that the loss does not use gets only noise."""
+    config = with_strategy(with_args(JOB, "--beside=true"), accumulate=accumulate)
+    progress = run_private_job(tmp_path, config, world).reports.progress
+    (span,) = read_spans(tmp_path)
+    assert (span.world_size, span.first, span.end) == (world, 0, STEPS)
+    expected = train_reference(span, partial(build_basic_task, beside=True))
+    torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
+    assert progress.loss is None, "epsilon does not cover the training loss"
+    history = (tmp_path / "job" / "metrics.jsonl").read_text()
+    assert '"loss"' not in history
+    records = [line["training"] for line in map(json.loads, history.splitlines()) if "training" in line]
+    assert len(records) == STEPS and records[-1]["epsilon"] == progress.metrics["epsilon"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "fields",
+    [{"activation_checkpointing": True}, {"synchronization": Synchronization(method="parameterServer", servers=2)}],
+    ids=["activation-checkpointing", "parameter-server"],
+)
+def test_total_gradient_is_clipped_after_noise(tmp_path: Path, fields: dict[str, Any]) -> None:
+    config = replace(JOB, entrypoint="support.tasks.parallel:build", args=(*SIZE_ARGS, "--sgd=0.5"))
+    progress = run_private_job(tmp_path, with_strategy(config, max_grad_norm=0.2, **fields), 3).reports.progress
+    (span,) = read_spans(tmp_path)
+    expected = train_reference(span, get_parallel_builder(), max_grad_norm=0.2)
+    torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
+
+
+def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
+    # Adam's first step is the sign of the gradient. With a secret whose noise nearly cancels a gradient, rounding
+    # would move that weight by twice the learning rate.
+    secret = b"t" * 32
+    run_private_job(tmp_path, with_strategy(JOB, precision="bf16"), 2, secret=secret)
+    (span,) = read_spans(tmp_path)
+    actual, expected = load_model(tmp_path, STEPS), train_reference(span, secret=secret)
+    assert any(not torch.equal(actual[name], value) for name, value in expected.items())
+    torch.testing.assert_close(actual, expected, rtol=1e-2, atol=2e-3)
+
+
+@pytest.mark.parametrize("world", [2, *more(3)])
+def test_model_averaging_matches_reference(tmp_path: Path, world: int) -> None:
+    """Each replica adds the full noise, and epsilon is the same as with all-reduce."""
+    progress = run_private_job(tmp_path, with_strategy(JOB, synchronization=AVERAGING), world).reports.progress
+    (span,) = read_spans(tmp_path)
+    assert (span.first, span.end) == (0, STEPS)
+    torch.testing.assert_close(load_model(tmp_path, STEPS), train_reference(span, replicas=world), rtol=2e-4, atol=2e-5)
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
+    assert progress.loss is None
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("builder", ["build", "build_sequences"])
+@pytest.mark.parametrize("plan", PLANS)
+def test_sharded_all_reduce_matches_reference(tmp_path: Path, plan: str, builder: str) -> None:
+    """Most samples are clipped, and some replicas get no samples."""
+    world, parallelism = PLANS[plan]
+    config = make_sharded_job(parallelism, NEGLIGIBLE_NOISE, builder)
+    assert_sharded_job_matches_reference(tmp_path, config, world, builder)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("checkpointing", [True, False])
+@pytest.mark.parametrize("plan", TRANSFORMER_PLANS)
+def test_ghost_clipping_counts_each_layer_once(tmp_path: Path, plan: str, checkpointing: bool) -> None:
+    """Covers sharded sequences, split backward passes and recomputed blocks, with the total gradient clipped too."""
+    world, parallelism = TRANSFORMER_PLANS[plan]
+    config = make_sharded_job(
+        parallelism, NEGLIGIBLE_NOISE, "build_sequences", activation_checkpointing=checkpointing, max_grad_norm=0.2
+    )
+    assert_sharded_job_matches_reference(tmp_path, config, world, "build_sequences", max_grad_norm=0.2)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("style", ["row", "column"])
+def test_sharded_embedding_matches_reference(tmp_path: Path, style: str) -> None:
+    config = make_sharded_job(Parallelism(tensor=2), NEGLIGIBLE_NOISE, "build_words")
+    config = replace(config, args=(*SIZE_ARGS, "--sgd=0.5", f"--by={style}"))
+    assert_sharded_job_matches_reference(tmp_path, config, 2, "build_words")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("synchronization", [AVERAGING, SERVERS], ids=lambda value: value.method)
+@pytest.mark.parametrize("plan", REPLICA_PLANS)
+def test_two_sharded_replicas_match_reference(tmp_path: Path, plan: str, synchronization: Synchronization) -> None:
+    config = make_sharded_job(REPLICA_PLANS[plan], NEGLIGIBLE_NOISE, synchronization=synchronization)
+    replicas = 2 if synchronization is AVERAGING else None
+    ranks_per_replica = 2 if plan == "hybrid" else 1
+    assert_sharded_job_matches_reference(tmp_path, config, 4, replicas=replicas, ranks_per_replica=ranks_per_replica)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("plan", ["tensor", "pipeline-fsdp", *more("fsdp", "hybrid", "pipeline-tensor")])
+def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
+    """Gradients are clipped to almost zero, so one step of SGD changes the weights only by the noise."""
+    world, parallelism = PLANS[plan]
+    config = with_args(make_sharded_job(parallelism, ONLY_NOISE), "--steps=2")
+    run_private_job(tmp_path, replace(config, checkpoint=replace(JOB.checkpoint, every_steps=1)), world)
+    noise = load_flat_model(tmp_path, 2) - load_flat_model(tmp_path, 1)
+    assert len(noise.unique()) > 0.99 * len(noise), "only rounding makes two values equal"
+    assert float(noise.std()) == pytest.approx(0.1 * 0.25, rel=0.1), "σC / batch size × learning rate"
+    assert abs(float(noise.mean())) < 0.1 / math.sqrt(len(noise))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("synchronization", "factor"), [(SERVERS, 1.0), (AVERAGING, math.sqrt(2))], ids=["parameterServer", "modelAveraging"]
+)
+def test_noise_size_with_two_sharded_replicas(tmp_path: Path, synchronization: Synchronization, factor: float) -> None:
+    """Servers get the noise once. With model averaging, each replica adds its own."""
+    for name, multiplier in (("noisy", 1e6), ("clean", 1e-6)):
+        privacy = replace(ONLY_NOISE, noise_multiplier=multiplier)
+        config = make_sharded_job(Parallelism(tensor=2), privacy, synchronization=synchronization)
+        run_private_job(tmp_path, with_args(config, "--steps=1"), 4, name)
+    noise = load_flat_model(tmp_path, 1, "noisy") - load_flat_model(tmp_path, 1, "clean")
+    assert float(noise.std()) == pytest.approx(factor * 0.1 * 0.5, rel=0.1), "σC / batch size × learning rate"
+
+
+@pytest.mark.parametrize(
+    ("synchronization", "steps", "at", "back_to"),
+    [
+        (Synchronization(), STEPS, 7, 7),
+        *more((AVERAGING, STEPS, 8, 5), (Synchronization(method="parameterServer"), 24, 19, 16)),
+    ],
+    ids=["allReduce", "modelAveraging", "parameterServer"],
+)
+def test_repeated_steps_are_the_same_releases(
+    tmp_path: Path, synchronization: Synchronization, steps: int, at: int, back_to: int
+) -> None:
+    config = with_strategy(with_args(JOB, f"--steps={steps}"), synchronization=synchronization)
+    epsilon = compute_epsilon(steps)
+    assert_recovery_is_exact(tmp_path, config, 2, victim=1, at=at, back_to=back_to, steps=steps, epsilon=epsilon)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("synchronization", "at", "back_to"),
+    [(Synchronization(), 7, 7), (AVERAGING, 8, 5), (replace(SERVERS, max_staleness=2), 7, 0)],
+    ids=["allReduce", "modelAveraging", "parameterServer"],
+)
+def test_repeated_sharded_steps_are_the_same_releases(
+    tmp_path: Path, synchronization: Synchronization, at: int, back_to: int
+) -> None:
+    config = make_sharded_job(Parallelism(tensor=2), PRIVACY, synchronization=synchronization)
+    epsilon = compute_epsilon(STEPS)
+    assert_recovery_is_exact(tmp_path, config, 4, victim=2, at=at, back_to=back_to, steps=STEPS, epsilon=epsilon)
+
+
+@pytest.mark.more
+def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
+    config, gate = with_gate(JOB, tmp_path, 8)
+    run_through_gate(tmp_path, config, 2, gate, "baseline", kill=False)
+    run_through_gate(tmp_path, config, 2, gate, kill=True)
+    assert read_spans(tmp_path)[0].end == 9, "a step is recorded when it begins"
+    reports = run_private_job(tmp_path, config, 2, incarnation=2).reports
+    assert reports.restores[0].step == 5
+    first = reports.of(Progress)[0]
+    assert first.step < 9
+    assert first.metrics["epsilon"] == pytest.approx(compute_epsilon(9), rel=1e-9), "the lost steps still count"
+    assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
+    assert_bitwise_equal(tmp_path, STEPS)
+
+
+@pytest.mark.more
+def test_sharded_restore_is_exact(tmp_path: Path) -> None:
+    config = make_sharded_job(Parallelism(shard="full"), PRIVACY)
+    run_private_job(tmp_path, config, 2)
+    expected = checkpoint_digests(tmp_path / "job", STEPS)
+    delete_checkpoints(tmp_path, 10, STEPS)
+    assert run_private_job(tmp_path, config, 2, incarnation=2).reports.restores[0].step == 5
+    assert checkpoint_digests(tmp_path / "job", STEPS) == expected
+
+
+@pytest.mark.more
+def test_steps_repeated_at_another_world_size_count_twice(tmp_path: Path) -> None:
+    config, gate = with_gate(JOB, tmp_path, 8)
+    run_through_gate(tmp_path, config, 2, gate, kill=True)
+    progress = run_private_job(tmp_path, config, 1, incarnation=2).reports.progress
+    assert list_spans(tmp_path) == [(1, 5, STEPS), (2, 0, 9)]
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(9 + STEPS - 5), rel=1e-9)
+
+
+@pytest.mark.more
+def test_returning_world_size_with_other_weights_draws_new_noise(tmp_path: Path) -> None:
+    """Two ranks run steps 10 and 11 twice, from different weights. Equal noise would cancel in the difference."""
+    run_private_job(tmp_path, JOB, 2)
+    original = checkpoint_digests(tmp_path / "job", STEPS)
+    delete_checkpoints(tmp_path, 10, STEPS)
+    run_private_job(tmp_path, JOB, 1, incarnation=2)
+    delete_checkpoints(tmp_path, STEPS)
+    reports = run_private_job(tmp_path, JOB, 2, incarnation=3).reports
+    assert reports.restores[0].step == 10
+    assert list_spans(tmp_path) == [(1, 5, STEPS), (2, 0, STEPS), (2, 10, STEPS)]
+    assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS + 7 + 2), rel=1e-9)
+    delete_checkpoints(tmp_path, 10, STEPS)
+    run_private_job(tmp_path, JOB, 2, incarnation=4)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == original, "the first lineage repeats its own releases"
+    assert len(list_spans(tmp_path)) == 3
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("configured", "reported", "warns"), [(None, 0.1 / SAMPLES, False), (0.5, 0.5, True)])
+def test_delta_default_and_warning(tmp_path: Path, configured: float | None, reported: float, warns: bool) -> None:
+    ranks = run_job(tmp_path, "job", with_strategy(JOB, privacy=replace(PRIVACY, delta=configured)), 1)
+    assert ranks.reports.progress.metrics["delta"] == pytest.approx(reported)
+    assert ("delta is 0.5, but the number of samples is 60" in ranks.output(0)) is warns
+
+
+def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
+    config = with_strategy(JOB, privacy=replace(PRIVACY, target_epsilon=compute_epsilon(8) * 1.0001))
+    reports = run_private_job(tmp_path, config, 2).reports
+    assert reports.progress.step == reports.progress.total_steps == 8
+    assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(8), rel=1e-9)
+    assert reports.progress.ended is not None
+    assert reports.progress.ended.reason == "TargetEpsilonReached"
+    assert reports.checkpoints[-1].step == 8
+    rerun = run_private_job(tmp_path, config, 2, incarnation=2).reports
+    assert (rerun.restores[0].step, rerun.progress.step, rerun.checkpoints) == (8, 8, [])
+
+
+@pytest.mark.more
+def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> None:
+    privacy = replace(PRIVACY, target_epsilon=(compute_epsilon(8) + compute_epsilon(9)) / 2)
+    config = with_strategy(JOB, privacy=privacy, synchronization=AVERAGING)
+    progress = run_private_job(tmp_path, config, 2).reports.progress
+    assert progress.step == SYNC_INTERVAL
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(SYNC_INTERVAL), rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    ("args", "has_volume", "message"),
+    [
+        (JOB.args[:-1], True, "BatchNorm cannot support training with differential privacy"),
+        ((*JOB.args, "--centred=true"), True, "the buffer '0.mean' changes in training"),
+        ((*JOB.args, "--batch-size=70"), True, "Choose a smaller batch_size"),
+        (JOB.args, False, "needs a checkpoint volume"),
+    ],
+)
+def test_unsupported_job_is_rejected(tmp_path: Path, args: tuple[str, ...], has_volume: bool, message: str) -> None:
+    config = replace(JOB, args=args, checkpoint=CheckpointConfig())
+    with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job" if has_volume else None) as ranks:
+        assert ranks.ended() == [64]
+    assert message in ranks.reports.failure(0).message
+
+
+def test_ghost_clipping_rejects_weight_used_outside_its_layer(tmp_path: Path) -> None:
+    config = make_sharded_job(Parallelism(shard="full"), PRIVACY)
+    config = replace(config, entrypoint="support.tasks.private:build_with_weight_reuse", args=SIZE_ARGS)
+    with start_private_job(tmp_path, config, 2) as ranks:
+        assert ranks.ended() != [0, 0]
+        assert "is used outside its own layer" in ranks.output(0) + ranks.output(1)
+    assert read_spans(tmp_path) == ()
+
+
+def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:
+    run_job(tmp_path, "job", with_strategy(with_args(JOB, "--steps=5"), privacy=None), 1)
+    with start_private_job(tmp_path, JOB, 1, incarnation=2) as ranks:
+        assert ranks.ended() == [64]
+    assert "privacy.json is missing" in ranks.reports.failure(0).message
+
+
+@pytest.mark.more
+def test_non_private_steps_in_between_are_rejected(tmp_path: Path) -> None:
+    run_private_job(tmp_path, with_args(JOB, "--steps=5"), 1)
+    run_private_job(tmp_path, with_strategy(with_args(JOB, "--steps=10"), privacy=None), 1, incarnation=2)
+    with start_private_job(tmp_path, JOB, 1, incarnation=3) as ranks:
+        assert ranks.ended() == [64]
+    assert "trained up to step 10 without strategy.privacy" in ranks.reports.failure(0).message
+
+
+@pytest.mark.more
+def test_membership_inference_fails_on_private_model(tmp_path: Path) -> None:
+    config = replace(JOB, entrypoint="support.tasks.private:build", args=("--steps=150",), evaluation=EvaluationConfig())
+    run_private_job(tmp_path, with_strategy(config, privacy=None), 2, "plain")
+    run_private_job(tmp_path, with_strategy(config, privacy=replace(PRIVACY, noise_multiplier=4.0)), 2, "private")
+    assert measure_attack_advantage(load_model(tmp_path, 150, "plain")) > 0.4
+    assert measure_attack_advantage(load_model(tmp_path, 150, "private")) < 0.15
+
+
+@torch.no_grad()
+def measure_attack_advantage(weights: dict[str, Tensor]) -> float:
+    """Guess that samples with a below-average loss were in the training set (Yeom et al. 2018).
+
+    Returns:
+        The true positive rate minus the false positive rate. Perfect memorization gives 0.5, because the model gets
+        half of the held-out labels right by chance.
+    """
+    model = private.build_model()
+    model.load_state_dict(weights)
+    member_losses, other_losses = (
+        nn.functional.cross_entropy(model(points), labels, reduction="none")
+        for points, labels in (private.make_random_labels(is_member=is_member) for is_member in (True, False))
+    )
+    threshold = torch.cat([member_losses, other_losses]).mean()
+    return float((member_losses < threshold).double().mean() - (other_losses < threshold).double().mean())

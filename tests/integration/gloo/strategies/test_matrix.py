@@ -1,0 +1,621 @@
+"""The strategy matrix: parallel plan × synchronizer × compressor.
+
+Each section is one table of cases and one test:
+
+1. A strategy trains the same weights as its reference, which is a plain single-process loop wherever the method is
+   equivalent to one. A local SGD method is compared with the same method on unsharded replicas, which the method's own
+   test file compares with its formula.
+2. A whole job also ends with the same optimizer state, loss and evaluation metrics as a single process.
+3. A job recovers when ranks are killed.
+4. A job resumes from a checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch import Tensor
+
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.messages import Progress
+from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
+from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
+from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
+from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import Ranks, StepGate, wait_for_checkpoint
+from support.scenarios import local_sgd
+from support.scenarios.jobs import (
+    BUDDY_JOB,
+    JOB,
+    STEPS,
+    TRANSFORMER_JOB,
+    TWO_PER_WORKER,
+    assert_bitwise_equal,
+    assert_state_close,
+    kill_and_recover,
+    list_restores,
+    load_state,
+    run_job,
+    start_paused,
+    with_args,
+    with_gates,
+    with_parallelism,
+    with_pipeline,
+    with_strategy,
+)
+from support.scenarios.meshes import (
+    MeshCase,
+    sample_cases,
+    train_case,
+    train_reference,
+    train_round_robin_reference,
+    train_stale_reference,
+)
+from support.scenarios.strategies import run_each
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+
+PIPELINE = Parallelism(stages=2, microbatches=4, split=("2",))
+PLANS = {
+    "replicated": Parallelism(),
+    "tensor": Parallelism(tensor=2),
+    "pipeline": PIPELINE,
+    "pipeline2": replace(PIPELINE, microbatches=2),
+    "zeroBubble": Parallelism(stages=2, microbatches=4, schedule="zeroBubble"),
+    "full": Parallelism(shard="full"),
+    "hybrid": Parallelism(shard="hybrid"),
+    "full+tensor": Parallelism(shard="full", tensor=2),
+    "hybrid+tensor": Parallelism(shard="hybrid", tensor=2),
+    "pipeline+tensor": replace(PIPELINE, microbatches=2, tensor=2),
+    "pipeline+full": replace(PIPELINE, shard="full"),
+    "pipeline+hybrid": replace(PIPELINE, microbatches=2, shard="hybrid"),
+}
+SYNCHRONIZERS = {
+    "allReduce": Synchronization(),
+    "parameterServer": Synchronization(method="parameterServer"),
+    "oneStaleServer": Synchronization(method="parameterServer", max_staleness=1, servers=1),
+    "staleness1": Synchronization(method="parameterServer", max_staleness=1),
+    "staleness2": Synchronization(method="parameterServer", max_staleness=2),
+    "modelAveraging": Synchronization(method="modelAveraging", every_steps=3, synchronous_steps=1),
+    "diLoCo": Synchronization(method="diLoCo", every_steps=3),
+    "fragments": Synchronization(method="diLoCo", every_steps=6, fragments=2),
+    "gossip": Synchronization(method="gossip", every_steps=1, global_sync_every_steps=6),
+    "asyncRing": Synchronization(method="asyncRing", every_steps=1, max_staleness=2, global_sync_every_steps=6),
+    "roundRobin": Synchronization(method="roundRobin", every_steps=3),
+    "roundRobin2": Synchronization(method="roundRobin", every_steps=2),
+}
+COMPRESSORS = {
+    "none": Compression(),
+    # These drop nothing, so they differ from no compression only by rounding.
+    "topK": Compression(method="topK", ratio=1.0),
+    "powerSGD": Compression(method="powerSGD", rank=24),
+    "fp16": Compression(method="fp16"),
+    "bf16": Compression(method="bf16"),
+    "fp16NoFeedback": Compression(method="fp16", error_feedback=False),
+    "bf16NoFeedback": Compression(method="bf16", error_feedback=False),
+    # These are lossy.
+    "top10%": Compression(method="topK", ratio=0.1),
+    "top20%": Compression(method="topK", ratio=0.2),
+    "rank1": Compression(method="powerSGD", rank=1),
+    "sign": Compression(method="sign"),
+}
+SHARDED = ("tensor", "pipeline", "hybrid")
+"""Plans that make two replicas of four ranks."""
+LOCAL_METHODS = ("modelAveraging", "diLoCo", "fragments", "gossip", "asyncRing", "roundRobin")
+
+
+def compose(plan: str, sync: str = "allReduce", compressor: str = "none", **fields: Any) -> StrategyConfig:
+    return StrategyConfig(
+        parallelism=PLANS[plan], synchronization=SYNCHRONIZERS[sync], compression=COMPRESSORS[compressor], **fields
+    )
+
+
+# 1. Final weights
+
+Reference = Callable[[MeshCase], dict[str, Any]]
+
+
+@cache
+def train(case: MeshCase) -> dict[str, Tensor]:
+    weights, *others = run_on_ranks(case.world, train_case, case)
+    assert others == [None] * (case.world - 1), "only rank 0 gets the full state dict"
+    return {name: torch.tensor(value) for name, value in weights.items()}
+
+
+def single_process(case: MeshCase) -> dict[str, Tensor]:
+    if staleness := case.config.synchronization.max_staleness:
+        return train_stale_reference(case, staleness, SYNC_EVERY_STEPS)
+    return train_reference(case)
+
+
+def one_rank(case: MeshCase) -> dict[str, Tensor]:
+    return train(replace(case, world=1, per_worker=1, config=replace(case.config, parallelism=Parallelism())))
+
+
+def unsharded(case: MeshCase) -> dict[str, Tensor]:
+    return train(replace(case, world=2, per_worker=1, config=replace(case.config, parallelism=Parallelism())))
+
+
+def uncompressed_fp32(case: MeshCase) -> dict[str, Tensor]:
+    return train(replace(case, config=replace(case.config, compression=Compression(), precision="fp32")))
+
+
+@dataclass(frozen=True)
+class Expectation:
+    reference: Reference
+    rtol: float
+    atol: float
+    must_differ: bool = False
+    """Whether rounding has to be visible, which shows that the setting had an effect."""
+
+
+def combine(
+    plans: tuple[str, ...],
+    synchronizers: tuple[str, ...],
+    compressors: tuple[str, ...],
+    expected: Expectation,
+    *,
+    strategy: dict[str, Any] | None = None,
+    **fields: Any,
+) -> Iterator[Any]:
+    """Yield a case for each combination, by default on two workers of two ranks."""
+    for names in product(plans, synchronizers, compressors):
+        case = MeshCase(**{"world": 4, "per_worker": 2, **fields}, config=compose(*names, **(strategy or {})))
+        options = [f"{key}={value}" for key, value in (strategy or {}).items()]
+        yield pytest.param(case, expected, id="-".join([*names, f"world={case.world}", *options]))
+
+
+ALL_REDUCE, NONE = ("allReduce",), ("none",)
+CLIPPED, TIGHTLY_CLIPPED, FP16 = {"max_grad_norm": 0.5}, {"max_grad_norm": 0.2}, {"precision": "fp16"}
+UNEVEN: dict[str, Any] = {"samples": 33, "batch_size": 16}
+"""The last batch of an epoch has one sample, which leaves a replica without any."""
+EVEN: dict[str, Any] = {"samples": 24, "batch_size": 8}
+
+MESHES_SEED = os.environ.get("DISTTRAIN_MESHES_SEED", "20261190")
+MESHES_FACTOR = int(os.environ.get("DISTTRAIN_MESHES", "1"))
+"""`make explore-meshes` samples more meshes, with another seed."""
+RANDOM_MESHES = [
+    case
+    for world, count in ((2, 6), (3, 6), (4, 10))
+    for case in sample_cases(world, count * MESHES_FACTOR, MESHES_SEED)
+]
+
+
+def two_stages(schedule: str, microbatches: int, **fields: Any) -> StrategyConfig:
+    parallelism = Parallelism(stages=2, schedule=schedule, microbatches=microbatches, **fields)
+    return StrategyConfig(parallelism=parallelism, max_grad_norm=0.5)
+
+
+def list_mesh_cases() -> Iterator[Any]:
+    """All-reduce on any mesh equals one process, up to what the order of additions changes in 7 steps of AdamW."""
+    cases = [
+        MeshCase(8, two_stages("1f1b", 4, tensor=2)),
+        MeshCase(8, replace(two_stages("1f1b", 4, tensor=2, shard="full"), activation_checkpointing=True)),
+        # The last batch gives the replicas 3 and 2 samples, and so microbatches of different sizes.
+        MeshCase(4, two_stages("1f1b", 2, shard="full")),
+        MeshCase(4, two_stages("interleaved1f1b", 4)),
+        MeshCase(4, two_stages("zeroBubble", 3, tensor=2)),
+        MeshCase(8, compose("hybrid+tensor", max_grad_norm=0.5), per_worker=4),
+        MeshCase(4, compose("tensor", accumulate=3, max_grad_norm=0.5), **UNEVEN),
+        MeshCase(4, two_stages("zeroBubble", 3, shard="hybrid"), per_worker=2),
+        MeshCase(8, two_stages("1f1b", 2, shard="hybrid"), per_worker=2),
+        MeshCase(8, two_stages("gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
+    ]
+    for case in (*cases, *RANDOM_MESHES):
+        yield pytest.param(case, Expectation(single_process, 5e-4, 5e-5), id=f"mesh-{case.world}-{case}")
+
+
+def list_precision_cases() -> Iterator[Any]:
+    """SGD shows whether gradients are unscaled exactly once. fp16 has three digits, and weights move by 0.1 or more."""
+    fp16, clipped = Expectation(one_rank, 2e-3, 2e-3), FP16 | {"max_grad_norm": 0.3}
+    yield from combine(("pipeline", "zeroBubble", "tensor", "full"), ALL_REDUCE, NONE, fp16, strategy=FP16, world=2)
+    yield from combine(("hybrid", "full+tensor", "pipeline+tensor"), ALL_REDUCE, NONE, fp16, strategy=FP16)
+    yield from combine(("pipeline",), ALL_REDUCE, NONE, fp16, strategy=clipped, world=2)
+    yield from combine(("pipeline+full",), ALL_REDUCE, NONE, fp16, strategy=clipped)
+    bf16 = Expectation(one_rank, 5e-3, 5e-3)
+    yield from combine(("full",), ALL_REDUCE, NONE, bf16, strategy={"precision": "bf16"}, world=2)
+
+
+def list_gradient_compression_cases() -> Iterator[Any]:
+    """The tolerances follow from the 11 significant bits of fp16 and the 8 of bf16."""
+    fine, coarse = Expectation(single_process, 1e-4, 1e-4), Expectation(single_process, 2e-3, 2e-3)
+    plans = (*SHARDED, "full", "pipeline+full")
+    yield from combine(plans, ALL_REDUCE, ("fp16NoFeedback",), fine, strategy=CLIPPED)
+    yield from combine(plans, ALL_REDUCE, ("bf16NoFeedback",), coarse, strategy=CLIPPED)
+    yield from combine(SHARDED, ALL_REDUCE, ("powerSGD", "topK", "fp16"), fine, strategy=CLIPPED)
+    yield from combine(SHARDED, ALL_REDUCE, ("bf16",), coarse, strategy=CLIPPED)
+
+
+def list_parameter_server_cases() -> Iterator[Any]:
+    """A sharded model uses exactly `maxStaleness`, so it equals one process with gradients that are as stale."""
+    exact, plans = Expectation(single_process, 1e-4, 2e-5), ("tensor", "pipeline2", "hybrid")
+    long = UNEVEN | {"use_sgd": True, "steps": SYNC_EVERY_STEPS + 5}
+    yield from combine(("replicated", *plans), ("parameterServer",), NONE, exact, strategy=TIGHTLY_CLIPPED, **long)
+    yield from combine(plans, ("staleness2",), NONE, exact, **long)
+    accumulated = TIGHTLY_CLIPPED | {"accumulate": 2}
+    yield from combine(("tensor", "hybrid"), ("oneStaleServer",), NONE, exact, strategy=accumulated, **long)
+    yield from combine(("pipeline2",), ("oneStaleServer",), NONE, exact, strategy=TIGHTLY_CLIPPED, **long)
+    for plan, world, per_worker in (
+        ("pipeline2", 2, 1),
+        ("tensor", 6, 1),
+        ("pipeline+tensor", 8, 1),
+        ("pipeline+hybrid", 8, 2),
+        ("hybrid+tensor", 8, 4),
+    ):
+        mesh = long | {"world": world, "per_worker": per_worker}
+        yield from combine((plan,), ("staleness1",), NONE, exact, strategy=TIGHTLY_CLIPPED, **mesh)
+    short, rounded = long | {"steps": 5}, Expectation(uncompressed_fp32, 0, 4e-3, must_differ=True)
+    yield from combine(plans, ("staleness1",), ("topK", "powerSGD"), Expectation(uncompressed_fp32, 0, 1e-4), **short)
+    yield from combine(plans, ("staleness1",), ("bf16",), rounded, **short)
+    yield from combine(plans, ("staleness1",), NONE, rounded, strategy=FP16, **short)
+
+
+def list_local_sgd_cases() -> Iterator[Any]:
+    """Seven steps move the weights by about 0.05. Adam turns the rounding error of a tiny gradient into a full step."""
+    same = Expectation(unsharded, 5e-4, 5e-4)
+    yield from combine(SHARDED, LOCAL_METHODS, NONE, same, strategy=CLIPPED, **UNEVEN)
+    yield from combine(SHARDED, ("modelAveraging",), ("topK",), same, **UNEVEN)
+    methods = ("allReduce", "diLoCo", "gossip")
+    yield from combine(("pipeline+hybrid",), methods, ("topK",), same, strategy=CLIPPED, world=8, **EVEN)
+    formula = Expectation(train_round_robin_reference, 5e-4, 5e-4)
+    yield from combine(("tensor",), ("roundRobin2",), NONE, formula, world=6, **UNEVEN)
+    for compressors, tolerance in ((("topK", "powerSGD"), 5e-4), (("bf16",), 4e-3)):
+        close = Expectation(uncompressed_fp32, tolerance, tolerance)
+        yield from combine(SHARDED, ("diLoCo",), compressors, close, use_sgd=True, **UNEVEN)
+        yield from combine(("tensor",), ("fragments",), compressors, close, use_sgd=True, **UNEVEN)
+        # Even batches, because a replica without samples sends nothing and would keep the steps of its momentum.
+        methods = ("asyncRing", "gossip", "roundRobin")
+        yield from combine(SHARDED, methods, compressors, replace(close, rtol=0), use_sgd=True, **EVEN)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        *list_precision_cases(),
+        *list_mesh_cases(),
+        *list_gradient_compression_cases(),
+        *list_parameter_server_cases(),
+        *list_local_sgd_cases(),
+    ],
+)
+def test_weights_match_reference(case: MeshCase, expected: Expectation) -> None:
+    actual, reference = train(case), expected.reference(case)
+    assert list(actual) == list(reference)
+    torch.testing.assert_close(actual, reference, rtol=expected.rtol, atol=expected.atol)
+    assert not expected.must_differ or compute_distance(actual, reference) > 0
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("sync", ["asyncRing", "gossip", "roundRobin"])
+@pytest.mark.parametrize("plan", SHARDED)
+def test_lossy_compression_stays_near_reference(plan: str, sync: str) -> None:
+    """The error stays bounded, because a sync point sends everything that was dropped before it."""
+    names = ("none", "topK", "top20%", "rank1")
+    cases = {name: MeshCase(4, compose(plan, sync, name), per_worker=2, use_sgd=True, **EVEN) for name in names}
+    weights, *_ = run_on_ranks(4, run_each, cases, train_case)
+    distance = {name: compute_distance(weights[name], weights["none"]) for name in names}
+    assert all(10 * distance["topK"] < distance[name] < 0.1 for name in ("top20%", "rank1"))
+
+
+def compute_distance(one: dict[str, Any], other: dict[str, Any]) -> float:
+    return max(float((torch.as_tensor(one[name]) - torch.as_tensor(other[name])).abs().max()) for name in one)
+
+
+def test_random_meshes_cover_every_option() -> None:
+    plans = [case.config.parallelism for case in RANDOM_MESHES]
+    pipelines = [plan for plan in plans if plan.stages > 1]
+    assert {plan.schedule for plan in pipelines} == set(VIRTUAL_STAGES_PER_RANK)
+    assert {plan.stages for plan in plans} == {plan.tensor for plan in plans} == {1, 2, 3, 4}
+    assert {plan.shard for plan in plans} == {"none", "full", "hybrid"}
+    assert {bool(plan.split) for plan in pipelines} == {True, False} == {plan.sequence for plan in plans}
+    assert any(plan.microbatches is None for plan in pipelines)
+    assert {case.config.accumulate for case in RANDOM_MESHES} == {1, 2, 3}
+    assert {(case.samples, case.batch_size) for case in RANDOM_MESHES} == {(29, 8), (33, 16), (22, 10), (24, 8)}
+    assert any(plan.shard == "full" and plan.tensor > 1 for plan in plans)
+    assert any(plan.shard == "full" for plan in pipelines)
+    assert any(p.stages > 1 and case.world > p.stages * p.tensor for case, p in zip(RANDOM_MESHES, plans, strict=True))
+
+
+# 2. Whole jobs
+
+
+def select(cases: dict[str, Any], *always: str) -> list[Any]:
+    """Return the named cases, marking as `more` those that are not in `always`."""
+    assert set(always) <= set(cases)
+    return [pytest.param(case, id=name, marks=() if name in always else pytest.mark.more) for name, case in cases.items()]
+
+
+def checkpointed(config: RunConfig) -> RunConfig:
+    return with_strategy(config, activation_checkpointing=True)
+
+
+TENSOR_JOB = with_args(JOB, "--planned=true")
+SEQUENCE: dict[str, Any] = {"tensor": 2, "sequence": True}
+JOBS = {
+    "gpipe": (2, with_pipeline(JOB, "gpipe")),
+    "1f1b-3-stages": (3, with_pipeline(JOB, stages=3)),
+    "1f1b-2-replicas": (4, with_pipeline(JOB)),
+    "1f1b-full": (4, with_pipeline(JOB, shard="full")),
+    "interleaved": (2, with_pipeline(JOB, "interleaved1f1b")),
+    "interleaved-3-stages": (3, with_pipeline(JOB, "interleaved1f1b", stages=3)),
+    "zeroBubble": (2, with_pipeline(JOB, "zeroBubble")),
+    "zeroBubble-2-replicas": (4, with_pipeline(JOB, "zeroBubble")),
+    "zeroBubble-full": (4, with_pipeline(JOB, "zeroBubble", shard="full")),
+    # 2 outputs cannot be sharded evenly over 3 ranks.
+    "full-3-accumulate": (3, with_strategy(with_parallelism(JOB, shard="full"), accumulate=2)),
+    "full-checkpointed": (2, checkpointed(with_parallelism(JOB, shard="full"))),
+    "full-2": (2, with_parallelism(JOB, shard="full")),
+    "full-4": (4, with_parallelism(JOB, shard="full")),
+    "hybrid": (4, with_parallelism(JOB, shard="hybrid")),
+    "tensor": (2, with_parallelism(TENSOR_JOB, tensor=2)),
+    "tensor-2-replicas": (4, with_parallelism(TENSOR_JOB, tensor=2)),
+    "tensor-checkpointed": (2, checkpointed(with_parallelism(TENSOR_JOB, tensor=2))),
+    "tensor-foreach": (2, with_args(with_parallelism(TENSOR_JOB, tensor=2), "--foreach=true")),
+    "tensor-full": (4, with_parallelism(TENSOR_JOB, tensor=2, shard="full")),
+    "tensor-1f1b": (4, with_pipeline(TENSOR_JOB, tensor=2)),
+    "sequence": (2, with_parallelism(TRANSFORMER_JOB, **SEQUENCE)),
+    "sequence-checkpointed": (2, checkpointed(with_parallelism(TRANSFORMER_JOB, **SEQUENCE))),
+    "sequence-accumulate": (4, with_strategy(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), accumulate=2)),
+    "sequence-full": (4, with_parallelism(TRANSFORMER_JOB, **SEQUENCE, shard="full")),
+    "sequence-1f1b": (4, with_pipeline(TRANSFORMER_JOB, **SEQUENCE)),
+    "sequence-zeroBubble": (4, with_pipeline(TRANSFORMER_JOB, "zeroBubble", **SEQUENCE)),
+}
+SingleProcessJob = Callable[[str], tuple[dict[str, Tensor], Ranks]]
+
+
+@pytest.fixture(scope="module")
+def single_process_job(tmp_path_factory: pytest.TempPathFactory) -> SingleProcessJob:
+    @cache
+    def run(entrypoint: str) -> tuple[dict[str, Tensor], Ranks]:
+        folder = tmp_path_factory.mktemp("single")
+        ranks = run_job(folder, "job", replace(JOB, entrypoint=entrypoint), 1)
+        return load_state(folder, "job"), ranks
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "job", select(JOBS, "gpipe", "full-3-accumulate", "tensor-2-replicas", "sequence-checkpointed")
+)
+def test_job_matches_single_process(
+    tmp_path: Path, single_process_job: SingleProcessJob, job: tuple[int, RunConfig]
+) -> None:
+    """All jobs clip their gradients, and the last batch of an epoch has 5 samples."""
+    world, config = job
+    actual = run_job(tmp_path, "job", config, world, env=TWO_PER_WORKER).reports
+    state, single = single_process_job(config.entrypoint)
+    assert_state_close(load_state(tmp_path, "job"), state)
+    metrics = single.reports.progress.metrics
+    assert actual.progress.metrics["accuracy"] == metrics["accuracy"]
+    assert actual.progress.metrics["evalLoss"] == pytest.approx(metrics["evalLoss"], rel=1e-4)
+    assert actual.of(Progress)[0].loss == pytest.approx(single.reports.of(Progress)[0].loss, rel=1e-4)
+
+
+LAYOUT_CHANGES = {
+    "fsdp": [
+        (2, with_parallelism(JOB, shard="full")),
+        (3, with_parallelism(JOB, shard="full")),
+        (4, with_parallelism(TENSOR_JOB, shard="full", tensor=2)),
+        (1, JOB),
+    ],
+    "pipeline": [
+        (1, JOB),
+        (2, with_pipeline(JOB, split=("5",))),
+        (4, with_pipeline(JOB, "interleaved1f1b", shard="full")),
+        (2, JOB),
+    ],
+}
+
+
+@pytest.mark.parametrize("layouts", select(LAYOUT_CHANGES))
+def test_checkpoint_loads_into_other_layouts(
+    tmp_path: Path, single_process_job: SingleProcessJob, layouts: list[tuple[int, RunConfig]]
+) -> None:
+    for index, (world, config) in enumerate(layouts):
+        ranks = run_job(tmp_path, "job", with_args(config, f"--until={3 * index + 3}"), world, incarnation=index + 1)
+        assert list_restores(ranks)[-1] == (3 * index, "volume" if index else "none")
+    assert_state_close(load_state(tmp_path, "job"), single_process_job(JOB.entrypoint)[0])
+
+
+# 3. Recovery
+
+
+@dataclass(frozen=True)
+class Failure:
+    """Ranks that are killed while the job waits before a call of the loss, and how the job must recover.
+
+    Attributes:
+        call: See `with_gates`.
+        steps: The steps from which the job may continue.
+        source: Where the state comes from. None accepts any source.
+        exact: Whether the last checkpoint, after `last_step`, must equal that of an undisturbed job bit for bit.
+        gate_rank: The rank that waits. See `start_paused` for the default.
+    """
+
+    config: RunConfig
+    world: int
+    victims: tuple[int, ...]
+    call: int
+    steps: tuple[int, ...]
+    source: str | None = "survivor"
+    exact: bool = True
+    last_step: int = STEPS
+    gate_rank: int | None = None
+    env: dict[str, str] = field(default_factory=TWO_PER_WORKER.copy)
+
+
+def buddy_job(*names: str) -> RunConfig:
+    return replace(BUDDY_JOB, strategy=compose(*names))
+
+
+def stale_server_job(plan: str, compressor: str = "none") -> RunConfig:
+    """Return a job of 22 steps with AdamW that is checkpointed at its first sync point."""
+    config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS)
+    return replace(config, strategy=compose(plan, "staleness2", compressor))
+
+
+def server_job(compression: Compression = COMPRESSORS["none"], save: int = 100) -> RunConfig:
+    """Return a job of 24 steps with an unsharded model, in which ranks 0 and 1 are servers."""
+    synchronization = Synchronization(method="parameterServer", servers=2)
+    return RunConfig(
+        entrypoint="support.tasks.basic:build",
+        args=("--steps=24", "--norm=false"),
+        checkpoint=CheckpointConfig(every_steps=save, asynchronous=False),
+        strategy=StrategyConfig(synchronization=synchronization, compression=compression),
+    )
+
+
+def from_buddy(config: RunConfig, world: int, victim: int, call: int, **fields: Any) -> Failure:
+    return Failure(config, world, (victim,), call, (6,), "buddy", **{"env": {}, **fields})
+
+
+def from_sync_point(plan: str, sync: str, compressor: str = "none", *, exact: bool = False) -> Failure:
+    return Failure(buddy_job(plan, sync, compressor), 4, (1,), 7 * 4 if plan == "pipeline" else 7, (6,), exact=exact)
+
+
+def with_residual(plan: str, compressor: str) -> Failure:
+    """The replacement starts without a residual, so the result is not exact."""
+    call = 7 * 4 if plan == "pipeline" else 7
+    return Failure(buddy_job(plan, "allReduce", compressor), 4, (3,), call, (8,), exact=False)
+
+
+def from_servers(victim: int, method: str = "none") -> Failure:
+    config, exact = server_job(Compression(method=method)), method == "none"
+    return Failure(config, 3, (victim,), 20, (SYNC_EVERY_STEPS,), exact=exact, last_step=24, gate_rank=victim, env={})
+
+
+FULL_JOB = with_parallelism(BUDDY_JOB, shard="full")
+DROPOUT_JOB = with_args(JOB, "--dropout=0.2")
+FAILURES = {
+    # No other rank has the lost shard, so all ranks roll back to the buddy copies.
+    "full": from_buddy(FULL_JOB, 3, 1, 7),
+    "full-rank-0": from_buddy(FULL_JOB, 3, 0, 7),
+    "tensor": from_buddy(with_parallelism(BUDDY_JOB, tensor=2), 2, 1, 7),
+    "full+tensor": from_buddy(with_parallelism(BUDDY_JOB, shard="full", tensor=2), 4, 2, 7),
+    **{
+        schedule: from_buddy(with_pipeline(BUDDY_JOB, schedule), 2, int(schedule == "zeroBubble"), 8 * 4)
+        for schedule in VIRTUAL_STAGES_PER_RANK
+    },
+    "pipeline+tensor": from_buddy(with_pipeline(BUDDY_JOB, tensor=2), 4, 2, 8 * 4),
+    "pipeline+full": from_buddy(with_pipeline(BUDDY_JOB, shard="full"), 4, 2, 7 * 4),
+    "pipeline+hybrid": from_buddy(
+        with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
+    ),
+    "sequence": Failure(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), 2, (1,), 7, (5, 6, 7), None),
+    # There is no buddy copy either, so all ranks load the checkpoint.
+    "full-no-buddies": Failure(
+        replace(with_parallelism(DROPOUT_JOB, shard="full"), buddy_every_steps=0), 3, (1,), 8, (5,), "volume", gate_rank=1
+    ),
+    "full-rank-and-buddy": Failure(FULL_JOB, 3, (0, 1), 7, (5,), "volume", env={}),
+    # Another replica has the lost shard, so no step is lost. A new rank 0 must keep the measured pipeline partition.
+    "hybrid-worker": Failure(with_parallelism(BUDDY_JOB, shard="hybrid"), 4, (2, 3), 7, (8,)),
+    **{
+        f"pipeline-replica-rank-{victim}": Failure(
+            checkpointed(with_pipeline(DROPOUT_JOB)), 4, (victim,), 8 * 4, (8,), gate_rank=1, env={}
+        )
+        for victim in (3, 0)
+    },
+    "3d-tensor": Failure(with_pipeline(BUDDY_JOB, microbatches=2, tensor=2), 8, (2,), 7 * 2 - 1, (7, 8)),
+    "3d-hybrid": Failure(with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 8, (2,), 7 * 2 - 1, (7, 8)),
+    "tensor-powerSGD": with_residual("tensor", "rank1"),
+    "tensor-sign": with_residual("tensor", "sign"),
+    "hybrid-topK": with_residual("hybrid", "top10%"),
+    "pipeline-topK": with_residual("pipeline", "top10%"),
+    # All ranks roll back to the last sync point, and exchanges that were in flight are discarded.
+    **{f"{plan}-modelAveraging": from_sync_point(plan, "modelAveraging", exact=True) for plan in SHARDED},
+    "tensor-gossip": from_sync_point("tensor", "gossip"),
+    "hybrid-asyncRing": from_sync_point("hybrid", "asyncRing"),
+    "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
+    "tensor-diLoCo-topK": from_sync_point("tensor", "diLoCo", "top10%"),
+    **{f"parameterServer-rank-{victim}": from_servers(victim) for victim in range(3)},
+    **{f"parameterServer-{method}": from_servers(2, method) for method in ("topK", "sign", "powerSGD")},
+    **{
+        f"{plan}-parameterServer": Failure(stale_server_job(plan), 4, (1,), call, (SYNC_EVERY_STEPS,), last_step=22)
+        for plan, call in (("tensor", 18), ("hybrid", 18), ("pipeline2", 32))
+    },
+}
+
+
+@pytest.mark.parametrize("failure", select(FAILURES, "full"))
+def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> None:
+    config, world, env = failure.config, failure.world, failure.env
+    ranks, gate = start_paused(tmp_path, config, world, failure.call, rank=failure.gate_rank, env=env)
+    kill_and_recover(ranks, gate, *failure.victims)
+    first, (step, source) = list_restores(ranks)
+    assert first == (0, "none")
+    assert step in failure.steps and failure.source in (None, source)
+    if failure.exact:
+        run_job(tmp_path, "baseline", config, world, env=env)
+        assert_bitwise_equal(tmp_path, failure.last_step)
+
+
+# 4. Resuming from a checkpoint
+
+
+def diloco_job(fragments: int) -> RunConfig:
+    config = local_sgd.config("diLoCo", "--optimizer=sgd", save=4, every_steps=4, fragments=fragments)
+    return with_parallelism(config, tensor=2)
+
+
+RESUMES = {
+    "full-fp16": (with_strategy(with_parallelism(JOB, shard="full"), precision="fp16", max_grad_norm=None), 2, 2, 10, 12),
+    "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
+    "tensor-sign": (buddy_job("tensor", "allReduce", "sign"), 4, 2, 5, STEPS),
+    "hybrid-topK": (buddy_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "pipeline-topK": (buddy_job("pipeline", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "parameterServer-topK": (server_job(COMPRESSORS["top10%"], SYNC_EVERY_STEPS), 3, 1, SYNC_EVERY_STEPS, 24),
+}
+"""Job, world size, ranks per worker, the step of the checkpoint to resume from, and the last step."""
+
+
+@pytest.mark.parametrize("resume", select(RESUMES))
+def test_resumed_job_is_bitwise_equal(tmp_path: Path, resume: tuple[RunConfig, int, int, int, int]) -> None:
+    """This requires the checkpoint to hold the loss scaler's state and the error-feedback residuals."""
+    config, world, per_worker, step, last_step = resume
+    env = {"LOCAL_WORLD_SIZE": str(per_worker)}
+    run_job(tmp_path, "baseline", config, world, env=env)
+    shutil.copytree(tmp_path / "baseline", tmp_path / "job")
+    for checkpoint in (tmp_path / "job" / "checkpoints").glob("step-*"):
+        if int(checkpoint.name.removeprefix("step-")) > step:
+            shutil.rmtree(checkpoint)
+    assert list_restores(run_job(tmp_path, "job", config, world, incarnation=2, env=env)) == [(step, "volume")]
+    assert_bitwise_equal(tmp_path, last_step)
+
+
+CRASHES = {
+    "tensor-diLoCo": (diloco_job(1), 4, 13, 12),
+    "tensor-fragments": (diloco_job(2), 4, 13, 12),
+    "tensor-parameterServer-topK": (stale_server_job("tensor", "top20%"), 4, 20, SYNC_EVERY_STEPS),
+    # With 3 ranks, one has an empty shard of the last layer.
+    "hybrid-parameterServer-topK": (stale_server_job("hybrid", "top20%"), 3, 20, SYNC_EVERY_STEPS),
+}
+"""Job of 22 steps, world size, the step in which it crashes, and the step of its last checkpoint."""
+
+
+@pytest.mark.parametrize("crash", select(CRASHES))
+def test_restart_after_crash_is_bitwise_equal(tmp_path: Path, crash: tuple[RunConfig, int, int, int]) -> None:
+    """This requires the checkpoint to hold the outer momentum, the unsynchronized fragments and the residuals."""
+    config, world, call, step = crash
+    env = {"LOCAL_WORLD_SIZE": str(world)}
+    run_job(tmp_path, "baseline", config, world, env=env)
+    gate, gated = StepGate(tmp_path, call), with_gates(config, tmp_path, [call], 1)
+    with Ranks(tmp_path / "logs", gated, world, job_dir=tmp_path / "job", env=env) as ranks:
+        gate.arrive()
+        wait_for_checkpoint(tmp_path / "job", step)
+        ranks.kill(1)
+        ranks.ended()
+    assert list_restores(run_job(tmp_path, "job", config, world, env=env, incarnation=2)) == [(step, "volume")]
+    assert_bitwise_equal(tmp_path, 22)

@@ -1,0 +1,72 @@
+"""The wire formats of the codecs, in a single process."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from disttrain_contract.strategy import Compression
+from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.strategies.compression import make_compressor
+from disttrain_runtime.strategies.compression.half import cast_to_half
+from disttrain_runtime.strategies.compression.sign import SignCodec
+from disttrain_runtime.strategies.compression.top_k import TopKCodec
+
+pytestmark = pytest.mark.torch
+
+
+def test_top_k_tolerates_garbage_indices() -> None:
+    """An aborted collective on a GPU can leave anything in the payload."""
+    codec = TopKCodec(ratio=0.5)
+    codec.decode_add_vector(torch.zeros(8), torch.full((codec.vector_size(8, 4),), 0x7F, dtype=torch.uint8), 1.0)
+
+
+@pytest.mark.parametrize("numel", [1, 7, 8, 9, 1000, 100_003])
+def test_sign_encodes_one_scale_and_all_signs(numel: int) -> None:
+    codec = SignCodec()
+    values = torch.randn(numel, generator=torch.Generator().manual_seed(numel))
+    encoded = codec.encode_vector(values)
+    assert encoded.numel() == math.ceil(numel / 8) + 4
+    decoded = torch.zeros(numel)
+    codec.decode_add_vector(decoded, encoded, 1.0)
+    assert torch.equal(decoded, values.abs().mean() * torch.where(values >= 0, 1.0, -1.0))
+    assert torch.equal(codec.encode_vector(values.bfloat16())[:-2], encoded[:-4]), "bf16 does not use NumPy"
+
+
+def test_fp16_clamps_finite_values_only() -> None:
+    values = torch.tensor([1e9, -1e9, 1.0, math.inf])
+    assert cast_to_half(values, 1, torch.float16, is_loss_scaled=False).tolist() == [65504.0, -65504.0, 1.0, math.inf]
+
+
+def test_fp16_overflows_under_loss_scaling() -> None:
+    """Clamping would hide from the scaler that its scale is too large."""
+    assert cast_to_half(torch.tensor([1e9, 1.0]), 2, torch.float16, is_loss_scaled=True).tolist() == [math.inf, 1.0]
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 5, 64])
+def test_fp16_sum_of_clamped_values_is_finite(ranks: int) -> None:
+    """A third of the largest fp16 value rounds up, so the clamp must leave room for rounding."""
+    for value in (1e9, 65504.0):
+        term = cast_to_half(torch.tensor([value]), ranks, torch.float16, is_loss_scaled=False)
+        total = term.clone()
+        for _ in range(ranks - 1):
+            total += term
+        assert 60_000 < total.item() < math.inf
+
+
+def test_power_sgd_finds_new_direction_immediately() -> None:
+    """While the gradient has rank 1, rounding noise in the second column must not become the next warm start."""
+    config = Compression(method="powerSGD", rank=2, error_feedback=False)
+    compressor = make_compressor(config, {"weight": torch.empty(16, 16)})
+    assert compressor is not None
+    rank_one, rank_two = (torch.diag(torch.tensor([1.0] * n + [0.0] * (16 - n))) for n in (1, 2))
+    with single_rank_group():
+        for gradient in (rank_one, rank_one, rank_two):
+            result = compressor.start_average(gradient.flatten().clone(), ["weight"]).wait()
+            compressor.commit()
+            torch.testing.assert_close(result.view(16, 16), gradient)

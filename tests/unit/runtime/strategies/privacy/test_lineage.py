@@ -1,0 +1,110 @@
+"""The lineage tells apart all models that could have different weights, and fills gaps in an outdated ledger."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("opacus")
+
+import torch
+
+from disttrain_runtime.config import WorkerConfig, from_command_line
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.strategies.privacy.accountant import merge_spans
+from disttrain_runtime.strategies.privacy.budget import open_ledger
+from disttrain_runtime.strategies.privacy.lineage import (
+    Lineage,
+    add_lineage_releases,
+    extend_lineage,
+    hash_lineage,
+    make_run_name,
+)
+from support.scenarios.privacy import make_span
+
+pytestmark = pytest.mark.torch
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> WorkerConfig:
+    return from_command_line(["--entrypoint", "a:b", "--checkpoints", str(tmp_path)], {})
+
+
+def build_lineage(*entries: tuple[str, int, int]) -> Lineage:
+    lineage: Lineage = ()
+    for run, world_size, step in entries:
+        lineage = extend_lineage(lineage, run, world_size, step)
+    return lineage
+
+
+def test_lineage_changes_only_with_the_weights() -> None:
+    original = build_lineage(("a", 3, 0))
+    assert build_lineage(("a", 3, 0), ("a", 3, 7)) == original, "recovery"
+    assert build_lineage(("a", 3, 0), ("a", 2, 7), ("a", 3, 7)) == original, "a group that finished no step"
+    assert build_lineage(("a", 3, 0), ("a", 2, 5), ("a", 3, 5)) == original, "an earlier checkpoint"
+    lineages = [
+        original,
+        build_lineage(("a", 3, 0), ("a", 2, 5), ("a", 3, 7)),
+        build_lineage(("a", 3, 0), ("a", 2, 6), ("a", 3, 7)),
+        build_lineage(("a", 3, 0), ("b", 3, 5), ("a", 3, 7)),
+    ]
+    assert len(set(map(hash_lineage, lineages))) == 4
+
+
+def test_trained_model_without_lineage_is_rejected() -> None:
+    with pytest.raises(EntrypointError, match="trained up to step 5 without strategy.privacy"):
+        extend_lineage((), "a", 3, 5)
+
+
+def test_each_group_on_an_accelerator_is_a_new_run(config: WorkerConfig) -> None:
+    """This must hold even with equal incarnations, as in runs that are started by hand."""
+
+    def open_twice(device: str) -> set[str]:
+        with single_rank_group():
+            states = [open_ledger(config, Group(0, 1, CPU), 0)[1] for _ in range(2)]
+        return {make_run_name(config, torch.device(device), state.opening) for state in states}
+
+    assert (len(open_twice("cpu")), len(open_twice("cuda"))) == (1, 2)
+    assert not open_twice("cuda") & open_twice("cuda")
+
+
+def test_run_name_ignores_editable_fields(config: WorkerConfig) -> None:
+    """A recreated pod has the edited values and the others do not, but all must draw the same samples."""
+    edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, buddy_every_steps=0, elastic=True))
+    reseeded = replace(config, run=replace(config.run, seed=9))
+    assert make_run_name(config, CPU, 0) == make_run_name(edited, CPU, 0) != make_run_name(reseeded, CPU, 0)
+
+
+def test_run_name_depends_on_layout(config: WorkerConfig) -> None:
+    layouts = (None, {"bounds": [[0, 1], [1, 3]]}, {"bounds": [[0, 2], [2, 3]]})
+    assert len({make_run_name(config, CPU, 0, layout) for layout in layouts}) == 3
+
+
+def test_outdated_ledger_is_completed_from_lineage() -> None:
+    lineage = build_lineage(("a", 2, 0), ("b", 2, 8))
+    first_run, second_run = hash_lineage(lineage[:1]), hash_lineage(lineage)
+    spans = make_span(0, 5, first_run), make_span(8, 9, second_run)
+    completed = merge_spans([make_span(0, 8, first_run), make_span(8, 20, second_run)])
+    assert add_lineage_releases(spans, lineage, 20) == completed
+    every_tenth = merge_spans([*spans, make_span(0, 2, second_run)])
+    assert add_lineage_releases(spans, lineage, 20, lambda step: step // 10) == every_tenth
+    assert add_lineage_releases((), (), 0) == ()
+    with pytest.raises(EntrypointError, match="older than the model"):
+        add_lineage_releases(spans[:1], lineage, 20)
+
+
+def test_releases_at_another_sync_interval_need_the_ledger() -> None:
+    """The old run synchronized every 2 steps and the new one every 100, so the new one cannot count the releases."""
+    lineage, count_releases = build_lineage(("old", 2, 0)), lambda step: step // 100
+    early = replace(make_span(0, 3, hash_lineage(lineage)), reach=6)
+    late = replace(make_span(8, 10, hash_lineage(lineage)), reach=20)
+    assert add_lineage_releases((early, late), lineage, 20, count_releases, "new") == (replace(late, first=0),)
+    for spans in ((early,), ()):
+        with pytest.raises(EntrypointError, match="older than the model"):
+            add_lineage_releases(spans, lineage, 20, count_releases, "new")

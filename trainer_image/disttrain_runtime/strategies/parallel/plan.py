@@ -1,0 +1,353 @@
+"""Base classes of the parallel plans, which decide how one replica of the model is spread over ranks.
+
+A plan produces this rank's `ModelShard` and runs the forward and backward passes over it. It knows nothing about the
+optimizer or about how replicas synchronize. The plans are `Replicated`, `FSDP`, `TensorParallel` and `Pipeline`, and
+`Strategy` is their only caller.
+"""
+
+from __future__ import annotations
+
+from abc import ABCMeta, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.futures import Future
+from typing_extensions import override
+
+from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import StrategyConfig
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.mesh import DP_SHARD
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.consistency import require_finite
+from disttrain_runtime.strategies.batch_norm import BatchNormCheck
+from disttrain_runtime.strategies.hooks import StrategyHooks
+from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
+from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
+from disttrain_runtime.strategies.parallel.source_model import check_state_is_tensors
+from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
+from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.task import Task, call_model, zero_loss
+from disttrain_runtime.trainer.data import Batch
+
+
+@dataclass(frozen=True, slots=True)
+class DataParallelInfo:
+    """Position of this rank on the data-parallel axis. Ranks with the same `dp_rank` train on the same samples.
+
+    Attributes:
+        dp_rank: Which slice of each global batch this rank trains on.
+        dp_size: Into how many slices a global batch is divided.
+        rng_rank: Ranks with equal values draw equal dropout masks.
+        owns_loss: Whether this rank counts the loss and the metrics. It is true on exactly one rank per `dp_rank`.
+    """
+
+    dp_rank: int
+    dp_size: int
+    rng_rank: int
+    owns_loss: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class GradHook:
+    """A replacement for the all-reduce that DDP starts during the backward pass.
+
+    Attributes:
+        average: Starts to average one bucket of gradients over the replicas.
+        single_bucket: Whether all gradients should be put into one bucket.
+    """
+
+    average: Callable[[dist.GradBucket], Future[Tensor]]
+    single_bucket: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PlanContext:
+    """The arguments of every plan.
+
+    Attributes:
+        task: The task to train.
+        config: The job's strategy.
+        device: The device of this rank.
+        hooks: Receives the phases of each step.
+        overlap_reduction: Whether the plan may sum gradients over the replicas during the backward pass.
+        exchanges_between_steps: Whether parameters from other replicas may still be arriving when a step begins.
+    """
+
+    task: Task
+    config: StrategyConfig
+    device: torch.device
+    hooks: StrategyHooks
+    overlap_reduction: bool = False
+    exchanges_between_steps: bool = False
+
+
+class ParallelPlan(metaclass=ABCMeta):
+    """Places the model on ranks and computes gradients.
+
+    Attributes:
+        shard: This rank's piece of the model.
+        precision: Autocast and loss scaling.
+        saved_buffers: The model's buffers as they were before the current step.
+    """
+
+    shard: ModelShard
+
+    def __init__(self, ctx: PlanContext) -> None:
+        self.ctx = ctx
+        self.task, self.config, self.device, self.hooks = ctx.task, ctx.config, ctx.device, ctx.hooks
+        self.precision = Precision(ctx.config.precision, ctx.device)
+        self.group = Group(0, 1, ctx.device)
+        self.saved_buffers: dict[str, Tensor] = {}
+        self._is_autotuning = False
+        for function in (ctx.task.loss, *ctx.task.metrics.values()):
+            if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
+                function.to(ctx.device)
+        self._batch_norm_check = BatchNormCheck(ctx.task.model)
+
+    @property
+    def model(self) -> nn.Module:
+        """The module that is trained."""
+        return self.shard.model
+
+    @property
+    @abstractmethod
+    def dp_info(self) -> DataParallelInfo:
+        """This rank's position on the data-parallel axis of the current group."""
+
+    @property
+    @abstractmethod
+    def reduces_gradients(self) -> bool:
+        """Whether `forward_backward` already sums the gradients over the replicas."""
+
+    @property
+    @abstractmethod
+    def num_averaged_ranks(self) -> int:
+        """The number of ranks over which DDP or FSDP averages gradients during the backward pass."""
+
+    @property
+    def num_microbatches(self) -> int:
+        """The number of microbatches into which this rank's batch is split."""
+        return self.config.accumulate
+
+    def set_grad_hook(self, hook: GradHook) -> None:  # noqa: B027 - Only DDP takes a hook.
+        """Use this hook for the reduction during the backward pass. Called before `warm_up`."""
+
+    def warm_up_batch_size(self, batch_size: int) -> int:
+        """Return how many samples `warm_up` needs. A whole global batch might not fit on one rank."""
+        return 2
+
+    def warm_up(self, batch: Batch) -> None:  # noqa: B027 - Most sharded plans need a group for everything.
+        """Do the one-time work that needs no peers. Called inside `single_rank_group()`; must not change any state."""
+
+    def join(self, group: Group) -> None:
+        """Switch to a new process group. Collective.
+
+        Raises:
+            TaskError: A batch normalization layer would get a single sample in some step.
+        """
+        dp_size = group.world_size // self.config.parallelism.tensor
+        self._batch_norm_check.validate(self.task, dp_size, self.config.accumulate)
+        self.group = group
+
+    def broadcast_initial_weights(self) -> None:
+        """Overwrite the task's model with rank zero's. Collective."""
+        self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
+
+    def count_global_loss_terms(self, batch: Batch) -> float:
+        """Return what the mean loss of the global batch averages over. Collective if the task defines `weight`."""
+        if batch.weights is None:
+            return batch.share.global_batch_size
+        self.hooks.enter(Phase.SYNCHRONIZING)
+        return self.group.sum_floats([batch.loss_weight if self.dp_info.owns_loss else 0.0])[0]
+
+    def count_replica_batch(self, batch: Batch) -> tuple[float, float]:
+        """Return the number of loss terms and of samples that this replica trains on. Collective within the replica."""
+        if (group := self.shard.shard_groups.get(DP_SHARD)) is None:
+            return batch.loss_weight, batch.share.num_samples
+        self.hooks.enter(Phase.SYNCHRONIZING)
+        counts = torch.tensor([batch.loss_weight, batch.share.num_samples], dtype=torch.float64, device=self.device)
+        dist.all_reduce(counts, group=group)
+        loss_terms, samples = counts.tolist()
+        return loss_terms, samples
+
+    def forward_backward(self, batch: Batch, total: float) -> Tensor:
+        """Run the forward and backward passes of one step. Collective.
+
+        Args:
+            batch: This rank's slice of the global batch.
+            total: The gradients are those of the sum of the loss terms divided by this number. The sum covers this
+                replica's samples, or those of all replicas if `reduces_gradients` is set.
+
+        Returns:
+            This rank's mean loss, detached.
+
+        Raises:
+            NonFiniteError: The loss is NaN or infinite.
+        """
+        scale = batch.loss_weight * self.num_averaged_ranks / total if total else 0.0
+        losses: list[Tensor] = []
+        self.save_buffers()
+        for microbatch in self.split_batch(batch):
+            with nullcontext() if microbatch.is_last else self.no_sync():
+                loss = self.backward_microbatch(microbatch, microbatch.loss_fraction * scale, batch.share.step)
+            losses.append(_multiply(loss, microbatch.loss_fraction).float())
+        self.finish_backward()
+        return sum(losses[1:], losses[0])
+
+    def backward_microbatch(self, microbatch: Microbatch, scale: float, step: int) -> Tensor:
+        """Add the gradients of `scale` times a microbatch's mean loss, and return that mean loss detached."""
+        loss = self.compute_loss(microbatch)
+        require_finite(loss, step, self.group.rank)
+        if not self._is_autotuning:
+            self.hooks.enter(Phase.BACKWARD)
+        torch.autograd.backward(self.precision.scale_loss(_multiply(loss, scale)))
+        return loss.detach()
+
+    def compute_loss(self, batch: Batch | Microbatch) -> Tensor:
+        """Run the forward pass and return the mean loss with its graph."""
+        self.hooks.enter(Phase.SYNCHRONIZING)
+        with self.precision.autocast():
+            outputs = call_model(self.forward_module, batch.inputs)
+            loss = zero_loss(outputs) if batch.empty else self.task.loss(outputs, batch.targets)
+        return check_loss(loss)
+
+    @property
+    def forward_module(self) -> nn.Module:
+        """The module that training inputs are passed to."""
+        return self.model
+
+    def split_batch(self, batch: Batch) -> Iterable[Microbatch]:
+        """Split a batch into the microbatches whose gradients are accumulated."""
+        return split_batch(batch, self.config.accumulate)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context in which backward passes accumulate gradients without reducing them."""
+        return nullcontext()
+
+    def finish_backward(self) -> None:  # noqa: B027 - Optional.
+        """Complete and check the gradients after the last microbatch."""
+
+    def finish_step(self) -> None:
+        """Release what was kept to roll back the step. Called after the optimizer step."""
+        self.saved_buffers = {}
+
+    def save_buffers(self) -> None:
+        """Copy the model's buffers, which a forward pass may change before the step is certain to finish."""
+        self.saved_buffers = {name: value.clone() for name, value in self.model.named_buffers()}
+
+    def restore_buffers(self) -> None:
+        """Undo the changes that the forward passes of an unfinished step made to the buffers."""
+        for name, value in self.model.named_buffers():
+            saved = self.saved_buffers.get(name)
+            # A buffer with another shape is a cache that was rebuilt, for example for a longer sequence.
+            if saved is not None and saved.shape == value.shape:
+                value.copy_(saved)
+        self.saved_buffers = {}
+
+    def evaluation_model(self) -> nn.Module:
+        """Return the module to evaluate, with rank zero's buffers on all ranks. Collective."""
+        self.group.broadcast_tensors(persistent_buffers(self.model))
+        return self.model
+
+
+class ShardedPlan(ParallelPlan):
+    """A plan in which no rank holds the whole model.
+
+    The task's model stays on the CPU as it was built, so a group without a checkpoint can start from it. Each group
+    shards a new copy. Tensors of other pipeline stages are on the meta device: they get no gradients and the optimizer
+    skips them. Parameter names and optimizer indices are therefore the same under every layout, and a checkpoint can
+    be loaded under another one.
+    """
+
+    def __init__(self, ctx: PlanContext) -> None:
+        check_state_is_tensors(ctx.task.model)
+        super().__init__(ctx)
+        self._batch_norm_check.remove_hooks()
+        self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
+        self._stale_guard = StaleModelGuard(ctx.task.model)
+        # The optimizer factory gets the original's parameters, and may read them to initialize its state.
+        self.task = replace(ctx.task, optimizer=self._stale_guard.suspended()(ctx.task.optimizer))
+
+    @property
+    @abstractmethod
+    def num_shards(self) -> int:
+        """The number of ranks of the current group that hold one replica together."""
+
+    @property
+    def needs_lockstep(self) -> bool:
+        """Whether no rank of the current group may commit a step before all ranks can."""
+        return True
+
+    @abstractmethod
+    def _shard_model(self, model: nn.Module) -> ModelShard:
+        """Shard a copy of the task's model in place, and move this rank's piece to its device. Collective."""
+
+    def _find_remote_modules(self) -> Collection[nn.Module]:
+        """Return the modules of `self.model` whose forward pass runs only on other ranks."""
+        return ()
+
+    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
+        """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""
+
+    def apply(self) -> ModelShard:
+        """Shard a new copy of the task's model for the current group, and train it from now on. Collective."""
+        with self._stale_guard.suspended():
+            model = self._stale_guard.copy_model()
+            modules = list(model.modules())
+            self.shard, self.saved_buffers = self._shard_model(model), {}
+            model.train()
+            self._stale_guard.track(modules, self._find_remote_modules())
+        return self.shard
+
+    def source_model_access(self) -> AbstractContextManager[None]:
+        """Return a context in which the task's original model may be used."""
+        return self._stale_guard.suspended()
+
+    @override
+    def broadcast_initial_weights(self) -> None:
+        with self.source_model_access():
+            super().broadcast_initial_weights()
+
+    @override
+    def finish_step(self) -> None:
+        self._stale_guard.check_attributes()
+        super().finish_step()
+
+    def _make_shard(self, model: nn.Module, layout: Mapping[str, Any] | None = None, **groups: Any) -> ModelShard:
+        """Describe a sharded model. `groups` are further fields of `ModelShard`."""
+        return ModelShard(
+            model=model,
+            group=self.group,
+            is_sharded=True,
+            count=self.num_shards,
+            layout={"parts": self.num_shards, **(layout or {})},
+            **{"saves_unsharded_tensors": self.group.is_rank_zero, **groups},
+        )
+
+
+def check_loss(loss: object) -> Tensor:
+    """Return the value of the task's loss function after checking that it can be differentiated.
+
+    Raises:
+        TaskError: It is not a scalar tensor that requires gradients.
+    """
+    if not isinstance(loss, Tensor):
+        problem = type(loss).__name__
+    elif loss.dim():
+        problem = f"a tensor of shape {tuple(loss.shape)}"
+    elif not loss.requires_grad:
+        problem = "a tensor that does not require gradients"
+    else:
+        return loss
+    raise TaskError(f"Task: loss must return a scalar tensor that depends on the parameters, but returned {problem}")
+
+
+def _multiply(loss: Tensor, factor: float) -> Tensor:
+    # The factor is usually 1, and one more node in the graph is measurable in a short step.
+    return loss if factor == 1.0 else loss * factor

@@ -1,0 +1,221 @@
+"""The plan in which every rank holds the whole model: plain data parallelism.
+
+If the synchronizer is all-reduce, the model is wrapped in `DistributedDataParallel` (DDP), which reduces gradients
+while the backward pass is still running. The wrapper is built once, in a group of this process alone, and is then moved
+from group to group. What it has learned about the order of the gradients therefore survives a failure.
+"""
+
+from __future__ import annotations
+
+import gc
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
+from typing_extensions import override
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import PeerGoneError, TaskError
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
+from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
+from disttrain_runtime.trainer.data import Batch
+
+_MEGABYTE = 1024 * 1024
+_MAX_BUCKET_MEGABYTES = 4096
+"""topK encodes positions within a bucket in 32 bits."""
+_MIN_NUMEL_FOR_ABORT_CHECK = 1 << 18
+"""The gradient of a parameter of this size takes about a hundred times as long on a CPU as a Python hook."""
+_MAX_AUTOTUNED_SHAPES = 8
+"""With per-batch padding nearly every step has a new input shape, and such steps must still be watched for hangs."""
+
+
+class Replicated(ParallelPlan):
+    """Trains the task's own model, unsharded, on this rank's device."""
+
+    def __init__(self, ctx: PlanContext) -> None:
+        super().__init__(ctx)
+        model = ctx.task.model.to(ctx.device).train()
+        if ctx.config.activation_checkpointing:
+            apply_activation_checkpointing(find_blocks(model))
+        self.shard = ModelShard(model=model, group=self.group)
+        self._ddp: DistributedDataParallel | None = None
+        self._grad_hook: GradHook | None = None
+        self._finds_unused_parameters = False
+        self._autotuned_shapes = set[tuple[torch.Size, ...]]()
+        # A GPU waits for incoming data by itself while the CPU runs ahead, so the CPU may block anywhere in the pass.
+        receives_buffers = ctx.overlap_reduction and any(True for _ in persistent_buffers(model))
+        self._may_wait_in_forward = ctx.device.type == "cuda" and (ctx.exchanges_between_steps or receives_buffers)
+        if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):  # These wait for other ranks.
+            model.register_forward_pre_hook(self._report_forward_phase, with_kwargs=True)
+
+    @property
+    @override
+    def dp_info(self) -> DataParallelInfo:
+        return DataParallelInfo(self.group.rank, self.group.world_size, rng_rank=self.group.rank)
+
+    @property
+    @override
+    def reduces_gradients(self) -> bool:
+        return self.ctx.overlap_reduction
+
+    @property
+    @override
+    def num_averaged_ranks(self) -> int:
+        return self.group.world_size if self.reduces_gradients else 1
+
+    @property
+    def ddp(self) -> DistributedDataParallel:
+        """The DDP wrapper. It exists after `warm_up`, if this plan reduces gradients."""
+        assert self._ddp is not None, "call warm_up first"
+        return self._ddp
+
+    @property
+    @override
+    def forward_module(self) -> nn.Module:
+        return self.ddp if self.reduces_gradients else self.model
+
+    @override
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self.ddp.no_sync() if self.reduces_gradients else nullcontext()
+
+    @override
+    def set_grad_hook(self, hook: GradHook) -> None:
+        self._grad_hook = hook
+
+    @override
+    def warm_up(self, batch: Batch) -> None:
+        """Run one pass, in which DDP learns the order of the gradients.
+
+        DDP rebuilds its buckets after the first backward pass, and with three or more ranks the order of summation
+        depends on a value's position in its bucket. Without this pass, the first step after a restart would differ in
+        the last bits from the same step of an uninterrupted run.
+        """
+        if self.reduces_gradients:
+            self._wrap_in_ddp()
+            self._register_abort_checks()
+        self._run_trial_pass(batch)
+        if self.config.synchronization.static_graph:
+            # With a static graph DDP records the model's order first, and the true order only in its next group.
+            # Survivors would then have other buckets than a replacement, and sum values that do not belong together.
+            self.ddp._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
+            self._run_trial_pass(batch)
+
+    @override
+    def join(self, group: Group) -> None:
+        super().join(group)
+        self.shard.group = group
+        if not self.reduces_gradients:
+            return
+        # A model that skips layers at random may have done so in the warm-up of another rank only.
+        if group.all_reduce_max([self._finds_unused_parameters])[0] and not self._finds_unused_parameters:
+            self._enable_find_unused_parameters()
+        self.ddp._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
+
+    @override
+    def finish_backward(self) -> None:
+        """Check that DDP has received every gradient.
+
+        Raises:
+            TaskError: The last microbatch did not use a parameter that DDP waits for.
+        """
+        if not self.reduces_gradients or self.config.synchronization.static_graph:
+            return
+        try:
+            self.ddp._check_reducer_finalized()  # type: ignore[no-untyped-call]
+        except RuntimeError:
+            unused = self._find_unused_parameters()
+            what = f"{unused[0]!r} ({len(unused)} unused in total)" if unused else "a parameter"
+            raise TaskError(
+                f"Task: this step did not use {what}, although earlier steps did, and allReduce waits for its "
+                "gradient. Add 0 × its sum to the loss, or set strategy.synchronization.method to parameterServer, "
+                "which treats a missing gradient as zero"
+            ) from None
+
+    def _wrap_in_ddp(self) -> None:
+        ignored = list(_find_non_persistent_buffers(self.model))
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(self.model, ignored)  # type: ignore[no-untyped-call]
+        bucket_megabytes = self.config.synchronization.bucket_megabytes
+        if self._grad_hook is not None and self._grad_hook.single_bucket:
+            model_bytes = sum(param.numel() * param.element_size() for param in self.model.parameters())
+            bucket_megabytes = min(1 + model_bytes // _MEGABYTE, _MAX_BUCKET_MEGABYTES)
+        self._ddp = DistributedDataParallel(
+            self.model,
+            device_ids=[self.device] if self.device.type == "cuda" else None,
+            gradient_as_bucket_view=True,
+            init_sync=False,
+            bucket_cap_mb=bucket_megabytes,
+            static_graph=self.config.synchronization.static_graph,
+            find_unused_parameters=self._finds_unused_parameters,
+        )
+        if self._grad_hook is not None:
+            average = self._grad_hook.average
+            self._ddp.register_comm_hook(None, lambda _, bucket: average(bucket))
+
+    def _run_trial_pass(self, batch: Batch) -> None:
+        self.save_buffers()
+        torch.autograd.backward(self.compute_loss(batch))
+        if self.reduces_gradients:
+            self.ddp.parameters_to_ignore.update(_find_non_persistent_buffers(self.model))  # The pass may add some.
+            if self._find_unused_parameters() and not self.config.synchronization.static_graph:
+                self._enable_find_unused_parameters()  # The buckets then keep the model's order.
+            else:
+                self.ddp.reducer._rebuild_buckets()  # The next forward pass would begin with this.
+        self.restore_buffers()
+        self.model.zero_grad(set_to_none=True)
+
+    def _enable_find_unused_parameters(self) -> None:
+        self._finds_unused_parameters, self._ddp = True, None
+        gc.collect()  # This removes the old wrapper's hooks from the parameters.
+        self._wrap_in_ddp()
+
+    def _find_unused_parameters(self) -> list[str]:
+        return [name for name, param in self.model.named_parameters() if param.grad is None and param.requires_grad]
+
+    def _register_abort_checks(self) -> None:
+        """Make a long backward pass end early if the group is aborted. DDP itself notices only after the pass."""
+
+        def check(_: Tensor) -> None:
+            if self.hooks.is_aborted():
+                raise PeerGoneError("the group was aborted during a backward pass")
+
+        for param in self.model.parameters() if self.device.type == "cpu" else ():
+            if param.requires_grad and param.numel() >= _MIN_NUMEL_FOR_ABORT_CHECK:
+                param.register_post_accumulate_grad_hook(check)  # type: ignore[no-untyped-call]
+
+    def _report_forward_phase(self, _: nn.Module, *inputs: Any) -> None:
+        """Report that the model itself starts to run, which is after DDP has broadcast its buffers."""
+        if not self.model.training:
+            return
+        self._is_autotuning = self._will_autotune(inputs)
+        if self._is_autotuning:
+            self.hooks.enter(Phase.STARTING)
+            return
+        if not (self._may_wait_in_forward and self.ctx.exchanges_between_steps):
+            self.hooks.enter(Phase.FORWARD)  # Even if only briefly: straggler detection measures the time up to here.
+        if self._may_wait_in_forward:
+            self.hooks.enter(Phase.SYNCHRONIZING)
+
+    def _will_autotune(self, inputs: Any) -> bool:
+        """Return whether cuDNN will benchmark its kernels for a new input shape, which is slow but not a hang."""
+        if self.device.type != "cuda" or not torch.backends.cudnn.benchmark:
+            return False
+        shapes = tuple(value.shape for value in tree_leaves(inputs) if isinstance(value, Tensor))
+        if shapes in self._autotuned_shapes or len(self._autotuned_shapes) >= _MAX_AUTOTUNED_SHAPES:
+            return False
+        self._autotuned_shapes.add(shapes)
+        return True
+
+
+def _find_non_persistent_buffers(model: nn.Module) -> set[str]:
+    """Return the names of buffers outside the state dict. They are caches whose sizes may differ between ranks."""
+    return {
+        f"{path}.{name}" if path else name
+        for path, module in model.named_modules()
+        for name in module._non_persistent_buffers_set
+    }

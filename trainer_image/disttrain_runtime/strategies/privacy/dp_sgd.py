@@ -1,0 +1,191 @@
+"""DP-SGD, which protects single samples (Abadi et al. 2016, "Deep Learning with Differential Privacy").
+
+In each step, every sample is selected independently with probability q = B / N, for the task's batch size B and N
+samples. Each sample's gradient g_i is clipped to the norm C, and the sum gets Gaussian noise with multiplier σ:
+
+    g = ( Σ_i g_i · min(1, C / ‖g_i‖) + N(0, (σC)² I) ) / B
+
+The divisor is the expected batch size, because the actual one is secret. Every step is one release.
+
+The synchronizer's `NoisePlacement` decides who adds the noise:
+
+- All-reduce and parameter servers form one sum, which gets the noise once, whatever the number of ranks.
+- With model averaging, each of R replicas owns a fixed subset of the samples, adds the full noise itself and divides
+  by B / R. A sample then affects only one replica's noisy gradients, and averaging is post-processing, so epsilon is
+  the same. (Neighboring data sets differ in one sample whose index stays unused in one of them.) The cost is √R times
+  more noise in the mean.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from typing_extensions import override
+
+from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import Privacy
+from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies.parallel.plan import ParallelPlan
+from disttrain_runtime.strategies.privacy.budget import ReleaseSchedule
+from disttrain_runtime.strategies.privacy.gaussian import GaussianMechanism
+from disttrain_runtime.strategies.privacy.ghost_clipping import GhostClipper, make_ghost_clipper
+from disttrain_runtime.strategies.privacy.keys import derive_rng_seed
+from disttrain_runtime.strategies.privacy.mechanism import StepLimit
+from disttrain_runtime.strategies.privacy.noise import add_noise, add_shard_noise_
+from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper
+from disttrain_runtime.strategies.privacy.sample_norms import check_layers_supported
+from disttrain_runtime.strategies.privacy.sampling import sample_poisson, slice_by_index, slice_evenly
+from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, check_samples_independent
+from disttrain_runtime.strategies.sync.synchronizer import LossScope, NoisePlacement, Synchronizer
+from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+
+
+class DPSGD(GaussianMechanism):
+    """Replaces the backward pass with one that clips each sample's gradient, and adds noise.
+
+    Args:
+        config: The job's privacy settings.
+        task: The task, whose model has not been sharded yet.
+        is_sharded: Whether the model will be sharded, which requires ghost clipping.
+
+    Attributes:
+        clipper: Computes the clipped gradients of the current shard.
+
+    Raises:
+        TaskError: The batch size or the model is unsuitable.
+    """
+
+    clipper: PerSampleClipper | GhostClipper
+
+    def __init__(self, config: Privacy, task: Task, *, is_sharded: bool) -> None:
+        if task.batch_size > len(task.train_data):
+            raise TaskError(
+                f"Task: batch_size ({task.batch_size}) exceeds the number of samples ({len(task.train_data)}), but "
+                "strategy.privacy selects each sample with probability batch_size / samples. "
+                "Choose a smaller batch_size."
+            )
+        check_samples_independent(task.model)
+        if is_sharded:
+            check_layers_supported(task.model)
+        super().__init__(config, task)
+        self._are_norms_verified = False
+
+    @override
+    def attach(self, plan: ParallelPlan, sync: Synchronizer) -> None:
+        assert sync.noise_placement is not None, "make_strategy rejects methods that do not support DP-SGD"
+        super().attach(plan, sync)
+        if not sync.shard.is_sharded:
+            self.clipper = PerSampleClipper(plan, sync.state.optimizer, self.config.max_grad_norm)
+        elif not sync.shard.is_placeholder:
+            self.clipper = make_ghost_clipper(plan, self.config.max_grad_norm)
+
+    @override
+    def warm_up(self, batch: Batch) -> None:
+        (self.plan if self.sync.shard.is_sharded else self._per_sample_clipper).warm_up(batch)
+
+    @override
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
+        limit = super().begin(config, step)
+        if isinstance(self.clipper, GhostClipper):
+            # The check is a collective, and one rank that has passed it vouches for the model.
+            if not self.plan.group.all_reduce_max([self._are_norms_verified])[0]:
+                self.clipper.verify_norms()
+            self._are_norms_verified = True
+        return limit
+
+    @override
+    def rng_seed(self, seed: int) -> int:
+        """Return a secret seed.
+
+        Removing one sample shifts the dropout masks of the samples after it. With a public seed, an observer would
+        know those masks, and the sum would change by more than the noise hides.
+        """
+        return derive_rng_seed(self.budget.secret, self.budget.span)
+
+    @override
+    def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:
+        batch = sample_poisson(self.budget.secret, self.budget.span, step, order.samples)
+        slice_batch = slice_by_index if self.sync.noise_placement is NoisePlacement.PER_REPLICA else slice_evenly
+        return slice_batch(batch, order, step, self.plan.dp_info.dp_rank, self.plan.dp_info.dp_size)
+
+    @override
+    def before_step(self, step: int) -> None:
+        # No other rank can reach a sync point without rank 0, which takes part only after this write.
+        self.budget.reserve(step, self.plan.hooks.enter)
+
+    @override
+    def forward_backward(self, batch: Batch) -> Tensor:
+        step = batch.share.step
+        if isinstance(self.clipper, PerSampleClipper):
+            loss, sums = self.clipper.sum_clipped_gradients(batch)
+            self._set_unsharded_gradients(sums, step)
+            return loss
+        expected_samples = self.task.batch_size / self._num_averaged_replicas
+        loss = self.clipper.forward_backward(batch, expected_samples)
+        check_buffers_unchanged(self.plan.model, self.plan.saved_buffers)
+        if self.sync.noise_placement is not NoisePlacement.AFTER_REDUCTION and (key := self._derive_local_key(step)):
+            self._add_shard_noise(self.noise_std / expected_samples, key)
+        return loss
+
+    @override
+    def after_reduction(self, step: int) -> None:
+        if self.sync.shard.is_sharded and self.sync.noise_placement is NoisePlacement.AFTER_REDUCTION:
+            self._add_shard_noise(self.noise_std / self.task.batch_size, self.budget.derive_noise_key(step))
+
+    @override
+    def _make_schedule(self) -> ReleaseSchedule:
+        samples = len(self.task.train_data)
+        return ReleaseSchedule(
+            steps=range(1, self.task.total_steps + 1),
+            population=samples,
+            sample_rate=self.task.batch_size / samples,
+            world_size=self.plan.group.world_size,
+        )
+
+    @property
+    def _per_sample_clipper(self) -> PerSampleClipper:
+        assert isinstance(self.clipper, PerSampleClipper)
+        return self.clipper
+
+    @property
+    def _num_averaged_replicas(self) -> int:
+        """The number of replicas whose results the synchronizer averages; 1 if it sums them."""
+        return 1 if self.sync.loss_scope is LossScope.GLOBAL_SUM else self.sync.shard.num_replicas
+
+    def _derive_local_key(self, step: int) -> bytes | None:
+        """Return the key of the noise that this replica adds before it communicates, or None if it adds none."""
+        replica = self.sync.shard.replica_index
+        if self.sync.noise_placement is NoisePlacement.PER_REPLICA:
+            return self.budget.derive_noise_key(step, replica)
+        return self.budget.derive_noise_key(step) if replica == 0 else None
+
+    def _set_unsharded_gradients(self, sums: Sequence[Tensor], step: int) -> None:
+        """Add noise to this rank's sums of clipped gradients, scale them, and store them in `grad`.
+
+        Noise for the sum over all replicas is added by the first one. The result is the same as after the reduction,
+        and only one rank has to draw it.
+        """
+        if (key := self._derive_local_key(step)) is not None:
+            sums = add_noise(sums, self.noise_std, key)
+        params = self._per_sample_clipper.params
+        if self.sync.ctx.gradients_are_reduced:
+            # This takes the place of DDP. Clipping needs the norm over all layers, so nothing could be sent earlier.
+            self.plan.hooks.enter(Phase.SYNCHRONIZING)
+            flat = torch.cat([total.reshape(-1) for total in sums])
+            dist.all_reduce(flat)
+            flat /= self.task.batch_size
+            gradients = list(torch.split(flat, [param.numel() for param in params]))
+        else:
+            gradients = [total * (self._num_averaged_replicas / self.task.batch_size) for total in sums]
+        for param, gradient in zip(params, gradients, strict=True):
+            param.grad = gradient.view_as(param)
+
+    def _add_shard_noise(self, std: float, key: bytes) -> None:
+        shard = self.sync.shard
+        add_shard_noise_(shard, shard.materialize_gradients(), std, key)

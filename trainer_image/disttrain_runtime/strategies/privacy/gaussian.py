@@ -1,0 +1,67 @@
+"""The part that DP-SGD and DP-FedAvg have in common: a sequence of Gaussian releases with a budget and a lineage."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+from typing_extensions import override
+
+from disttrain_contract.strategy import Privacy
+from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.strategies.privacy.budget import PrivacyBudget, ReleaseSchedule, open_budget
+from disttrain_runtime.strategies.privacy.lineage import Lineage
+from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
+from disttrain_runtime.task import Task
+
+LINEAGE_KEY = "lineage"
+
+
+class GaussianMechanism(PrivacyMechanism):
+    """Opens the budget for each group, reports epsilon, and keeps the lineage in the training state.
+
+    Attributes:
+        budget: The budget of the current group. It exists once `begin` has been called.
+        noise_std: Standard deviation σC of the noise that hides one clipped contribution in a sum.
+    """
+
+    budget: PrivacyBudget
+
+    def __init__(self, config: Privacy, task: Task) -> None:
+        self.config, self.task = config, task
+        self.noise_std = config.noise_multiplier * config.max_grad_norm
+        self._lineage: Lineage = ()
+
+    @abstractmethod
+    def _make_schedule(self) -> ReleaseSchedule:
+        """Return the releases that the complete task makes in the current group."""
+
+    @override
+    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
+        shard = self.sync.shard
+        self.budget, self._lineage = open_budget(
+            self.config,
+            self._make_schedule(),
+            config,
+            self.plan.group,
+            step=step,
+            lineage=self._lineage,
+            layout=shard.layout if shard.is_sharded else None,
+        )
+        last_step = self.budget.find_last_step(step, self.sync.is_sync_step)
+        if last_step is None:
+            return None
+        return StepLimit(last_step, self.budget.describe_termination(last_step, self.task.total_steps))
+
+    @override
+    def metrics(self, finished: int) -> Mapping[str, float]:
+        return self.budget.compute_metrics(finished)
+
+    @override
+    def state_dict(self) -> Mapping[str, Any]:
+        return {LINEAGE_KEY: self._lineage}
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._lineage = state.get(LINEAGE_KEY, ())
