@@ -79,11 +79,11 @@ def build(folder: str, arm: str, megabytes: int, blocks: int) -> Any:
     import torch
     from torch import Tensor, nn
 
-    from disttrain_runtime.strategies.sync.all_reduce import AllReduce
+    from disttrain_runtime.strategies.parallel.plan import ParallelPlan
     from disttrain_runtime.task import Task
 
     if arm == "bare":
-        AllReduce._keep_buffers = lambda self: None  # type: ignore[method-assign]
+        ParallelPlan.save_buffers = lambda self: None  # type: ignore[method-assign]
     width = int((megabytes * 1e6 / 2 / 4 / 4) ** 0.5)  # parameters and momentum
     norm = nn.LayerNorm if arm in SPLIT else nn.BatchNorm1d
     layers = [m for _ in range(4) for m in (nn.Linear(width, width), norm(width), nn.ReLU())]

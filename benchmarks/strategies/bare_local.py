@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from benchmarks.strategies.bare import Local
-from disttrain_runtime.strategies.sync.diloco import fragments
+from disttrain_runtime.strategies.sync.diloco import split_into_fragments
 
 
 class Fragments(Local):
@@ -17,7 +17,7 @@ class Fragments(Local):
     @override
     def begin(self) -> None:
         super().begin()
-        places = fragments([p.numel() for p in self.live], self.chosen["fragments"])
+        places = split_into_fragments([p.numel() for p in self.live], self.chosen["fragments"])
         self.parts = [[self.live[i] for i in run] for run in places]
         self.common = [nn.Parameter(nn.utils.parameters_to_vector(part).detach()) for part in self.parts]
         self.outer = [torch.optim.SGD([c], lr=0.7, momentum=0.9, nesterov=True) for c in self.common]

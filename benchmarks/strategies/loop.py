@@ -19,7 +19,7 @@ from disttrain_runtime.distributed.rendezvous import form_group, select_device
 from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.recovery.heartbeat import Heartbeat
 from disttrain_runtime.recovery.rng import RngStream, reseed
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loop import Training
@@ -45,12 +45,14 @@ class Loop:
         self.config = WorkerConfig(rank_info=self.place, identity=JobIdentity(), run=run, job_dir=volume)
         reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
-        self.strategy = make_strategy(config, self.task, select_device(self.place))
+        heartbeat = Heartbeat.from_env(os.environ)
+        hooks = StrategyHooks(enter=heartbeat.enter, before_update=lambda: self.training.before_update())
+        self.strategy = make_strategy(config, self.task, select_device(self.place), hooks)
         self.elsewhere = 0.0
         """Seconds that were not this loop's: reports and checks, which go by its clock, do not fall due in them."""
         reporter = Reporter(None, lambda text: None, self._now)
         self.training = Training(
-            self.config, self.task, self.strategy, reporter, self._now, Heartbeat.from_env(os.environ)
+            self.config, self.task, self.strategy, reporter, self._now, heartbeat
         )
         self.training.warm_up()
         self.connections = GroupSockets()

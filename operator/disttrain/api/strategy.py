@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import ConfigDict, Field
 
 from disttrain.api.schema import ApiModel, Rule, only, rules
-from disttrain_contract.combinations import CONFLICTS, FieldIn, FieldAtLeast, Conflict
+from disttrain_contract.combinations import CONFLICTS, Conflict, FieldAtLeast, FieldIn
 from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig
 
 if TYPE_CHECKING:

@@ -11,8 +11,9 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.messages import GroupAborted
 from disttrain_contract.strategy import StrategyConfig, Synchronization
-from support.harness.gloo_ranks import Ranks
+from support.harness.gloo_ranks import Ranks, StepGate
 
 WORLD, STEPS = 3, 22
 SLOW_RING = "support.tasks.local_sgd:build_with_slow_ring"
@@ -46,3 +47,17 @@ def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
     tensors = load_file(folder / name / "checkpoints" / f"step-{step:08d}" / "model.safetensors")
     order = sorted(tensors, key=lambda key: (int(key.split(".")[0]), key.endswith("bias")))
     return torch.cat([tensors[key].flatten() for key in order]).double()
+
+
+def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
+    """Start a job, kill rank 1 before step 13, and return once the survivors wait for a new group."""
+    gate = StepGate(folder, 13)
+    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", regroups=True)
+    gate.arrive()
+    ranks.kill(1)
+    running = {0, 2}
+    while running:
+        running -= {rank for rank, _, body in ranks.reports.messages if isinstance(body, GroupAborted)}
+        if running:
+            ranks.wait_for(lambda _, body: isinstance(body, GroupAborted))
+    return ranks

@@ -122,7 +122,7 @@ def save_best_during_slow_write(join_group: JoinGroup, folder: str) -> tuple[boo
         rank_info=RankInfo(rank=rank, world_size=world),
         identity=JobIdentity(),
         job_dir=Path(folder),
-        trainer=RunConfig(entrypoint="a:b"),
+        run=RunConfig(entrypoint="a:b"),
     )
     checkpoints = Checkpointer(config, trainer.order, trainer.strategy, Reporter(None, lambda _: None, time.monotonic))
     checkpoints.join(trainer.group, config.identity)

@@ -1,4 +1,4 @@
-"""Told by every rank of a real group, about models that are not a plain chain of layers that all train."""
+"""Tasks with tied, frozen or unused parameters, and scenarios for `run_on_ranks` that train them."""
 
 from __future__ import annotations
 
@@ -18,147 +18,21 @@ from torch.utils.data import TensorDataset
 from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.distributed.buckets import Sum, weighted_sum
+from disttrain_runtime.distributed.buckets import weighted_sum
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.compression.half import narrowing
-from disttrain_runtime.strategies.parallel.shard import ShardedStrategy, add_up
-from disttrain_runtime.strategies.parallel.tensor import cut_layers
-from disttrain_runtime.strategies.sync.async_ring import Rounds
-from disttrain_runtime.strategies.sync.moments import Moments
+from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
+from disttrain_runtime.strategies.parallel.tensor import shard_layers
+from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.task import Task
-from support.scenarios.meshes import MeshCase
-from support.scenarios.strategies import RankTrainer
+from support.scenarios.meshes import MeshCase, collect_weights
+from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import Mean
 
-JoinGroup = Callable[[], Any]
+_TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
 
 
-def of_two(join_group: JoinGroup) -> dict[str, Any]:
-    """Several short ones in one group: starting processes takes longer."""
-    group, _ = join_group()
-    return {
-        "left out": _left_out(group.rank),
-        "single number": _single_number(group.rank),
-        "mask": weighted_sum([torch.tensor([-math.inf, 4.0])], float(group.rank))[0].tolist(),
-        "tokens": _tokens(group.rank),
-        "shared": _shared(),
-        "frozen": _frozen(),
-        "normalised": _normalised(join_group),
-        "slow": _slow(join_group),
-        "woken": _woken(join_group),
-    }
-
-
-def _left_out(rank: int) -> list[float | None]:
-    """Both ranks use the first parameter, each uses one of the next two, nobody the last."""
-    parameters = [nn.Parameter(torch.zeros(2)) for _ in range(4)]
-    for used in (0, 1 + rank):
-        parameters[used].grad = torch.full((2,), 1.0 + used)
-    add_up(parameters, dist.group.WORLD)
-    return [None if p.grad is None else float(p.grad[0]) for p in parameters]
-
-
-def _single_number(rank: int) -> list[float]:
-    """What AdamW keeps of a parameter without dimensions, at a meeting: how often, and the moments, halved."""
-    scale = nn.Parameter(torch.tensor(1.0))
-    optimizer = torch.optim.AdamW([scale])
-    scale.grad = torch.tensor(10.0 * (1 + rank))
-    optimizer.step()
-    moments = Moments().alike(optimizer.state_dict()["state"])
-    return [float(optimizer.state[scale]["step"]), *(float(m) for m in weighted_sum(moments, 0.5))]
-
-
-def _tokens(rank: int) -> float:
-    """What all have learnt by millions of tokens, in half the width."""
-    live, common = [torch.full((3,), 0.03 * (1 + rank))], [torch.zeros(3)]
-    config = StrategyConfig(compression=Compression(method="fp16", error_feedback=False))
-    rounds = Rounds(live, common, Synchronization(method="asyncRing"), torch.device("cpu"), counts_alone=True)
-    rounds.count(8e6, 0)
-    rounds.begin(1, partial(Sum, narrow=narrowing(config, progress=True)))
-    rounds.take_all(1)
-    return float(common[0][0])
-
-
-def _shared() -> str:
-    """A head that has the words' weights."""
-    model = _tied()
-    try:
-        cut_layers(model, {"0": "row"}, init_device_mesh("cpu", (2,)))
-    except TaskError as error:
-        return str(error)
-    return ""
-
-
-def _frozen() -> list[int]:
-    """Words that somebody else has trained."""
-    model = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(4, 6)))
-    cut_layers(model, {"0": "column"}, init_device_mesh("cpu", (2,)))
-    return list(model(torch.tensor([1])).shape)
-
-
-def _normalised(join_group: JoinGroup) -> int:
-    """Two samples in a batch, which both ranks see."""
-    data = TensorDataset(torch.randn(4, 6), torch.randint(6, (4,)))
-    model = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
-    task = Task(
-        model=model, train_data=data, loss=nn.functional.cross_entropy, optimizer=torch.optim.SGD, batch_size=2, steps=2
-    )
-    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
-    return int(dict(run.strategy.model.named_buffers())["0.num_batches_tracked"])  # type: ignore[attr-defined]
-
-
-def _slow(join_group: JoinGroup) -> list[tuple[float, int]]:
-    """A backbone that learns slowly is told apart by who its parameters are: rate and number of parameters, by group."""
-    model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
-    slow = {id(p) for p in model[0].parameters()}
-
-    def optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        rest = [p for p in parameters if id(p) not in slow]
-        return torch.optim.SGD([{"params": model[0].parameters(), "lr": 0.1}, {"params": rest}], lr=1.0)
-
-    task = replace(_task(model, _points()), optimizer=optimizer)
-    run = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(tensor=2)), task).train(range(2)).done()
-    groups = run.strategy.optimizer.param_groups  # type: ignore[attr-defined]
-    held = {id(p) for p in run.strategy.model.parameters()}  # type: ignore[attr-defined]
-    return [(group["lr"], sum(id(p) in held for p in group["params"])) for group in groups]
-
-
-def _woken(join_group: JoinGroup) -> bool:
-    """Behind a layer that begins with zeros the first gradient is zero: whether powerSGD trains what is before it later."""
-    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 6))
-    nn.init.zeros_(model[1].weight)
-    before = model[0].weight.detach().clone()
-    data = TensorDataset(torch.randn(8, 32), torch.randint(6, (8,)))
-    run = (
-        RankTrainer(join_group, StrategyConfig(compression=Compression(method="powerSGD")), _task(model, data))
-        .train(range(3))
-        .done()
-    )
-    return not torch.equal(run.strategy.model[0].weight, before)  # type: ignore[attr-defined]
-
-
-def _tied() -> nn.Sequential:
-    """Words, what is between, and the words' weights once more."""
-    layers = [nn.Embedding(16, 8), nn.Linear(8, 8), nn.Tanh(), Mean(), nn.Linear(8, 16, bias=False)]
-    layers[-1].weight = layers[0].weight
-    return nn.Sequential(*layers)
-
-
-def head_with_the_words_weights() -> Task:
-    """A small bag of words."""
-    data = TensorDataset(torch.randint(16, (8, 3)), torch.randint(16, (8,)))
-    return _task(_tied(), data)
-
-
-def frozen_below() -> Task:
-    """Somebody else's first layer, so that nothing that comes out of it needs a gradient."""
-    layers = [nn.Linear(6, 6) for _ in range(4)]
-    layers[0].requires_grad_(requires_grad=False)
-    return _task(nn.Sequential(*layers), _points())
-
-
-class Pooled(nn.Module):
-    """Half of it is never used, as in many a downloaded model."""
+class UnusedLayerModel(nn.Module):
+    """Has a layer that is never used, like the pooler of many pretrained models."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -169,8 +43,8 @@ class Pooled(nn.Module):
         return self.body(x)
 
 
-class Branching(nn.Module):
-    """Each rank goes another way."""
+class BranchingModel(nn.Module):
+    """Uses a different layer on rank 0 than on the others."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -181,65 +55,164 @@ class Branching(nn.Module):
         return self.second(x) if dist.get_rank() else self.first(x)
 
 
-def pooled() -> Task:
-    return _task(Pooled(), _points())
+def build_unused_layer_task() -> Task:
+    return _build_task(UnusedLayerModel())
 
 
-def weighted() -> Task:
-    """Some classes count more. With one sample in each part their weights would have no effect if nobody knew of them."""
-    return replace(_task(Pooled(), _points()), loss=nn.CrossEntropyLoss(weight=torch.tensor([1.0, 9, 1, 5, 1, 20])))
+def build_branching_task() -> Task:
+    return _build_task(BranchingModel())
 
 
-def compiled() -> Task:
-    """Whose names torch.compile has put a word before."""
-    return _task(torch.compile(Pooled(), backend="eager"), _points())  # type: ignore[arg-type]
+def build_tied_embedding_task() -> Task:
+    return _build_task(_build_tied_model(), TensorDataset(torch.randint(16, (8, 3)), torch.randint(16, (8,))))
 
 
-def branching() -> Task:
-    return _task(Branching(), _points())
+def build_frozen_layer_task() -> Task:
+    """Build a task whose first layer is frozen, so that its output needs no gradient."""
+    layers = [nn.Linear(6, 6) for _ in range(4)]
+    layers[0].requires_grad_(requires_grad=False)
+    return _build_task(nn.Sequential(*layers))
 
 
-def _points() -> TensorDataset:
-    return TensorDataset(torch.randn(8, 6), torch.randint(6, (8,)))
+def build_class_weight_task() -> Task:
+    """Build a task with class weights, which cancel out in a microbatch of one sample unless they are detected."""
+    return replace(build_unused_layer_task(), loss=nn.CrossEntropyLoss(weight=torch.tensor([1.0, 9, 1, 5, 1, 20])))
 
 
-def _task(model: nn.Module, data: TensorDataset) -> Task:
+def build_compiled_task() -> Task:
+    return _build_task(torch.compile(UnusedLayerModel(), backend="eager"))  # type: ignore[arg-type]
+
+
+def train_task(join_group: JoinGroup, config: StrategyConfig, build: Callable[[], Task]) -> dict[str, Any] | None:
+    """Return the full model after three steps on rank 0."""
+    torch.manual_seed(5)
+    return collect_weights(RankTrainer(join_group, config, build()).train(range(3)))
+
+
+def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase, folder: Path) -> tuple[list[Any], bool]:
+    """Give rank 1 the state of rank 3 at the first sync point, as if it were a replacement, and train two more steps.
+
+    Returns:
+        This rank's unsharded parameters, and whether a buffer of -inf is unchanged.
+    """
+    task = case.task()
+    task.model[0].register_buffer("mask", torch.full((2,), -math.inf))
+    trainer = RankTrainer(join_group, case.config, replace(task, optimizer=partial(torch.optim.AdamW, lr=0.01)))
+    strategy = trainer.train(range(3)).strategy
+    if trainer.group.rank == 3:
+        torch.save(strategy.shard_state_dict(), folder / "shard")
+    trainer.done()
+    state = strategy.shard_state_dict()
+    if trainer.group.rank == 1:
+        state = torch.load(folder / "shard", weights_only=False)
+    strategy.load_shard_state_dict(state)
+    trainer.train(range(3, 5)).done()
+    unsharded = [p.tolist() for p in strategy.model.parameters() if not isinstance(p, DTensor)]
+    return unsharded, bool((dict(strategy.model.named_buffers())["0.mask"] == -math.inf).all())
+
+
+def run_short_checks(join_group: JoinGroup) -> dict[str, Any]:
+    """Run several short scenarios on two ranks, because starting the processes takes longer than they do."""
+    group, _ = join_group()
+    return {
+        "missing gradients": _reduce_missing_gradients(group.rank),
+        "scalar moments": _average_scalar_moments(group.rank),
+        "infinite mask": weighted_sum([torch.tensor([-math.inf, 4.0])], float(group.rank))[0].tolist(),
+        "tied embedding": _shard_tied_embedding(),
+        "frozen embedding": _shard_frozen_embedding(),
+        "huge weights": _compare_fp16_ring_with_huge_weights(join_group),
+        "batch norm": _count_batch_norm_steps(join_group),
+        "param groups": _list_param_groups(join_group),
+        "zero gradient": _does_power_sgd_train_after_zero_gradient(join_group),
+    }
+
+
+def _reduce_missing_gradients(rank: int) -> list[float | None]:
+    """Both ranks use the first parameter, each uses one of the next two, and neither uses the last."""
+    parameters = [nn.Parameter(torch.zeros(2)) for _ in range(4)]
+    for used in (0, 1 + rank):
+        parameters[used].grad = torch.full((2,), 1.0 + used)
+    all_reduce_gradients(parameters, dist.group.WORLD)
+    return [None if p.grad is None else float(p.grad[0]) for p in parameters]
+
+
+def _average_scalar_moments(rank: int) -> list[float]:
+    """Return AdamW's step count and averaged moments for a zero-dimensional parameter."""
+    scale = nn.Parameter(torch.tensor(1.0))
+    optimizer = torch.optim.AdamW([scale])
+    scale.grad = torch.tensor(10.0 * (1 + rank))
+    optimizer.step()
+    moments = MomentCollector().collect(optimizer.state_dict()["state"])
+    return [float(optimizer.state[scale]["step"]), *(float(m) for m in weighted_sum(moments, 0.5))]
+
+
+def _shard_tied_embedding() -> str:
+    try:
+        shard_layers(_build_tied_model(), {"0": "row"}, init_device_mesh("cpu", (2,)))
+    except TaskError as error:
+        return str(error)
+    return ""
+
+
+def _shard_frozen_embedding() -> list[int]:
+    model = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(4, 6)))
+    shard_layers(model, {"0": "column"}, init_device_mesh("cpu", (2,)))
+    return list(model(torch.tensor([1])).shape)
+
+
+def _compare_fp16_ring_with_huge_weights(join_group: JoinGroup) -> tuple[float, list[float]]:
+    """Take one step whose samples weigh millions of tokens. Return the relative error of fp16, and the change."""
+    changes = []
+    for compression in (Compression(), Compression(method="fp16", error_feedback=False)):
+        torch.manual_seed(5)
+        task = replace(_build_task(nn.Linear(6, 6)), weight=lambda targets: torch.full(targets.shape, 4e6), steps=1)
+        config = StrategyConfig(synchronization=Synchronization(method="asyncRing"), compression=compression)
+        trainer = RankTrainer(join_group, config, task)
+        before = trainer.weights
+        changes.append(trainer.train(range(1)).done().weights - before)
+    exact, rounded = changes
+    return float((rounded - exact).norm() / exact.norm()), rounded.tolist()
+
+
+def _count_batch_norm_steps(join_group: JoinGroup) -> int:
+    data = TensorDataset(torch.randn(4, 6), torch.randint(6, (4,)))
+    model = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
+    trainer = RankTrainer(join_group, _TENSOR_PARALLEL, replace(_build_task(model, data), batch_size=2, steps=2))
+    return int(dict(trainer.train(range(2)).done().strategy.model.named_buffers())["0.num_batches_tracked"])
+
+
+def _list_param_groups(join_group: JoinGroup) -> list[tuple[float, int]]:
+    """Select a backbone by identity. Return each group's learning rate and number of trained parameters."""
+    model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6))
+    backbone = {id(p) for p in model[0].parameters()}
+
+    def make_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        head = [p for p in parameters if id(p) not in backbone]
+        return torch.optim.SGD([{"params": model[0].parameters(), "lr": 0.1}, {"params": head}], lr=1.0)
+
+    task = replace(_build_task(model), optimizer=make_optimizer)
+    strategy = RankTrainer(join_group, _TENSOR_PARALLEL, task).train(range(2)).done().strategy
+    trained = {id(p) for p in strategy.model.parameters()}
+    return [(group["lr"], sum(id(p) in trained for p in group["params"])) for group in strategy.optimizer.param_groups]
+
+
+def _does_power_sgd_train_after_zero_gradient(join_group: JoinGroup) -> bool:
+    """The first layer's first gradient is zero, because the next layer is initialized with zeros."""
+    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 6))
+    nn.init.zeros_(model[1].weight)
+    before = model[0].weight.detach().clone()
+    task = _build_task(model, TensorDataset(torch.randn(8, 32), torch.randint(6, (8,))))
+    RankTrainer(join_group, StrategyConfig(compression=Compression(method="powerSGD")), task).train(range(3)).done()
+    return not torch.equal(model[0].weight, before)
+
+
+def _build_tied_model() -> nn.Sequential:
+    layers = [nn.Embedding(16, 8), nn.Linear(8, 8), nn.Tanh(), Mean(), nn.Linear(8, 16, bias=False)]
+    layers[-1].weight = layers[0].weight
+    return nn.Sequential(*layers)
+
+
+def _build_task(model: nn.Module, data: TensorDataset | None = None) -> Task:
+    data = data or TensorDataset(torch.randn(8, 6), torch.randint(6, (8,)))
     sgd = partial(torch.optim.SGD, lr=0.5)
     return Task(model=model, train_data=data, loss=nn.functional.cross_entropy, optimizer=sgd, batch_size=4, steps=3)
-
-
-def trained(join_group: JoinGroup, configs: dict[str, StrategyConfig], make: Callable[[], Task]) -> dict[str, Any]:
-    """The whole model after three steps, each way."""
-    found: dict[str, Any] = {}
-    for name, config in configs.items():
-        torch.manual_seed(5)
-        run = RankTrainer(join_group, config, make()).train(range(3))
-        found[name] = {k: v.tolist() for k, v in run.strategy.full_state_dict().get("model", {}).items()}
-        run.done()
-    return found
-
-
-def replaced(join_group: JoinGroup, way: MeshCase, folder: Path) -> tuple[list[list[float]], bool]:
-    """At their first meeting rank 1 is given what rank 3 holds, as its replacement would be. Then: its values of what tensor parallelism does not
-    cut, between two meetings; and whether a mask is what it was."""
-    task = way.task()
-    task.model[0].register_buffer("mask", torch.full((2,), -math.inf))
-    run = RankTrainer(join_group, way.config, replace(task, optimizer=partial(torch.optim.AdamW, lr=0.01)))
-    strategy = run.train(range(3)).strategy
-    assert isinstance(strategy, ShardedStrategy)
-    if run.group.rank == 3:
-        torch.save(strategy.shard_state_dict(), folder / "part")
-    run.done()
-    strategy.load_shard_state_dict(
-        torch.load(folder / "part", weights_only=False) if run.group.rank == 1 else strategy.shard_state_dict()
-    )
-    run.train(range(3, 5)).done()
-    whole: list[Tensor] = [p for p in strategy.model.parameters() if not isinstance(p, DTensor)]
-    return [p.tolist() for p in whole], bool((dict(strategy.model.named_buffers())["0.mask"] == -math.inf).all())
-
-
-PARTS = StrategyConfig(accumulate=2)
-SHARD = StrategyConfig(parallelism=Parallelism(shard="full"))
-ZERO_BUBBLE = StrategyConfig(
-    parallelism=Parallelism(stages=2, schedule="zeroBubble", microbatches=2, split=("1", "2", "3"))
-)

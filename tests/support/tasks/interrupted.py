@@ -14,8 +14,7 @@ import torch.distributed as dist
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.strategies.parallel.shard import ShardedStrategy
-from disttrain_runtime.strategies.replica import Replica
+from disttrain_runtime.strategies import Strategy
 from disttrain_runtime.task import Task
 from support.tasks import basic as gloo_tasks
 from support.tasks import parallel as split_tasks
@@ -43,16 +42,16 @@ def build(
     if here == giver:
         _once(Group, "start_send", SENT, before=partial(wait_at, doors, GIVES))
     if here == ahead:
-        _once(Replica, "update", at, after=partial(wait_at, doors, at + 1))
+        _once(Strategy, "update", at, after=partial(wait_at, doors, at + 1))
     if here == behind:
-        _once(Replica, "update", at, before=partial(_fall_behind, doors, at, dead))
+        _once(Strategy, "update", at, before=partial(_fall_behind, doors, at, dead))
     return gloo_tasks.build(steps=24, norm=False, width=width, doors=doors, rank=rank, at=[at])
 
 
 def staged(at: int = -1) -> Task:
     """For a pipeline. In step `at` its first stage has all its gradients, and then its group breaks though nobody dies."""
     if os.environ["RANK"] == "0":
-        _once(ShardedStrategy, "update", at, before=_break_off)
+        _once(Strategy, "update", at, before=_break_off)
     return split_tasks.build(dropout=0.2)
 
 

@@ -40,7 +40,12 @@ def build(
         loss = At(loss, rank, at, partial(wait_at, doors))
     return Task(
         model=nn.Sequential(
-            nn.Linear(12, 24), *([nn.BatchNorm1d(24)] if norm else []), nn.Tanh(), nn.Linear(24, 8), nn.Tanh(), nn.Linear(8, 2)
+            nn.Linear(12, 24),
+            *([nn.BatchNorm1d(24)] if norm else []),
+            nn.Tanh(),
+            nn.Linear(24, 8),
+            nn.Tanh(),
+            nn.Linear(8, 2),
         ),
         train_data=Points(samples, 0.0),
         eval_data=Points(41, 0.0),
@@ -50,7 +55,7 @@ def build(
         schedule=lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps),
         batch_size=batch_size,
         steps=steps,
-    )  # fmt: skip
+    )
 
 
 class SimulatedReplicas:

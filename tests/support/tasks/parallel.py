@@ -85,7 +85,9 @@ def build_sequences(length: int = 6, **arguments: Any) -> Task:
     task = build(**arguments)
     width = 16
     halves = [half for _ in range(2) for half in (Attention(width), Block(width, 0.0))]
-    return replace(task, model=nn.Sequential(SequenceEmbedding(length, width), *halves, SequenceHead(width)), tensor_plan=PLAN)
+    return replace(
+        task, model=nn.Sequential(SequenceEmbedding(length, width), *halves, SequenceHead(width)), tensor_plan=PLAN
+    )
 
 
 class Tokenizer(nn.Module):

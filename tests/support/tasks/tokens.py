@@ -46,7 +46,9 @@ def is_token(targets: Tensor) -> Tensor:
 
 def loss(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the mean loss over the tokens. Without tokens, it and its gradients are NaN."""
-    losses = nn.functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), ignore_index=PADDING, reduction="none")
+    losses = nn.functional.cross_entropy(
+        outputs.flatten(0, 1), targets.flatten(), ignore_index=PADDING, reduction="none"
+    )
     return losses.sum() / is_token(targets).sum()
 
 

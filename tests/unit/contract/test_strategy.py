@@ -1,4 +1,4 @@
-"""The strategy survives the trip through the environment."""
+"""Serialization of `StrategyConfig`, and the modules that it selects."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from disttrain_contract.strategy import (
     Privacy,
     StrategyConfig,
     Synchronization,
+    runtime_modules,
     strategy_from_json,
 )
 
-WHOLE = StrategyConfig(
+EVERYTHING = StrategyConfig(
     parallelism=Parallelism(tensor=2, stages=2, schedule="gpipe", microbatches=8, split=("layer.4",), shard="full"),
     synchronization=Synchronization(method="diLoCo", every_steps=50, outer_momentum=0.9),
     compression=Compression(method="topK", ratio=0.1, error_feedback=False),
@@ -28,23 +29,31 @@ WHOLE = StrategyConfig(
 )
 
 
-@pytest.mark.parametrize("strategy", [StrategyConfig(), WHOLE])
-def test_it_comes_out_as_it_went_in(strategy: StrategyConfig) -> None:
+@pytest.mark.parametrize("strategy", [StrategyConfig(), EVERYTHING])
+def test_json_round_trip(strategy: StrategyConfig) -> None:
     run = RunConfig(entrypoint="a:b", strategy=strategy)
     assert run_from_json(json.dumps(asdict(run))) == run
 
 
-def test_a_run_of_an_operator_that_knows_nothing_of_it_is_plain() -> None:
+def test_missing_fields_take_defaults() -> None:
     assert strategy_from_json({}) == StrategyConfig() and StrategyConfig().is_replicated
-    assert not WHOLE.is_replicated
+    assert not EVERYTHING.is_replicated
 
 
-def test_a_method_that_is_not_known_is_none_wherever_the_model_lies() -> None:
+def test_unknown_method_preloads_nothing() -> None:
     unknown = Synchronization(method="diloco")
-    assert StrategyConfig(synchronization=unknown).home is None
-    assert StrategyConfig(synchronization=unknown, parallelism=Parallelism(tensor=2)).home is None
+    assert runtime_modules(StrategyConfig(synchronization=unknown)) == ()
+    assert runtime_modules(StrategyConfig(synchronization=unknown, parallelism=Parallelism(tensor=2))) == ()
 
 
-def test_a_word_of_a_newer_operator_is_an_error() -> None:
+def test_runtime_modules_cover_plan_synchronizer_and_privacy() -> None:
+    assert [module.removeprefix("disttrain_runtime.strategies.") for module in runtime_modules(EVERYTHING)] == [
+        "parallel.pipeline.plan",
+        "sync.diloco",
+        "privacy.dp_sgd",
+    ]
+
+
+def test_unknown_field_is_rejected() -> None:
     with pytest.raises(TypeError, match="warp"):
         strategy_from_json({"warp": 9})

@@ -8,7 +8,7 @@ A *sync point* is the end of a step at which all ranks have a consistent state. 
 reported or stopped, and recovery always resumes from one. With all-reduce every step ends in a sync point, and an
 aborted step has changed nothing but buffers. Other methods have sync points less often and roll back to a snapshot.
 
-The shards of a model are only useful together, so a sharded strategy commits each sync point in two phases (`lockstep`).
+The shards of a model are only useful together, so a sharded strategy commits sync points in two phases (`lockstep`).
 Every rank first gets to where it needs no further communication, then waits for all others, and only then commits. If
 any rank has committed, a rank that was interrupted while waiting can do the same during recovery (`commit_update`).
 """
@@ -33,7 +33,7 @@ from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.recovery.state_transfer import gather_state
 from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
@@ -154,6 +154,8 @@ class Strategy:
         """
         self.sync.leave()
         self.plan.join(group)
+        # An abort closes only the connections that exist when `join` returns, and a shard's synchronizer comes later.
+        self._channel = new_p2p_group() if self._synchronizer_class.uses_channel else None
         if self.privacy is not None:
             self.privacy.join(group)
         if isinstance(self.plan, ShardedPlan):
@@ -161,6 +163,7 @@ class Strategy:
             self.lockstep = self.plan.needs_lockstep
         else:
             self.optimizer.zero_grad(set_to_none=True)
+            self.sync.channel = self._channel
             self.sync.join(group)
 
     def broadcast_initial_state(self) -> None:
@@ -217,6 +220,7 @@ class Strategy:
         assert isinstance(self.plan, ShardedPlan)
         with self.plan.source_model_access():
             sync = self._make_synchronizer(self.plan.apply())
+        sync.channel = self._channel
         sync.join(self.group)
         return sync
 
@@ -276,7 +280,7 @@ class Strategy:
         return loss
 
     def update(self, step: StepInfo) -> None:
-        """Run the second half of a step: apply the gradients and, at a sync point, synchronize and commit. Collective."""
+        """Apply the gradients and, at a sync point, synchronize and commit. Collective."""
         self._prepare_gradients()
         self.sync.before_optimizer_step(step, overflowed=self._overflowed)
         if self.sync.uses_snapshot:
@@ -425,7 +429,7 @@ class Strategy:
             self._set_params(self._stashed_params)
         # A rank that trained the same steps has only missed the end of the exchange.
         is_same_step = bool(self._snapshot) and state.get(_STEPS) == self._finished
-        restore_progress = self.sync.prepare_catch_up() if is_same_step else None
+        restore_progress = self.sync.prepare_catch_up() if is_same_step and self.sync.replicas_drift else None
         self._load_shared_state(state)
         if restore_progress is not None:
             restore_progress()
@@ -542,6 +546,8 @@ class Strategy:
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
         if self.is_sharded:
             self._activate(self._reshard())
+            # The synchronizer's shared state is only usable if it was saved for this very shard.
+            state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
             for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
                 state |= entry[_SYNC_STATE]

@@ -1,4 +1,4 @@
-"""A stranger adds a strategy as docs/strategies/adding-one.md says: one file, one line, one test. Here it is done, and the test run."""
+"""Follow docs/strategies/adding-one.md in a copy of the tree, and run the test that the page contains."""
 
 from __future__ import annotations
 
@@ -18,90 +18,89 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.combinations import validation_errors
-from disttrain_contract.strategy import METHODS, Compression, Parallelism, Privacy, StrategyConfig, Synchronization
+from disttrain_contract.strategy import (
+    METHODS,
+    PLANS,
+    Compression,
+    Parallelism,
+    Privacy,
+    StrategyConfig,
+    Synchronization,
+)
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.strategies import make_strategy
 from support.tasks.basic import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[4]
 PAGE = ROOT / "docs" / "strategies" / "adding-one.md"
-FILE, LINE, TEST = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-STRATEGIES = Path("trainer_image/disttrain_runtime/strategies")
+MODULE, REGISTRY_LINE, TEST = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+ONE_MESSAGE = Synchronization(method="oneMessage")
 
 
-def follow_the_page(tree: Path) -> None:
-    """A copy of the tree with what the page says, and nothing else."""
-    for part in ("operator/disttrain", "trainer_image", "tests/integration/gloo/recovery", "tests/support"):
-        shutil.copytree(ROOT / part, tree / part, ignore=shutil.ignore_patterns("__pycache__"))
-    for part in ("pyproject.toml", "tests/conftest.py"):
-        shutil.copy(ROOT / part, tree / part)
-    (tree / STRATEGIES / "one_message.py").write_text(FILE)
-    table = tree / "trainer_image" / "disttrain_contract" / "strategy.py"
-    first, rest = re.split(
-        r"(?<=^METHODS: Mapping\[str, str\] = MappingProxyType\(\{\n)",
-        table.read_text(),
-        maxsplit=1,
-        flags=re.MULTILINE,
+def add_method_to_copy(tree: Path) -> None:
+    """Copy the tree, and add only the page's module and registry line to it."""
+    for folder in ("operator/disttrain", "trainer_image", "tests/support"):
+        shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for file in ("pyproject.toml", "tests/conftest.py"):
+        shutil.copy(ROOT / file, tree / file)
+    (tree / "trainer_image/disttrain_runtime/strategies/sync/one_message.py").write_text(MODULE)
+    registry = tree / "trainer_image/disttrain_contract/strategy.py"
+    source, count = re.subn(r"(?m)^METHODS\b.*\{\n", lambda match: match[0] + REGISTRY_LINE, registry.read_text())
+    assert count == 1
+    registry.write_text(source)
+
+
+def run_module(tree: Path, *arguments: str) -> str:
+    """Run `python -m` in the copy, and return its output."""
+    # The original root comes last, for the modules that conftest.py imports.
+    path = os.pathsep.join(map(str, (tree, tree / "trainer_image", tree / "operator", ROOT)))
+    result = subprocess.run(
+        [sys.executable, "-m", *arguments],
+        cwd=tree,
+        env=os.environ | {"PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
     )
-    table.write_text(first + LINE + rest)
-    (tree / "tests" / "strategies").mkdir()
-    (tree / "tests" / "strategies" / "test_one_message.py").write_text(TEST)
-
-
-def python(tree: Path, *words: str) -> str:
-    """What a module of the copy says."""
-    path = os.pathsep.join(
-        map(str, (tree, tree / "trainer_image", tree / "operator", ROOT))
-    )  # the last for what conftest.py needs
-    done = subprocess.run(
-        [sys.executable, "-m", *words],
-        cwd=tree, env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True, timeout=200, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.more
-def test_a_strategy_takes_one_file_one_line_and_one_test(tmp_path: Path) -> None:
-    follow_the_page(tmp_path)
-    said = python(
-        tmp_path, "pytest", "-q", "-p", "no:cacheprovider", "tests/integration/gloo/strategies/test_one_message.py"
-    )
-    assert "3 passed" in said
+def test_documented_method_trains_under_every_plan(tmp_path: Path) -> None:
+    add_method_to_copy(tmp_path)
+    (tmp_path / "tests" / "test_one_message.py").write_text(TEST)
+    output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests/test_one_message.py")
+    assert set(re.findall(r"test_matches_single_process\[(\w+)\] PASSED", output)) == set(PLANS)
+    assert f"{len(PLANS) + 2} passed" in output
 
 
-def test_the_same_line_is_all_that_a_job_needs_too(tmp_path: Path) -> None:
-    """`make crd`, in the copy."""
-    follow_the_page(tmp_path)
-    made = yaml.safe_load(python(tmp_path, "disttrain.api.crd"))
-    spec = made["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
+def test_registry_line_reaches_crd(tmp_path: Path) -> None:
+    add_method_to_copy(tmp_path)
+    crd = yaml.safe_load(run_module(tmp_path, "disttrain.api.crd"))
+    spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
     strategy = spec["properties"]["strategy"]["properties"]
     assert set(strategy["synchronization"]["properties"]["method"]["enum"]) == {"oneMessage", *METHODS}
 
 
 @pytest.mark.parametrize(
-    ("chosen", "says"),
+    ("fields", "message"),
     [
-        ({"parallelism": Parallelism(tensor=2)}, "a whole model on every rank"),
-        ({"parallelism": Parallelism(stages=2)}, "a whole model on every rank"),
-        ({"parallelism": Parallelism(shard="hybrid")}, "a whole model on every rank"),
-        ({"compression": Compression(method="topK")}, "sends everything in full"),
-        ({"privacy": Privacy(noise_multiplier=1.0, max_grad_norm=1.0)}, "neither clips the gradients"),
-        ({"privacy": Privacy(unit="worker", noise_multiplier=1.0, max_grad_norm=1.0)}, "choose synchronization.method"),
+        ({"parallelism": Parallelism(shard="full")}, "makes all ranks one replica"),
+        ({"compression": Compression(method="topK")}, "does not support compression"),
+        ({"privacy": Privacy(noise_multiplier=1.0, max_grad_norm=1.0)}, "privacy.unit sample"),
+        ({"privacy": Privacy(unit="worker", noise_multiplier=1.0, max_grad_norm=1.0)}, "privacy.unit worker"),
     ],
 )
-def test_what_its_class_knows_nothing_of_is_refused_and_no_other_method_takes_its_place(
-    chosen: dict[str, Any], says: str
-) -> None:
-    """Cut models, for one, have classes of their own, which would take an unknown method for model averaging."""
-    (said,) = validation_errors(StrategyConfig(synchronization=Synchronization(method="oneMessage"), **chosen))
-    assert says in said
+def test_new_method_rejects_options_that_need_its_support(fields: dict[str, Any], message: str) -> None:
+    (error,) = validation_errors(StrategyConfig(synchronization=ONE_MESSAGE, **fields))
+    assert message in error
 
 
-def test_without_the_line_its_name_is_refused_and_those_that_exist_are_named() -> None:
-    """So the tests above have tried the copy, and not a strategy that was there before."""
-    config = StrategyConfig(synchronization=Synchronization(method="oneMessage"))
-    with pytest.raises(EntrypointError, match="'oneMessage' is unknown to this image; it has: allReduce, "):
-        make_strategy(config, build(), torch.device("cpu"))
+def test_unregistered_method_is_rejected() -> None:
+    """This also shows that the tests above use the copy."""
+    with pytest.raises(EntrypointError, match="'oneMessage' is unknown to this image. Use one of: allReduce, "):
+        make_strategy(StrategyConfig(synchronization=ONE_MESSAGE), build(), torch.device("cpu"))

@@ -14,7 +14,6 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.integration.gloo.strategies import test_async_ring, test_di_lo_co, test_gossip, test_round_robin
 from torch import Tensor
 
 from disttrain_contract.env import RunConfig
@@ -23,9 +22,22 @@ from disttrain_runtime.strategies.compression import CODECS
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
-from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, run_job, start_paused, with_gates, with_strategy
+from support.scenarios.jobs import (
+    assert_bitwise_equal,
+    kill_and_recover,
+    run_job,
+    start_paused,
+    with_gates,
+    with_strategy,
+)
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, weights
 from support.scenarios.strategies import measure_bytes_per_step, run_each, train_with_lagging_rank
+from support.scenarios.sync_references import (
+    simulate_async_ring,
+    simulate_diloco,
+    simulate_gossip,
+    simulate_round_robin,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -91,14 +103,14 @@ RING = {"max_staleness": 3, "global_sync_every_steps": 8}
     ("method", "fields", "train_reference"),
     [
         # Compressed model averaging is DiLoCo with an outer step of 1, no momentum, and its own default interval.
-        ("modelAveraging", {}, partial(test_di_lo_co.expected, 3, 8, 1, 1.0, 0.0)),
+        ("modelAveraging", {}, partial(simulate_diloco, 3, 8, 1, 1.0, 0.0)),
         *more(
-            ("diLoCo", {"every_steps": 4, "fragments": 1}, partial(test_di_lo_co.expected, 3, 4, 1, 0.7, 0.9)),
-            ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(test_di_lo_co.expected, 3, 4, 2, 0.7, 0.9)),
-            ("roundRobin", {"every_steps": 2}, partial(test_round_robin.expected, 3, 2)),
-            ("asyncRing", {"every_steps": 1, **RING}, partial(test_async_ring.expected, 3, 1, 3, 8)),
-            ("asyncRing", {"every_steps": 2, **RING}, partial(test_async_ring.expected, 3, 2, 3, 8)),
-            ("gossip", {"global_sync_every_steps": 6}, partial(test_gossip.expected, 3, 6)),
+            ("diLoCo", {"every_steps": 4, "fragments": 1}, partial(simulate_diloco, 3, 4, 1, 0.7, 0.9)),
+            ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(simulate_diloco, 3, 4, 2, 0.7, 0.9)),
+            ("roundRobin", {"every_steps": 2}, partial(simulate_round_robin, 3, 2)),
+            ("asyncRing", {"every_steps": 1, **RING}, partial(simulate_async_ring, 3, 1, 3, 8)),
+            ("asyncRing", {"every_steps": 2, **RING}, partial(simulate_async_ring, 3, 2, 3, 8)),
+            ("gossip", {"global_sync_every_steps": 6}, partial(simulate_gossip, 3, 6)),
         ),
     ],
     ids=["modelAveraging", "diLoCo", "diLoCo-fragments", "roundRobin", "asyncRing-1", "asyncRing-2", "gossip"],
@@ -108,7 +120,7 @@ def test_top_k_matches_reference(
 ) -> None:
     """The last batch of an epoch has 2 samples, so the ranks' weights differ, and one of them is zero."""
     actual = train(tmp_path, "job", make_job(method, TOP_TENTH, **fields))
-    torch.testing.assert_close(actual, train_reference(told=keep_largest_tenth), rtol=1e-3, atol=1e-4)
+    torch.testing.assert_close(actual, train_reference(compress=keep_largest_tenth), rtol=1e-3, atol=1e-4)
 
 
 @pytest.mark.more
@@ -155,6 +167,6 @@ def test_lagging_rank_keeps_residual_of_the_delta_it_sent() -> None:
     """The rank is interrupted at the sync point of step 5, after its peers have received its delta."""
     diloco = Synchronization(method="diLoCo", every_steps=2)
     configs = {m: StrategyConfig(synchronization=diloco, compression=Compression(method=m)) for m in sorted(CODECS)}
-    for by_method in run_on_ranks(3, run_each, configs, train_with_lagging_rank, 5, 12, "outer_step"):
+    for by_method in run_on_ranks(3, run_each, configs, train_with_lagging_rank, 5, 12, "sync.commit"):
         for method, (expected, actual) in by_method.items():
             assert actual == expected, method

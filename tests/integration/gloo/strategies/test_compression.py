@@ -238,7 +238,9 @@ def test_lost_residual_barely_changes_final_weights(tmp_path: Path, method: str)
     run_with_and_without_failure(tmp_path, make_job(method, 24))
     reseed(0, RngStream.BUILD, 0, 0)
     initial = flatten_parameters(build().model.state_dict())
-    actual, expected = (flatten_parameters(load_checkpoint(tmp_path, name, 24)["model"]) for name in ("job", "baseline"))
+    actual, expected = (
+        flatten_parameters(load_checkpoint(tmp_path, name, 24)["model"]) for name in ("job", "baseline")
+    )
     assert (actual - expected).norm() < 0.1 * (expected - initial).norm()
 
 

@@ -205,7 +205,7 @@ def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: 
     [
         (make_job("diLoCo", "--norm=true"), "the buffer '1.running_mean' changes in training"),
         (make_job("diLoCo", "--batch-size=1"), "Both must be at least 2"),
-        (make_job("gossip"), "privacy.unit worker and gossip exclude each other"),
+        (make_job("gossip"), "privacy.unit worker cannot be combined with gossip"),
     ],
 )
 def test_unsupported_job_is_rejected(tmp_path: Path, config: RunConfig, message: str) -> None:

@@ -292,7 +292,9 @@ def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("synchronization", "factor"), [(SERVERS, 1.0), (AVERAGING, math.sqrt(2))], ids=["parameterServer", "modelAveraging"]
+    ("synchronization", "factor"),
+    [(SERVERS, 1.0), (AVERAGING, math.sqrt(2))],
+    ids=["parameterServer", "modelAveraging"],
 )
 def test_noise_size_with_two_sharded_replicas(tmp_path: Path, synchronization: Synchronization, factor: float) -> None:
     """Servers get the noise once. With model averaging, each replica adds its own."""
@@ -458,7 +460,9 @@ def test_non_private_steps_in_between_are_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_membership_inference_fails_on_private_model(tmp_path: Path) -> None:
-    config = replace(JOB, entrypoint="support.tasks.private:build", args=("--steps=150",), evaluation=EvaluationConfig())
+    config = replace(
+        JOB, entrypoint="support.tasks.private:build", args=("--steps=150",), evaluation=EvaluationConfig()
+    )
     run_private_job(tmp_path, with_strategy(config, privacy=None), 2, "plain")
     run_private_job(tmp_path, with_strategy(config, privacy=replace(PRIVACY, noise_multiplier=4.0)), 2, "private")
     assert measure_attack_advantage(load_model(tmp_path, 150, "plain")) > 0.4

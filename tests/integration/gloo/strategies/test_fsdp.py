@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.strategies.parallel.fsdp import policy_of
+from disttrain_runtime.strategies.parallel.fsdp import make_precision_policy
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
@@ -48,7 +48,7 @@ def test_only_autocast_parameters_are_gathered_in_16_bits() -> None:
     """Norms and embeddings stay in fp32, even if a linear layer is tied to them."""
     model = nn.Sequential(nn.Embedding(4, 8), nn.LayerNorm(8), nn.Linear(8, 4, bias=False), nn.Linear(4, 4))
     model[2].weight = model[0].weight
-    get_override = policy_of(model, torch.bfloat16).param_dtype_override_fn
+    get_override = make_precision_policy(model, torch.bfloat16).param_dtype_override_fn
     assert get_override is not None
     assert [name for name, p in model.named_parameters() if get_override(p) is None] == ["3.weight", "3.bias"]
 

@@ -46,7 +46,7 @@ def test_bucket_size_changes_only_bucket_count() -> None:
 def count_buckets(join_group: JoinGroup, config: StrategyConfig) -> tuple[int, int]:
     """Return the number of buckets and a hash of the weights after four steps."""
     run = RankTrainer(join_group, config, build_deterministic_task(**WIDE)).train(range(4))  # type: ignore[arg-type]
-    count = len(run.strategy.replica.reducer._get_zeros_like_grad_buckets())  # type: ignore[attr-defined]
+    count = len(run.strategy.plan.ddp.reducer._get_zeros_like_grad_buckets())  # type: ignore[attr-defined]
     return count, hash(run.done().weights.numpy().tobytes())
 
 

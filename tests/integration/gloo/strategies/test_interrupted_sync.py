@@ -1,46 +1,34 @@
-"""The group breaks while one rank has the new common model already and another has not: what the latter makes of it."""
+"""Rollback and catch-up of methods whose replicas differ at sync points, when an exchange is interrupted."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import astuple
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from typing import Any
 
 import pytest
 
 pytest.importorskip("torch")
 
 import torch
+from torch import Tensor
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.strategies.sync import diloco as di_lo_co
-from disttrain_runtime.strategies.sync.diloco import DiLoCo
-from disttrain_runtime.strategies.sync.global_params import CommonModel
-from disttrain_runtime.strategies.sync.round_robin import RoundRobin
+from disttrain_runtime.strategies import Strategy, make_strategy
+from disttrain_runtime.strategies.sync.synchronizer import StepInfo
 from disttrain_runtime.trainer.data import Batch, training_batches
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.tasks.local_sgd import build
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
-
-
-class SomebodyElsesTurn(RoundRobin):
-    """In a group of one every turn is one's own."""
-
-    def turn(self, finished: int) -> int:
-        return 1
-
-    def _tell(self) -> list[torch.Tensor]:
-        return [torch.full_like(p, 0.25) for p in self.live]
-
-
-KINDS = {
-    "a fragment": (DiLoCo, {"fragments": 2, "every_steps": 4}),
-    "own turn": (RoundRobin, {"every_steps": 2}),
-    "another's turn": (SomebodyElsesTurn, {"every_steps": 2}),
+CASES = {
+    "fragments": Synchronization(method="diLoCo", fragments=2, every_steps=4),
+    "own turn": Synchronization(method="roundRobin", every_steps=2),
+    "peer's turn": Synchronization(method="roundRobin", every_steps=2),
 }
 
 
@@ -50,113 +38,125 @@ def group() -> Iterator[None]:
         yield
 
 
-def batches(steps: int) -> list[Batch]:
+def load_batches(steps: int) -> list[Batch]:
     task = build()
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
     return list(training_batches(task, order, (order.batch_slice(s, 0, 1) for s in range(steps)), CPU))
 
 
-def made(kind: str, steps: int = 22) -> CommonModel:
-    technique, chosen = KINDS[kind]
+def start(case: str, steps: int = 22) -> Strategy:
     torch.manual_seed(0)
-    found = technique(build(steps), StrategyConfig(synchronization=Synchronization(**chosen)), CPU)
-    found.join(Group(0, 1, CPU))
-    found.broadcast_initial_state()
-    return found
+    strategy = make_strategy(StrategyConfig(synchronization=CASES[case]), build(steps), CPU)
+    if case == "peer's turn":  # In a group of one, every turn would be this rank's.
+        sync: Any = strategy.sync
+        sync.get_sender = lambda finished: 1
+        sync._broadcast_update = lambda sender: [torch.full_like(param, 0.25) for param in sync.params]
+    strategy.join(Group(0, 1, CPU))
+    strategy.broadcast_initial_state()
+    return strategy
 
 
-def values(strategy: CommonModel) -> list[torch.Tensor]:
-    moments = [t for s in strategy.optimizer.state.values() for t in s.values()]
-    return [*strategy.live, *strategy.common, *moments]
+def train(strategy: Strategy, batches: list[Batch]) -> Strategy:
+    for batch in batches:
+        strategy.step(batch)
+    return strategy
 
 
-def broken(*_: object, **__: object) -> None:
-    raise ConnectionError
+def copy_tensors(strategy: Strategy) -> list[Tensor]:
+    """Return the local parameters, the global parameters and the moments."""
+    moments = [tensor for state in strategy.optimizer.state.values() for tensor in state.values()]
+    return [t.detach().clone() for t in (*strategy.model.parameters(), *strategy.replicated_tensors(), *moments)]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_it_comes_to_the_same_as_if_it_had_seen_the_end_of_the_exchange(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Step 3 is the last before a meeting: both make it, one of them does not hear what came of the exchange."""
-    ahead, behind = made(kind), made(kind)
-    *before, last = batches(4)
-    for batch in before:
-        ahead.step(batch)
-        behind.step(batch)
-    ahead.step(last)
-    monkeypatch.setattr(di_lo_co, "weighted_sum", broken)
-    monkeypatch.setattr(behind, "_tell", broken, raising=False)
+def copy_unsynced(strategy: Strategy) -> Any:
+    return deepcopy(vars(strategy.sync)["unsynced"])
+
+
+def are_equal(first: list[Tensor], second: list[Tensor]) -> bool:
+    return all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
+
+
+@contextmanager
+def failing_after_exchange(strategy: Strategy, finished: int) -> Iterator[None]:
+    """Fail once the exchange after this many steps has changed the state, as an aborted GPU collective does."""
+    synchronize = strategy.sync.synchronize
+
+    def fail(step: StepInfo) -> None:
+        synchronize(step)
+        if step.finished == finished:
+            raise ConnectionError
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(strategy.sync, "synchronize", fail)
+        yield
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_catch_up_equals_finished_exchange(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise ConnectionError
+
+    batches = load_batches(4)
+    ahead, behind = train(start(case), batches), train(start(case), batches[:-1])
+    monkeypatch.setattr(behind.sync, "_average_deltas" if case == "fragments" else "_broadcast_update", fail)
     with pytest.raises(ConnectionError):
-        behind.step(last)
-    assert not all(torch.equal(a, b) for a, b in zip(ahead.live, behind.live, strict=True))
+        behind.step(batches[-1])
+    assert not are_equal(list(ahead.model.parameters()), list(behind.model.parameters()))
     behind.load_state_dict(ahead.state_dict())
-    for a, b in zip(values(ahead), values(behind), strict=True):
-        torch.testing.assert_close(a, b, rtol=1e-6, atol=1e-6)
-    assert ahead.untold == behind.untold
+    torch.testing.assert_close(copy_tensors(behind), copy_tensors(ahead), rtol=1e-6, atol=1e-6)
+    assert copy_unsynced(behind) == copy_unsynced(ahead)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_undone_it_is_as_at_the_last_meeting(kind: str) -> None:
-    strategy = made(kind)
-    for batch in batches(4):
-        strategy.step(batch)
-    met, untold = [v.detach().clone() for v in values(strategy)], [astuple(s) for s in strategy.untold]
-    strategy.step(batches(5)[-1])
-    assert not all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
+@pytest.mark.parametrize("case", CASES)
+def test_rollback_restores_last_sync_point(case: str) -> None:
+    batches = load_batches(5)
+    strategy = train(start(case), batches[:-1])
+    tensors, unsynced = copy_tensors(strategy), copy_unsynced(strategy)
+    strategy.step(batches[-1])
+    assert not are_equal(tensors, copy_tensors(strategy))
     strategy.rollback()
-    assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
-    assert [astuple(s) for s in strategy.untold] == untold
+    assert are_equal(tensors, copy_tensors(strategy))
+    assert copy_unsynced(strategy) == unsynced
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_an_exchange_of_which_nothing_came_may_break_off_again(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between GPUs that shows when the new common model is made already."""
-    strategy = made(kind)
-    *before, last = batches(4)
-    since = max(step for step in range(4) if not step or strategy.is_sync_step(step))
-    for batch in before[:since]:
-        strategy.step(batch)
-    met = [v.detach().clone() for v in values(strategy)]
-    whole = strategy.come_together
-    monkeypatch.setattr(strategy, "come_together", lambda: broken(whole()) if strategy.finished == 4 else whole())
+@pytest.mark.parametrize("case", CASES)
+def test_same_exchange_can_fail_twice(case: str) -> None:
+    strategy, batches = start(case), load_batches(4)
+    last_sync = max(step for step in range(4) if not step or strategy.is_sync_step(step))
+    tensors = copy_tensors(train(strategy, batches[:last_sync]))
     for _ in range(2):
-        for batch in before[since:]:
-            strategy.step(batch)
-        with pytest.raises(ConnectionError):
-            strategy.step(last)
+        with failing_after_exchange(strategy, 4), pytest.raises(ConnectionError):
+            train(strategy, batches[last_sync:])
         strategy.join(Group(0, 1, CPU))
         strategy.rollback()
-        assert all(torch.equal(a, b) for a, b in zip(met, values(strategy), strict=True))
+        assert are_equal(tensors, copy_tensors(strategy))
 
 
-@pytest.mark.parametrize("aborted_step", range(12))
-def test_fragments_go_back_to_their_last_meeting_from_wherever_they_are(
-    aborted_step: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Behind the exchange of this step. In the last one fragments have a second turn."""
-    quiet, strategy, steps = made("a fragment", 12), made("a fragment", 12), batches(12)
-    for batch in steps:
-        quiet.step(batch)
-    for batch in steps[:aborted_step]:
-        strategy.step(batch)
-    with monkeypatch.context() as patch, suppress(ConnectionError):
-        whole = strategy.come_together
-        patch.setattr(strategy, "come_together", lambda: broken(whole()))
-        strategy.step(steps[aborted_step])
+@pytest.mark.parametrize("failed_step", range(12))
+def test_fragments_roll_back_from_any_step(failed_step: int) -> None:
+    """The last step exchanges every fragment a second time."""
+    batches, strategy = load_batches(12), start("fragments", 12)
+    with failing_after_exchange(strategy, failed_step + 1), suppress(ConnectionError):
+        train(strategy, batches[: failed_step + 1])
     strategy.join(Group(0, 1, CPU))
     strategy.rollback()
-    for batch in steps[strategy.finished :]:
-        strategy.step(batch)
-    assert all(torch.equal(a, b) for a, b in zip(values(quiet), values(strategy), strict=True))
+    train(strategy, batches[strategy.state_dict()["steps"] :])
+    assert are_equal(copy_tensors(train(start("fragments", 12), batches)), copy_tensors(strategy))
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_new_rank_begins_at_the_common_model(kind: str) -> None:
-    old, new = made(kind), made(kind)
-    for batch in batches(4):
-        old.step(batch)
+@pytest.mark.parametrize("case", CASES)
+def test_new_rank_starts_from_global_parameters(case: str) -> None:
+    old, new = train(start(case), load_batches(4)), start(case)
     new.load_state_dict(old.state_dict())
-    assert all(torch.equal(a, b) for a, b in zip(old.common, new.live, strict=True))
+    assert are_equal(list(old.replicated_tensors()), list(new.model.parameters()))
     assert not new.optimizer.state
-    assert new.optimizer.param_groups[0]["lr"] == old.optimizer.param_groups[0]["lr"] != 0.01
+    assert new.learning_rate == old.learning_rate != 0.01
+
+
+@pytest.mark.parametrize("case", ["fragments", "peer's turn"])
+def test_evaluation_uses_global_parameters_and_keeps_local_ones(case: str) -> None:
+    batches = load_batches(8)
+    strategy = train(start(case), batches[:4])
+    assert not are_equal(list(strategy.model.parameters()), list(strategy.replicated_tensors()))
+    assert are_equal(list(strategy.evaluation_model().parameters()), list(strategy.replicated_tensors()))
+    assert are_equal(copy_tensors(train(strategy, batches[4:])), copy_tensors(train(start(case), batches)))

@@ -335,7 +335,9 @@ def test_random_meshes_cover_every_option() -> None:
 def select(cases: dict[str, Any], *always: str) -> list[Any]:
     """Return the named cases, marking as `more` those that are not in `always`."""
     assert set(always) <= set(cases)
-    return [pytest.param(case, id=name, marks=() if name in always else pytest.mark.more) for name, case in cases.items()]
+    return [
+        pytest.param(case, id=name, marks=() if name in always else pytest.mark.more) for name, case in cases.items()
+    ]
 
 
 def checkpointed(config: RunConfig) -> RunConfig:
@@ -517,7 +519,13 @@ FAILURES = {
     "sequence": Failure(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), 2, (1,), 7, (5, 6, 7), None),
     # There is no buddy copy either, so all ranks load the checkpoint.
     "full-no-buddies": Failure(
-        replace(with_parallelism(DROPOUT_JOB, shard="full"), buddy_every_steps=0), 3, (1,), 8, (5,), "volume", gate_rank=1
+        replace(with_parallelism(DROPOUT_JOB, shard="full"), buddy_every_steps=0),
+        3,
+        (1,),
+        8,
+        (5,),
+        "volume",
+        gate_rank=1,
     ),
     "full-rank-and-buddy": Failure(FULL_JOB, 3, (0, 1), 7, (5,), "volume", env={}),
     # Another replica has the lost shard, so no step is lost. A new rank 0 must keep the measured pipeline partition.
@@ -571,7 +579,13 @@ def diloco_job(fragments: int) -> RunConfig:
 
 
 RESUMES = {
-    "full-fp16": (with_strategy(with_parallelism(JOB, shard="full"), precision="fp16", max_grad_norm=None), 2, 2, 10, 12),
+    "full-fp16": (
+        with_strategy(with_parallelism(JOB, shard="full"), precision="fp16", max_grad_norm=None),
+        2,
+        2,
+        10,
+        12,
+    ),
     "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
     "tensor-sign": (buddy_job("tensor", "allReduce", "sign"), 4, 2, 5, STEPS),
     "hybrid-topK": (buddy_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),

@@ -1,4 +1,4 @@
-"""Model averaging: the replicas' weighted mean every H steps, moments and all."""
+"""Model averaging takes the weighted mean of the replicas' parameters, moments and buffers."""
 
 from __future__ import annotations
 
@@ -11,65 +11,80 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Failure
+from disttrain_contract.strategy import StrategyConfig, Synchronization
+from disttrain_runtime.strategies import StrategyHooks
 from support.cases import more
-from support.scenarios.local_sgd import STEPS, config, run, weights
-from support.tasks.local_sgd import SimulatedReplicas
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.local_sgd import config, run, weights
+from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
+from support.scenarios.sync_references import simulate_model_averaging
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
-
-
-def averaged(world: int, every: int, synchronous: int = 0, optimizer: str = "adamw") -> torch.Tensor:
-    """The formula, plainly."""
-    group = SimulatedReplicas(world, optimizer=optimizer)
-    for step in range(STEPS):
-        group.step(step)
-        finished = step + 1
-        if not (finished <= synchronous or finished % every == 0 or finished == STEPS):
-            continue
-        shares = group.counts[:, 0] / group.counts[:, 1]
-        assert shares.sum() == pytest.approx(1)
-        mean = sum(w * group.parameters(r) for r, w in enumerate(shares))
-        for rank in range(world):
-            group.put(rank, mean)
-        for number in range(len(list(group.models[0].parameters()))):
-            states = [list(o.state.values())[number] for o in group.optimizers]
-            for key in states[0]:
-                if states[0][key].dim():
-                    moment = sum(w * s[key] for w, s in zip(shares, states, strict=True))
-                    for s in states:
-                        s[key].copy_(moment)
-        group.counts[:] = 0
-    return group.parameters(0)
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), (4, 4, 0, 3), *more((3, 4, 0, 1))]
 )
-def test_it_is_the_weighted_mean_of_models_and_moments(
-    tmp_path: Path, world: int, every: int, synchronous: int, accumulate: int
-) -> None:
-    """With batches that do not divide, in the second case averaged in each of the first seven steps, in the third one in parts."""
-    chosen = config("modelAveraging", accumulate=accumulate, every_steps=every, synchronous_steps=synchronous)
-    run(tmp_path, "job", chosen, world)
-    torch.testing.assert_close(weights(tmp_path, "job"), averaged(world, every, synchronous), rtol=1e-4, atol=1e-5)
+def test_matches_formula(tmp_path: Path, world: int, every: int, synchronous: int, accumulate: int) -> None:
+    """The batches do not divide evenly between the ranks, so the weights differ."""
+    options = config("modelAveraging", accumulate=accumulate, every_steps=every, synchronous_steps=synchronous)
+    run(tmp_path, "job", options, world)
+    torch.testing.assert_close(
+        weights(tmp_path, "job"), simulate_model_averaging(world, every, synchronous), rtol=1e-4, atol=1e-5
+    )
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_averaging_momentum_sgd_in_every_step_is_all_reduce(tmp_path: Path, accumulate: int) -> None:
-    for method, chosen in (("allReduce", {}), ("modelAveraging", {"every_steps": 1})):
-        run(tmp_path, method, config(method, "--optimizer=momentum", accumulate=accumulate, **chosen))
+def test_every_step_with_momentum_sgd_equals_all_reduce(tmp_path: Path, accumulate: int) -> None:
+    for method, options in (("allReduce", {}), ("modelAveraging", {"every_steps": 1})):
+        run(tmp_path, method, config(method, "--optimizer=momentum", accumulate=accumulate, **options))
     torch.testing.assert_close(
         weights(tmp_path, "modelAveraging"), weights(tmp_path, "allReduce"), rtol=1e-4, atol=1e-5
     )
 
 
 @pytest.mark.more
-def test_batch_statistics_are_averaged_too(tmp_path: Path) -> None:
-    """Evaluated alike by a group and by one rank that goes on from its checkpoint."""
+def test_batch_statistics_are_averaged(tmp_path: Path) -> None:
+    """The group and a single rank that resumes from its checkpoint get the same evaluation loss."""
     norm = config("modelAveraging", "--norm=true", "--samples=48", every_steps=4)
     first = run(tmp_path, "job", norm).reports.progress
-    again = run(tmp_path, "job", norm, world=1, incarnation=2)
-    assert not again.reports.of(Failure)
-    assert again.reports.progress.metrics["evalLoss"] == pytest.approx(first.metrics["evalLoss"], rel=1e-5)
+    resumed = run(tmp_path, "job", norm, world=1, incarnation=2)
+    assert not resumed.reports.of(Failure)
+    assert resumed.reports.progress.metrics["evalLoss"] == pytest.approx(first.metrics["evalLoss"], rel=1e-5)
+
+
+def test_snapshot_survives_aborted_average() -> None:
+    for restored, alternates_buffers in run_on_ranks(2, abort_sync_points, 3):
+        assert restored == [True] * 3
+        assert alternates_buffers
+
+
+def abort_sync_points(join_group: JoinGroup, count: int) -> tuple[list[bool], bool]:
+    """Abort each sync point once, after the averages were computed.
+
+    Returns:
+        Whether each rollback restored the weights, and whether consecutive snapshots used different memory.
+    """
+    errors: list[Exception] = []
+
+    def before_update() -> None:
+        if errors:
+            raise errors.pop()
+
+    options = StrategyConfig(synchronization=Synchronization(method="modelAveraging", every_steps=2))
+    trainer = RankTrainer(
+        join_group, options, build_deterministic_task(), hooks=StrategyHooks(before_update=before_update)
+    )
+    restored, addresses = [], []
+    for first in range(0, 2 * count, 2):
+        synced = trainer.train(range(first, first + 2)).weights
+        addresses.append(trainer.strategy.state_dict()["model"]["0.weight"].data_ptr())
+        errors.append(ConnectionError())
+        with pytest.raises(ConnectionError):
+            trainer.train(range(first + 2, first + 4))
+        trainer.strategy.rollback()
+        restored.append(torch.equal(trainer.weights, synced))
+    trainer.done()
+    return restored, addresses[0] != addresses[1]

@@ -105,7 +105,7 @@ def test_trains_in_bf16(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("config", "world", "message"),
     [
-        (TWO_STAGES, 3, "the world size"),
+        (TWO_STAGES, 3, "tensor 1 × pipeline.stages 2 = 2 does not divide the world size 3"),
         (with_pipeline(JOB, "interleaved1f1b", stages=4), 4, "needs 8 virtual stages, but the model has 6 layers"),
         (with_pipeline(JOB, split=("9",)), 2, "split names '9', but the model's layers are: 0, 1, 2, 3, 4, 5"),
         (

@@ -10,7 +10,6 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.integration.gloo.strategies import test_di_lo_co
 
 from disttrain_contract.messages import GroupAborted
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
@@ -34,6 +33,7 @@ from support.scenarios.jobs import (
     with_pipeline,
 )
 from support.scenarios.parallel import ABORTED_STEP, abort_before_update, is_buddy_copy_due_with_mixed_settings
+from support.scenarios.sync_references import simulate_diloco
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -136,7 +136,7 @@ def test_only_the_failed_diloco_replica_resets_to_global_parameters(tmp_path: Pa
     ranks, gate = start_paused(tmp_path, with_parallelism(config, tensor=2), 4, 12)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks) == [(0, "none"), (12, "survivor")]
-    expected = test_di_lo_co.expected(2, 4, 2, 0.7, 0.9, died=12, of=0, optimizer="sgd")
+    expected = simulate_diloco(2, 4, 2, 0.7, 0.9, died=12, victim=0, optimizer="sgd")
     torch.testing.assert_close(local_sgd.weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)
 
 

@@ -59,7 +59,9 @@ def train_synchronously(epochs: int) -> list[float]:
 
 def train_methods(methods: Sequence[str], seeds: Sequence[int], epochs: int) -> dict[str, float]:
     """Return the mean test accuracy of each method, and check its staleness metrics."""
-    results = run_on_ranks(WORLD, run_each, {name: METHODS[name] for name in methods}, measure_accuracies, seeds, epochs, True)[0]
+    results = run_on_ranks(
+        WORLD, run_each, {name: METHODS[name] for name in methods}, measure_accuracies, seeds, epochs, True
+    )[0]
     for name, (_, metrics) in results.items():
         for key, value in get_expected_staleness(name, 25 * epochs).items():
             assert metrics[key] == pytest.approx(value), (name, key)

@@ -24,14 +24,15 @@ from typing_extensions import override
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
+from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
-from disttrain_runtime.task import Task
+from disttrain_runtime.task import Loss, Task
 from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.strategies import JoinGroup, RankTrainer
+from support.tasks.parallel import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -318,3 +319,46 @@ def test_harmless_closures_train_like_single_process(tmp_path: Path, single_proc
     torch.testing.assert_close(
         train_harmless_task(tmp_path, PARTITIONED[name], 2), single_process, rtol=1e-4, atol=1e-6
     )
+
+
+def test_only_loss_that_uses_model_parameters_is_refused() -> None:
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    trained, inputs, targets = copy.deepcopy(model), torch.randn(3, 4), torch.randint(4, (3,))
+    weighted = nn.CrossEntropyLoss(weight=torch.ones(4))
+
+    def through(layer: nn.Module) -> Loss:
+        return lambda outputs, targets: weighted(layer(outputs), targets)
+
+    losses = (weighted, through(nn.Linear(4, 4)), through(copy.deepcopy(model[1]).requires_grad_(requires_grad=False)))
+    expected = [loss(trained(inputs), targets) for loss in losses]
+    guard = StaleModelGuard(model)
+    with guard.suspended():
+        guard.track(list(trained.modules()))
+    for loss, value in zip(losses, expected, strict=True):
+        assert torch.equal(loss(trained(inputs), targets), value)
+    for outputs in (trained(inputs), trained(inputs).detach().requires_grad_()):
+        with pytest.raises(TaskError, match="uses the model's parameter '1.(weight|bias)'"):
+            through(model[1])(outputs, targets)
+
+
+def build_penalty_task() -> Task:
+    task = build(samples=60, batch_size=10)
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        penalty = torch.stack([p.square().sum() for p in task.model.parameters()]).sum()
+        return cross_entropy(outputs, targets) + 0.1 * penalty
+
+    return replace(task, loss=loss)
+
+
+@pytest.mark.parametrize("name", chosen(["private-fsdp", "zero-bubble"], "private-fsdp"))
+def test_weight_penalty_is_refused_with_custom_backward(tmp_path: Path, name: str) -> None:
+    """These strategies differentiate the loss only with respect to the outputs or one stage's parameters."""
+    strategy = {
+        "private-fsdp": replace(PARTITIONED["full"], privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0)),
+        "zero-bubble": StrategyConfig(parallelism=Parallelism(stages=2, schedule="zeroBubble", microbatches=2)),
+    }[name]
+    config = RunConfig(entrypoint=f"{__name__}:build_penalty_task", strategy=strategy)
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
+        assert ExitCode.USER_ERROR in ranks.ended()
+        assert "uses the model's parameter" in ranks.output(0) + ranks.output(1)

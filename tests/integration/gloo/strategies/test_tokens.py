@@ -101,7 +101,9 @@ def test_unequal_lengths_match_single_process(world: int, configs: dict[str, Str
 @pytest.mark.more
 def test_batches_without_tokens_leave_weights_unchanged() -> None:
     """This includes the methods that weight replicas by their token counts, which are all zero."""
-    configs = ANY_WORLD_SIZE | TWO_RANKS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
+    configs = (
+        ANY_WORLD_SIZE | TWO_RANKS | {"gossip": method("gossip"), "roundRobin": method("roundRobin", every_steps=2)}
+    )
     untrained = torch.cat([value.flatten() for value in build().model.state_dict().values()])
     results = run_on_ranks(2, run_each, configs, train_and_evaluate, {"longest": 0, "steps": 3})
     for name in configs:
@@ -112,7 +114,9 @@ def test_batches_without_tokens_leave_weights_unchanged() -> None:
 
 def test_round_robin_weights_updates_by_tokens() -> None:
     """All replicas synchronize after the last step, so a job of one step equals one step of a single process."""
-    results = run_on_ranks(3, run_each, {"one": StrategyConfig(), "turns": method("roundRobin")}, train_and_evaluate, {"steps": 1})
+    results = run_on_ranks(
+        3, run_each, {"one": StrategyConfig(), "turns": method("roundRobin")}, train_and_evaluate, {"steps": 1}
+    )
     torch.testing.assert_close(torch.tensor(results[0]["turns"][0]), torch.tensor(results[0]["one"][0]))
 
 

@@ -53,7 +53,11 @@ def test_a_driver_that_gke_mounts_is_found_unless_the_image_knows_better() -> No
 
 def test_the_warm_parent_of_a_task_has_its_way_to_train_imported_and_no_other() -> None:
     run = RunConfig(entrypoint="a:b", strategy=StrategyConfig(synchronization=Synchronization(method="gossip")))
-    assert preload(run, None) == (*PRELOAD, "disttrain_runtime.strategies.sync.gossip")
+    assert preload(run, None) == (
+        *PRELOAD,
+        "disttrain_runtime.strategies.parallel.replicated",
+        "disttrain_runtime.strategies.sync.gossip",
+    )
     run = replace(run, strategy=StrategyConfig(parallelism=Parallelism(shard="full", stages=2)))
     assert preload(run, None) == (*PRELOAD, "disttrain_runtime.strategies.parallel.pipeline.plan")
 

@@ -28,3 +28,19 @@ def test_update_scale_matches_grad_scaler() -> None:
         assert manual.scale == reference.scale, step
     assert manual.state_dict()[SCALER_KEY] == reference.state_dict()[SCALER_KEY]
     assert manual.scale == 2.0**16
+
+
+def test_overflow_skips_step_and_scale_is_saved() -> None:
+    weight = torch.nn.Parameter(torch.ones(2))
+    optimizer, precision = torch.optim.SGD([weight], lr=0.1), Precision("fp16", torch.device("cpu"))
+    torch.autograd.backward(precision.scale_loss((weight * torch.tensor([1.0, float("inf")])).sum()))
+    precision.step_optimizer(optimizer, None, [weight])
+    assert weight.tolist() == [1.0, 1.0]
+    restored = Precision("fp16", torch.device("cpu"))
+    assert precision.scale < restored.scale
+    restored.load_state_dict(precision.state_dict())
+    assert restored.scale == precision.scale
+    optimizer.zero_grad()
+    torch.autograd.backward(restored.scale_loss(weight.sum()))
+    restored.step_optimizer(optimizer, None, [weight])
+    assert weight.tolist() == pytest.approx([0.9, 0.9])

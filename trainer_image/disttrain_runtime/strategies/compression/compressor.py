@@ -21,7 +21,15 @@ from torch import Tensor
 from torch.futures import Future
 from typing_extensions import override
 
-from disttrain_runtime.distributed.buckets import Bucket, BufferPool, WeightedSum, assign_buckets, pack, unpack, weighted_sum
+from disttrain_runtime.distributed.buckets import (
+    Bucket,
+    BufferPool,
+    WeightedSum,
+    assign_buckets,
+    pack,
+    unpack,
+    weighted_sum,
+)
 from disttrain_runtime.distributed.group import all_gather_async
 from disttrain_runtime.strategies.compression.codec import Codec
 from disttrain_runtime.strategies.compression.error_feedback import RESIDUAL, ErrorFeedback

@@ -31,7 +31,7 @@ from torch.distributed.tensor.parallel import (
 from torch.distributed.tensor.parallel.style import ParallelStyle
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.parallel.shard import add_up
+from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
 
 COLUMN, ROW = "column", "row"
 SEQUENCE_DIM = 1
@@ -96,7 +96,7 @@ def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str], ra
 def reduce_partial_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:
     """Sum the gradients of norm layers, of which each rank has only its positions' contribution. Collective."""
     partial_params = [p for p in parameters if _is_partial(p.grad)]
-    add_up(partial_params, group)
+    all_reduce_gradients(partial_params, group)
     for parameter in partial_params:
         assert isinstance(parameter, DTensor) and isinstance(parameter.grad, DTensor), "see _is_partial"
         full = parameter.grad.to_local()

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from disttrain_runtime.distributed.buckets import Cast
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
@@ -106,12 +107,7 @@ class ModelShard:
 
     def materialize_gradients(self) -> dict[str, Tensor]:
         """Return the local gradient of each trainable parameter, after setting missing gradients to zero."""
-        gradients = {}
-        for name, param in self.trainable.items():
-            if param.grad is None:
-                param.grad = torch.zeros_like(param)
-            gradients[name] = to_local(param.grad)
-        return gradients
+        return {name: get_local_gradient(param) for name, param in self.trainable.items()}
 
     def reshard(self) -> None:
         """Drop the full parameters that FSDP still holds after an evaluation, so that changes to `params` apply."""
@@ -191,3 +187,41 @@ def persistent_buffers(model: nn.Module) -> Iterator[Tensor]:
         for name, buffer in module.named_buffers(recurse=False):
             if name not in module._non_persistent_buffers_set:
                 yield buffer
+
+
+def all_reduce_gradients(
+    params: Iterable[nn.Parameter], group: dist.ProcessGroup | None, cast: Cast | None = None
+) -> None:
+    """Replace gradients with their sums over a group, using one all-reduce per dtype. Collective.
+
+    A rank that has no gradient for a parameter contributes zeros. If no rank has one, the gradient stays None, so the
+    optimizer skips the parameter as it would in a single process.
+
+    Args:
+        params: Trainable parameters, in the same order on all ranks.
+        group: The ranks to sum over, or None for all.
+        cast: Converts the message before it is sent.
+    """
+    by_dtype: dict[torch.dtype, list[nn.Parameter]] = {}
+    for param in params:
+        by_dtype.setdefault(param.dtype, []).append(param)
+    for members in by_dtype.values():
+        is_used = [param.grad is not None for param in members]
+        gradients = [get_local_gradient(param) for param in members]
+        flat = torch.cat([*(gradient.reshape(-1) for gradient in gradients), gradients[0].new_tensor(is_used)])
+        if cast is not None:
+            flat = cast(flat, dist.get_world_size(group))
+        dist.all_reduce(flat, group=group)
+        *sums, use_counts = torch.split(flat, [*(gradient.numel() for gradient in gradients), len(members)])
+        for gradient, total in zip(gradients, sums, strict=True):
+            gradient.copy_(total.view_as(gradient))
+        if not all(is_used):
+            for param, count in zip(members, use_counts.tolist(), strict=True):
+                param.grad = param.grad if count else None
+
+
+def get_local_gradient(param: nn.Parameter) -> Tensor:
+    """Return this rank's slice of a parameter's gradient, after setting a missing gradient to zero."""
+    if param.grad is None:
+        param.grad = torch.zeros_like(param)
+    return to_local(param.grad)

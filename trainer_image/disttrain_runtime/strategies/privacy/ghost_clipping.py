@@ -90,7 +90,9 @@ class GhostClipper(metaclass=ABCMeta):
         originals = [weight.clone() for weight in weights]
         try:
             for weight in weights:
-                offsets = torch.linspace(-_PROBE_PERTURBATION, _PROBE_PERTURBATION, weight.numel(), device=weight.device)
+                offsets = torch.linspace(
+                    -_PROBE_PERTURBATION, _PROBE_PERTURBATION, weight.numel(), device=weight.device
+                )
                 weight.add_(offsets.view(weight.shape))
             shard.model.eval()  # Without dropout, all data-parallel ranks compute the same gradient.
             recorded = float(self._probe(batch)) ** 0.5
@@ -176,7 +178,7 @@ class _PipelineClipper(GhostClipper):
 
     def __init__(self, plan: Pipeline, max_norm: float) -> None:
         super().__init__(plan, max_norm)
-        for stage in plan.virtual_stages:
+        for stage in plan.chunks.values():
             self._recorder.register(stage, partial(_get_current_microbatch, stage))
 
     @override

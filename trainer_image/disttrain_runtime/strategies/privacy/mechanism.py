@@ -31,7 +31,7 @@ class StepLimit:
 
 
 class PrivacyMechanism(metaclass=ABCMeta):
-    """Clips contributions, adds noise and accounts for the privacy budget. One instance lives as long as the process."""
+    """Clips contributions, adds noise and accounts for the privacy budget. There is one instance per process."""
 
     plan: ParallelPlan
     sync: Synchronizer

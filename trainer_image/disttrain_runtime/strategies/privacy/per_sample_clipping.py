@@ -1,6 +1,6 @@
 """Clipping with explicit per-sample gradients from Opacus, for DP-SGD on an unsharded model.
 
-Opacus hooks into each layer and stores one gradient per sample in `param.grad_sample`, of shape (samples, *param.shape).
+Opacus hooks into each layer and stores per-sample gradients in `param.grad_sample`, of shape (samples, *param.shape).
 This supports almost any layer, but needs memory for a copy of the gradients per sample of a microbatch. It also fails
 silently for some models, so this module checks that the per-sample gradients are complete.
 """
@@ -49,7 +49,9 @@ class PerSampleClipper:
         except NotImplementedError as error:
             raise TaskError(f"Task: Opacus cannot compute per-sample gradients for this model: {error}") from None
         # Only its clipping is used. The noise must come from the release's key.
-        self._opacus = DPOptimizer(optimizer, noise_multiplier=0.0, max_grad_norm=max_norm, expected_batch_size=None, loss_reduction="sum")
+        self._opacus = DPOptimizer(
+            optimizer, noise_multiplier=0.0, max_grad_norm=max_norm, expected_batch_size=None, loss_reduction="sum"
+        )
 
     @property
     def params(self) -> list[nn.Parameter]:

@@ -6,18 +6,14 @@ compression hook. Otherwise it reduces this rank's gradients over the replica gr
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
-import torch.distributed as dist
-from torch import Tensor, nn
 from typing_extensions import override
 
-from disttrain_runtime.distributed.buckets import Cast
 from disttrain_runtime.strategies.compression import Compressor, is_stateful, make_compressor, make_half_cast
-from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import GradHook
+from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients, get_local_gradient
 from disttrain_runtime.strategies.sync.synchronizer import NoisePlacement, StepInfo, SyncContext, Synchronizer
 
 
@@ -55,7 +51,7 @@ class AllReduce(Synchronizer):
         params, group = self.shard.trainable, self.shard.replica_group
         if self.compressor is not None:
             all_reduce_gradients([param for name, param in params.items() if name not in self.compressor], group)
-            self.compressor.all_reduce_({n: _local_gradient(p) for n, p in params.items() if n in self.compressor})
+            self.compressor.all_reduce_({n: get_local_gradient(p) for n, p in params.items() if n in self.compressor})
         elif self.shard.num_replicas > 1:
             all_reduce_gradients(params.values(), group, make_half_cast(self.config))
 
@@ -92,40 +88,3 @@ class AllReduce(Synchronizer):
     ) -> None:
         if self.compressor is not None:
             self.compressor.load_rank_local_state_dict(states, replica_index, num_replicas)
-
-
-def all_reduce_gradients(
-    params: Iterable[nn.Parameter], group: dist.ProcessGroup | None, cast: Cast | None = None
-) -> None:
-    """Replace gradients with their sums over a group, using one all-reduce per dtype. Collective.
-
-    A rank that has no gradient for a parameter contributes zeros. If no rank has one, the gradient stays None, so the
-    optimizer skips the parameter as it would in a single process.
-
-    Args:
-        params: Trainable parameters, in the same order on all ranks.
-        group: The ranks to sum over, or None for all.
-        cast: Converts the message before it is sent.
-    """
-    by_dtype: dict[torch.dtype, list[nn.Parameter]] = {}
-    for param in params:
-        by_dtype.setdefault(param.dtype, []).append(param)
-    for members in by_dtype.values():
-        is_used = [param.grad is not None for param in members]
-        gradients = [_local_gradient(param) for param in members]
-        flat = torch.cat([*(gradient.reshape(-1) for gradient in gradients), gradients[0].new_tensor(is_used)])
-        if cast is not None:
-            flat = cast(flat, dist.get_world_size(group))
-        dist.all_reduce(flat, group=group)
-        *sums, use_counts = torch.split(flat, [*(gradient.numel() for gradient in gradients), len(members)])
-        for gradient, total in zip(gradients, sums, strict=True):
-            gradient.copy_(total.view_as(gradient))
-        if not all(is_used):
-            for param, count in zip(members, use_counts.tolist(), strict=True):
-                param.grad = param.grad if count else None
-
-
-def _local_gradient(param: nn.Parameter) -> Tensor:
-    if param.grad is None:
-        param.grad = torch.zeros_like(param)
-    return to_local(param.grad)

@@ -24,6 +24,7 @@ from enum import Enum, auto
 from typing import Any, ClassVar
 
 from torch import Tensor
+from torch.distributed import ProcessGroup
 
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
@@ -113,6 +114,8 @@ class Synchronizer:
         owns_update: Whether the method updates the parameters itself. `Strategy` then neither clips nor applies the
             gradients, but still advances the schedule and the loss scale.
         exchanges_between_steps: Whether parameters from other replicas arrive between sync points.
+        uses_channel: Whether the method sends messages from background threads, and so needs `channel`.
+        channel: A gloo group of all ranks for this method alone. `Strategy` sets it before `join`.
         noise_placement: Where DP-SGD adds noise, or None if the method does not support it.
         shares_optimizer_state: Whether the optimizer state and the loss scale are identical on all replicas at a sync
             point. If not, `Strategy` saves them per rank.
@@ -127,8 +130,10 @@ class Synchronizer:
     uses_snapshot: ClassVar[bool] = False
     owns_update: ClassVar[bool] = False
     exchanges_between_steps: ClassVar[bool] = False
+    uses_channel: ClassVar[bool] = False
     noise_placement: ClassVar[NoisePlacement | None] = None
 
+    channel: ProcessGroup | None = None
     shares_optimizer_state = True
     has_rank_local_state = False
     replicas_drift = False
@@ -145,7 +150,7 @@ class Synchronizer:
         return self.shard.group
 
     def join(self, group: Group) -> None:
-        """Prepare to communicate in a new process group. Collective."""
+        """Prepare to communicate in a new process group. Collective. Must not create process groups."""
 
     def leave(self) -> None:
         """Stop the threads that belong to the previous group, whose connections are closed. Must not change state."""
@@ -200,6 +205,8 @@ class Synchronizer:
 
     def prepare_catch_up(self) -> Callable[[], None]:
         """Save local progress before the state of the sync point that this rank failed to finish is loaded.
+
+        This is called for an unsharded model with `replicas_drift` only.
 
         Returns:
             A function that applies the progress again after the load.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -70,6 +70,9 @@ from disttrain_runtime.trainer.sampler import split_range
 _DEFAULT_MICROBATCHES_PER_STAGE = 4
 """This limits the pipeline bubble to a fifth of the step."""
 
+MicrobatchLoss = Callable[[Any, PaddedMicrobatch], tuple[Tensor, Tensor]]
+"""Maps the unpadded outputs of a microbatch to its detached mean loss and the scalar to differentiate."""
+
 
 class Pipeline(ShardedPlan):
     """Implements pipeline parallelism, optionally combined with tensor parallelism and FSDP.
@@ -99,6 +102,7 @@ class Pipeline(ShardedPlan):
         self._fsdp_axes: tuple[str, ...] = ()
         """FSDP averages gradients over these axes and shards over the last of them."""
         self._schedules: dict[Any, Schedule] = {}
+        self._loss_function: MicrobatchLoss = self._compute_task_loss
         self._losses: list[tuple[Tensor, float]] = []
         """The mean loss and the weight of each microbatch of the current step."""
 
@@ -242,10 +246,14 @@ class Pipeline(ShardedPlan):
 
     @override
     def forward_backward(self, batch: Batch, total: float) -> Tensor:
+        return self.run_step(batch, total, self.run_schedule)
+
+    def run_step(self, batch: Batch, total: float, run: Callable[[Sequence[PaddedMicrobatch]], None]) -> Tensor:
+        """Run `forward_backward` with `run` in place of `run_schedule`."""
         self.save_buffers()
         self.hooks.enter(Phase.SYNCHRONIZING)  # Most stages now wait for the first microbatch.
         total /= self.num_averaged_ranks
-        self.run_schedule(split_and_pad(batch, self.num_microbatches, total))
+        run(split_and_pad(batch, self.num_microbatches, total))
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(loss, batch.share.step, self.group.rank)  # One check is enough, as nothing was updated yet.
         self.finish_backward()
@@ -257,11 +265,18 @@ class Pipeline(ShardedPlan):
             local = (param for param in self.model.parameters() if not param.is_meta)
             reduce_partial_gradients(local, self._mesh.get_group(TENSOR))
 
-    def run_schedule(self, microbatches: Sequence[PaddedMicrobatch], *, allow_split_backward: bool = True) -> None:
+    def run_schedule(
+        self,
+        microbatches: Sequence[PaddedMicrobatch],
+        loss_function: MicrobatchLoss | None = None,
+        *,
+        allow_split_backward: bool = True,
+    ) -> None:
         """Run the forward and backward passes of all microbatches, accumulating their gradients. Collective.
 
         Args:
             microbatches: Exactly `num_microbatches` microbatches of equal size.
+            loss_function: Replaces the task's loss.
             allow_split_backward: Whether the schedule may compute input and weight gradients in separate passes.
         """
         schedule = self._get_schedule(microbatches[0].inputs)
@@ -272,17 +287,21 @@ class Pipeline(ShardedPlan):
         inputs, weights = [m.inputs for m in microbatches], [m.weight for m in microbatches]
         for chunk in self.chunks.values():
             chunk.step_state = StepState(inputs, torch.initial_seed(), weights, allow_split_backward)
-        self._losses = []
+        self._losses, self._loss_function = [], loss_function or self._compute_task_loss
         schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
 
     def _compute_microbatch_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> Tensor:
         """Return the loss from which the last chunk starts its backward pass."""
         if not microbatch.valid_samples:
             return zero_loss(outputs)
+        loss, objective = self._loss_function(strip_padding(microbatch, outputs), microbatch)
+        self._losses.append((loss, microbatch.weight))
+        return objective
+
+    def _compute_task_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> tuple[Tensor, Tensor]:
         with self.precision.autocast():
-            loss = check_loss(self.task.loss(strip_padding(microbatch, outputs), microbatch.targets))
-        self._losses.append((loss.detach(), microbatch.weight))
-        return self.precision.scale_loss(loss)
+            loss = check_loss(self.task.loss(outputs, microbatch.targets))
+        return loss.detach(), self.precision.scale_loss(loss)
 
     def _get_schedule(self, inputs: Any) -> Schedule:
         """Return the schedule for microbatches of this shape. Each one allocates its buffers once."""

@@ -35,7 +35,7 @@ from typing_extensions import override
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import NONE
 from disttrain_runtime.checkpoint.structure import collect_tensors
-from disttrain_runtime.distributed.group import Group, new_p2p_group
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.state_transfer import broadcast_state, recv_state, send_state
@@ -73,6 +73,7 @@ class ParameterServer(Synchronizer):
     loss_scope = LossScope.GLOBAL_MEAN
     uses_snapshot = True
     owns_update = True
+    uses_channel = True
     noise_placement = NoisePlacement.BEFORE_REDUCTION
 
     def __init__(self, ctx: SyncContext) -> None:
@@ -93,6 +94,7 @@ class ParameterServer(Synchronizer):
 
     @override
     def join(self, group: Group) -> None:
+        assert self.channel is not None
         shard = self.shard
         params = {name: value for name, value in shard.params.items() if value.numel()}
         self._names = list(params)
@@ -105,7 +107,7 @@ class ParameterServer(Synchronizer):
             rank=group.rank,
             replica_ranks=range(shard.index, group.world_size, shard.count),
             all_servers=[rank for rank, serves in enumerate(is_server) if serves],
-            channel=new_p2p_group(),
+            channel=self.channel,
             params=list(params.values()),
             partitions=partitions,
         )

@@ -40,9 +40,7 @@ def test_partition_minimizes_most_expensive_stage(costs: list[int], count: int) 
 
 @pytest.mark.parametrize("schedule", ["interleaved1f1b", "zeroBubble"])
 @pytest.mark.parametrize("stages", [2, 3])
-def test_interleaved_partition_minimizes_most_expensive_rank(
-    stages: int, schedule: str
-) -> None:
+def test_interleaved_partition_minimizes_most_expensive_rank(stages: int, schedule: str) -> None:
     """The model has equal blocks between an embedding and an output layer."""
     for blocks, first, last in product(range(2 * stages - 2, 10), (0, 1, 3), range(7)):
         costs = [first, *[1] * blocks, last]
