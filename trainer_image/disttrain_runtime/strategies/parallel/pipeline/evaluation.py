@@ -71,7 +71,7 @@ class PipelineEvaluator(nn.Module):
             dist.send(tensor.contiguous(), group=self._group, group_dst=dst)
 
     def _receive(self, like: Boundary, src: int) -> tuple[Tensor, ...]:
-        buffers = tuple(torch.buffers(t.shape, dtype=t.dtype, device=self._device) for t in like)
+        buffers = tuple(torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in like)
         for tensor in buffers:
             dist.recv(tensor, group=self._group, group_src=src)
         return buffers
