@@ -106,7 +106,9 @@ def run_each(
     return {name: scenario(join_group, config, *args) for name, config in configs.items()}
 
 
-def trained(join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int) -> list[float]:
+def train_and_get_weights(
+    join_group: JoinGroup, config: StrategyConfig, task: dict[str, Any], steps: int
+) -> list[float]:
     """Return the weights after `steps` steps. `task` holds arguments of `build_deterministic_task`."""
     return RankTrainer(join_group, config, build_deterministic_task(**task)).train(range(steps)).done().weights.tolist()
 
@@ -196,7 +198,7 @@ def train_with_lagging_rank(
     return expected, trainer.train(range(at + 1, steps)).done().weights.tolist()
 
 
-def overflowing(join_group: JoinGroup, config: StrategyConfig, steps_before: int) -> tuple[bool, bool, bool]:
+def overflow_one_step(join_group: JoinGroup, config: StrategyConfig, steps_before: int) -> tuple[bool, bool, bool]:
     """Overflow one step. Return whether the scale fell, and whether the weights and the residuals are unchanged."""
     trainer = RankTrainer(join_group, config, build_deterministic_task()).train(range(steps_before))
     strategy = trainer.strategy

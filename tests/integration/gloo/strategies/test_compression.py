@@ -36,11 +36,11 @@ from support.scenarios.strategies import (
     JoinGroup,
     build_deterministic_task,
     measure_bytes_per_step,
-    overflowing,
+    overflow_one_step,
     run_each,
+    train_and_get_weights,
     train_with_aborted_step,
     train_with_lagging_rank,
-    trained,
 )
 from support.tasks.basic import build
 
@@ -106,8 +106,8 @@ def test_nearly_lossless_compression_matches_single_rank(world: int) -> None:
         for method in tolerances
         for accumulate in (1, 3)
     }
-    (expected,) = run_on_ranks(1, trained, StrategyConfig(), {}, 15)
-    for by_config in run_on_ranks(world, run_each, configs, trained, {}, 15):
+    (expected,) = run_on_ranks(1, train_and_get_weights, StrategyConfig(), {}, 15)
+    for by_config in run_on_ranks(world, run_each, configs, train_and_get_weights, {}, 15):
         for key, weights in by_config.items():
             tolerance = tolerances[key[0]]
             assert torch.allclose(torch.tensor(weights), torch.tensor(expected), rtol=tolerance, atol=tolerance), key
@@ -115,7 +115,7 @@ def test_nearly_lossless_compression_matches_single_rank(world: int) -> None:
 
 def test_replicas_stay_bitwise_equal() -> None:
     configs = make_configs(accumulate=2, max_grad_norm=0.5, precision="bf16")
-    first, *others = run_on_ranks(3, run_each, configs, trained, {}, 12)
+    first, *others = run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 12)
     assert all(by_method == first for by_method in others)
     assert all(math.isfinite(weight) for weights in first.values() for weight in weights)
 
@@ -128,7 +128,9 @@ def test_error_feedback_brings_weights_closer_to_uncompressed() -> None:
         for method, fields in options.items()
         for feedback in (True, False)
     }
-    weights, _ = run_on_ranks(2, run_each, {"none": StrategyConfig(), **configs}, trained, {"learning_rate": 0.01}, 100)
+    weights, _ = run_on_ranks(
+        2, run_each, {"none": StrategyConfig(), **configs}, train_and_get_weights, {"learning_rate": 0.01}, 100
+    )
     distances = {key: math.dist(weights[key], weights["none"]) for key in configs}
     for method in options:
         assert distances[method, True] < 0.6 * distances[method, False], distances
@@ -180,7 +182,7 @@ def test_lossy_compression_matches_reference(world: int, compression: Compressio
     """The eight steps include the short last batch of an epoch."""
     expected = train_reference(world, 8, compress)
     configs = {accumulate: StrategyConfig(compression=compression, accumulate=accumulate) for accumulate in (1, 3)}
-    for by_config in run_on_ranks(world, run_each, configs, trained, THREE_CLASSES, 8):
+    for by_config in run_on_ranks(world, run_each, configs, train_and_get_weights, THREE_CLASSES, 8):
         for weights in by_config.values():
             torch.testing.assert_close(torch.tensor(weights), expected, rtol=1e-5, atol=1e-6)
 
@@ -199,7 +201,7 @@ def test_lagging_rank_keeps_residual_of_the_step_it_sent() -> None:
 
 
 def test_overflow_skips_step_and_keeps_residual() -> None:
-    for by_method in run_on_ranks(2, run_each, make_configs(precision="fp16"), overflowing, 6):
+    for by_method in run_on_ranks(2, run_each, make_configs(precision="fp16"), overflow_one_step, 6):
         for method, (scale_fell, weights_unchanged, residual_unchanged) in by_method.items():
             assert scale_fell and weights_unchanged and residual_unchanged, method
 

@@ -19,9 +19,9 @@ from support.scenarios.strategies import (
     RankTrainer,
     build_deterministic_task,
     run_each,
+    train_and_get_weights,
     train_with_aborted_step,
     train_with_lagging_rank,
-    trained,
 )
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -54,7 +54,7 @@ def count_buckets(join_group: JoinGroup, config: StrategyConfig) -> tuple[int, i
 @pytest.mark.parametrize("fields", [{}, {"accumulate": 2}, {"compression": Compression(method="bf16")}])
 def test_static_graph_is_bitwise_equal(fields: dict[str, Any]) -> None:
     configs = {"plain": StrategyConfig(**fields), "static": static(**fields)}
-    for results in run_on_ranks(3, run_each, configs, trained, {}, 12):
+    for results in run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 12):
         assert results["static"] == results["plain"]
 
 

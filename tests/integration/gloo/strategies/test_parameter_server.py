@@ -41,7 +41,13 @@ from support.scenarios.jobs import (
     with_strategy,
 )
 from support.scenarios.meshes import inject_overflow
-from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task, run_each, trained
+from support.scenarios.strategies import (
+    JoinGroup,
+    RankTrainer,
+    build_deterministic_task,
+    run_each,
+    train_and_get_weights,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -61,7 +67,7 @@ def with_servers(servers: int | None = None, staleness: int | None = None, **fie
 
 def train_all(world: int, configs: dict[str, StrategyConfig], steps: int = 2 * SYNC_EVERY_STEPS) -> dict[str, Any]:
     """Return the weights that each strategy trains, after checking that all ranks have the same."""
-    first, *others = run_on_ranks(world, run_each, configs, trained, {}, steps)
+    first, *others = run_on_ranks(world, run_each, configs, train_and_get_weights, {}, steps)
     assert all(weights == first for weights in others)
     return {name: torch.tensor(weights) for name, weights in first.items()}
 

@@ -1,4 +1,4 @@
-"""`spec.strategy`, as the ranks hear of it."""
+"""Conversion of `spec.strategy` into the ranks' `StrategyConfig`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.strategy import strategy_config
 
 
-def test_nothing_said_is_plain_data_parallel() -> None:
+def test_empty_spec_gives_defaults() -> None:
     assert strategy_config({}) == StrategyConfig()
 
 
-def test_all_that_can_be_said_arrives() -> None:
+def test_all_fields_are_converted() -> None:
     spec = {
         "parallelism": {
             "tensor": 2,
@@ -43,11 +43,11 @@ def test_all_that_can_be_said_arrives() -> None:
     )
 
 
-def test_how_gradients_go_round_arrives() -> None:
-    found = strategy_config({"synchronization": {"staticGraph": True, "bucketMegabytes": 50}})
-    assert found.synchronization == Synchronization(static_graph=True, bucket_megabytes=50)
+def test_ddp_options_are_converted() -> None:
+    config = strategy_config({"synchronization": {"staticGraph": True, "bucketMegabytes": 50}})
+    assert config.synchronization == Synchronization(static_graph=True, bucket_megabytes=50)
 
 
-def test_what_an_older_server_let_through_is_named() -> None:
+def test_missing_required_field_is_named() -> None:
     with pytest.raises(SpecError, match=r"spec.strategy.privacy.maxGradNorm"):
         strategy_config({"privacy": {"noiseMultiplier": 1}})

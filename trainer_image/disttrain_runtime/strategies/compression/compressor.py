@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 from typing_extensions import override
 
@@ -86,7 +87,7 @@ class Compressor:
         """Whether DDP should put all gradients into one bucket."""
         return self.codec.single_bucket
 
-    def ddp_hook(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def ddp_hook(self, bucket: GradBucket) -> Future[Tensor]:
         """Start to average one of DDP's gradient buckets. Collective."""
         return self.start_average(bucket.buffer(), [self._names[param] for param in bucket.parameters()])
 

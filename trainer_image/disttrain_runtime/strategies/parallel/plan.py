@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 from typing_extensions import override
 
@@ -29,7 +30,6 @@ from disttrain_runtime.strategies.batch_norm import BatchNormCheck
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
-from disttrain_runtime.strategies.parallel.source_model import check_state_is_tensors
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task, call_model, zero_loss
@@ -62,7 +62,7 @@ class GradHook:
         single_bucket: Whether all gradients should be put into one bucket.
     """
 
-    average: Callable[[dist.GradBucket], Future[Tensor]]
+    average: Callable[[GradBucket], Future[Tensor]]
     single_bucket: bool
 
 
@@ -272,7 +272,7 @@ class ShardedPlan(ParallelPlan):
     """
 
     def __init__(self, ctx: PlanContext) -> None:
-        check_state_is_tensors(ctx.task.model)
+        _check_state_is_tensors(ctx.task.model)
         super().__init__(ctx)
         self._batch_norm_check.remove_hooks()
         self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
@@ -352,6 +352,16 @@ def check_loss(loss: object) -> Tensor:
     else:
         return loss
     raise TaskError(f"Task: loss must return a scalar tensor that depends on the parameters, but returned {problem}")
+
+
+def _check_state_is_tensors(model: nn.Module) -> None:
+    """Raise `TaskError` if the model's state dict has an entry that is not a tensor."""
+    for name, value in model.state_dict().items():
+        if not isinstance(value, Tensor):
+            raise TaskError(
+                f"Task: state_dict entry {name!r} is a {type(value).__name__}, but sharded training supports only "
+                "tensors. Register it as a buffer or remove spec.strategy.parallelism."
+            )
 
 
 def _multiply(loss: Tensor, factor: float) -> Tensor:
