@@ -7,7 +7,7 @@ import platform
 import shutil
 from pathlib import Path
 
-from dev.cluster.command import Trouble
+from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
 from dev.cluster.versions import Bundle
@@ -35,7 +35,7 @@ def install(paths: Paths, bundle: Bundle) -> dict[str, Path]:
     """Install the bundle unless it is installed, and return the path of each program by name.
 
     Raises:
-        Trouble: If a package cannot be downloaded or does not match its checksum.
+        ClusterError: If a package cannot be downloaded or does not match its checksum.
     """
     prefix = get_prefix(paths, bundle)
     if not is_installed(paths, bundle):
@@ -54,7 +54,7 @@ def _download(bundle: Bundle, prefix: Path) -> None:
         try:
             conda.install_packages(bundle.lock, prefix)
         except InstallerError as error:
-            raise Trouble(
+            raise ClusterError(
                 f"could not install {bundle.description} from conda-forge: {error}\n"
                 "Check the network connection and run the command again. To use a mirror, set CONDA_CHANNEL_ALIAS."
             ) from None

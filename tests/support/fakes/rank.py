@@ -1,10 +1,22 @@
-"""Stands for `disttrain_runtime.worker`, without torch: does what a variable says, when imported and when run."""
+"""A torch-free stand-in for `disttrain_runtime.worker`.
+
+It executes the code in WHEN_IMPORTED at import and the code in DISTTRAIN_PROGRAM when run, and exits with
+DISTTRAIN_CODE.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
 from collections.abc import Mapping, Sequence
+
+BLOCK = """
+import os, time
+def block():
+    while os.path.exists({path!r}):
+        time.sleep(0.005)
+"""
+"""Code for WHEN_IMPORTED that defines a function that blocks while a file exists."""
 
 exec(os.environ.get("WHEN_IMPORTED", ""))
 
