@@ -131,7 +131,7 @@ PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta"
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 0}}, None),
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 1}}, "the clock decides what they compute"),
         ({"synchronization": {"method": "modelAveraging"}, "precision": "bf16"}, None),
-        ({"compression": {"method": "sign"}}, "privacy and compression exclude each other"),
+        ({"compression": {"method": "sign"}}, "privacy cannot be combined with compression"),
         ({"parallelism": {"tensor": 2}}, None),
         ({"parallelism": {"shard": "full"}, "precision": "bf16"}, "may be longer: use fp32"),
         (

@@ -338,7 +338,7 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
         ),
         (
             {"strategy": {"synchronization": {"method": "roundRobin"}, "parallelism": {"shard": "full"}}},
-            "there is nobody left to average with",
+            "no other replica to synchronize with",
         ),
         ({"checkpoint": {"volume": {"size": "1Gi", "claimName": "x"}}}, "set exactly one of claimName"),
         *((ignored, f"{field} appl") for field, ignored in TASK_ONLY_FIELDS),
