@@ -306,7 +306,7 @@ CONFLICTS = (
 )
 
 TOO_MANY_SERVERS = (
-    "synchronization.servers is larger than the number of ranks, and each server is one of the ranks. Use fewer "
+    "synchronization.servers is larger than the world size, and each server is one of the ranks. Use fewer "
     "servers, or remove the field to make every rank a server"
 )
 NO_REPLICAS = (

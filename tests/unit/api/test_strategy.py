@@ -120,7 +120,7 @@ SERVERS = {"synchronization": {"method": "parameterServer", "servers": 4}}
 @pytest.mark.parametrize(
     ("strategy", "workers", "processes", "reason"),
     [
-        (SERVERS, 3, 1, "servers is larger than the number of ranks"),
+        (SERVERS, 3, 1, "servers is larger than the world size"),
         (SERVERS, 2, 2, None),
         ({"parallelism": {"pipeline": {"stages": 2}}, "compression": HALF}, 2, 1, "no replicas"),
         ({"parallelism": {"tensor": 2, "shard": "full"}}, 1, 2, "no replicas"),

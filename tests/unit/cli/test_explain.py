@@ -324,11 +324,11 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
         (synchronized(method="gossip", bucketMegabytes=50), "staticGraph and bucketMegabytes are for allReduce"),
         (
             {"strategy": {"synchronization": {"staticGraph": True}, "parallelism": {"shard": "full"}}},
-            "with parallelism.tensor, pipeline or shard leave them out",
+            "need the whole model on every rank",
         ),
         (
             {"strategy": {"synchronization": {"bucketMegabytes": 50}, "compression": {"method": "powerSGD"}}},
-            "wait for all gradients and send them as one",
+            "send all gradients in one message",
         ),
         (synchronized(bucketMegabytes=0), "spec.strategy.synchronization.bucketMegabytes: must be greater than or"),
         (synchronized(method="diLoCo", everySteps=3, fragments=4), "fragments must not exceed everySteps"),

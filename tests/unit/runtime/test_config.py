@@ -51,7 +51,7 @@ def test_a_strategy_that_cannot_be_read_is_refused_with_an_example(said: str) ->
 def test_more_servers_than_ranks_are_refused_at_the_start_and_not_when_a_node_was_lost() -> None:
     said = '{"synchronization": {"method": "parameterServer", "servers": 3}}'
     words = ["--entrypoint", "a:b", "--strategy", said]
-    with pytest.raises(EntrypointError, match="servers is larger than the number of ranks"):
+    with pytest.raises(EntrypointError, match="servers is larger than the world size"):
         from_command_line(words, {"WORLD_SIZE": "2"})
     assert from_command_line(words, {"WORLD_SIZE": "3"}).rank_info.world_size == 3
     assert from_command_line(words, {"WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "1"}).rank_info.world_size == 2

@@ -121,9 +121,9 @@ spec:
                 && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) != (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
                 ? self.strategy.parallelism.pipeline.stages : 1))'
-            - message: strategy.synchronization.servers is larger than the number of ranks, and each server is one of the
-                ranks. Use fewer servers, or remove the field to make every rank a server (auto is one per nvidia.com/gpu
-                in resources.limits, or one without GPUs)
+            - message: strategy.synchronization.servers is larger than the world size, and each server is one of the ranks.
+                Use fewer servers, or remove the field to make every rank a server (auto is one per nvidia.com/gpu in resources.limits,
+                or one without GPUs)
               rule: '!(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.strategy.synchronization.servers
