@@ -94,7 +94,7 @@ explore: setup ## run the property tests with 30 times as many, new random examp
 .PHONY: explore-meshes
 explore-meshes: setup ## test 10 times as many random device meshes (15 minutes; SEED=…)
 	$(STEP) "random device meshes"
-	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_meshes.py
+	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_matrix.py -k mesh
 
 .PHONY: test-torch
 test-torch: setup ## run the tests that use torch and real gloo processes

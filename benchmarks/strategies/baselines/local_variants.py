@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from benchmarks.strategies.baselines.data_parallel import LocalBaseline
-from disttrain_runtime.strategies.sync.diloco import fragments
+from disttrain_runtime.strategies.sync.diloco import split_into_fragments
 
 
 class StreamingDiLoCo(LocalBaseline):
@@ -17,7 +17,7 @@ class StreamingDiLoCo(LocalBaseline):
     @override
     def setup(self) -> None:
         super().setup()
-        index_groups = fragments([p.numel() for p in self.params], self.settings["fragments"])
+        index_groups = split_into_fragments([p.numel() for p in self.params], self.settings["fragments"])
         self.fragment_params = [[self.params[i] for i in indices] for indices in index_groups]
         self.global_params = [
             nn.Parameter(nn.utils.parameters_to_vector(params_in_fragment).detach())

@@ -1,4 +1,4 @@
-"""Groups whose ranks exchange parameters: run one, and read what it ended with."""
+"""Helpers that run a job with a local SGD method and read its final weights."""
 
 from __future__ import annotations
 
@@ -11,25 +11,26 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.messages import GroupAborted
 from disttrain_contract.strategy import StrategyConfig, Synchronization
-from support.harness.gloo_ranks import Ranks
+from support.harness.gloo_ranks import Ranks, StepGate
 
 WORLD, STEPS = 3, 22
 SLOW_RING = "support.tasks.local_sgd:build_with_slow_ring"
 
 
-def config(method: str, *args: str, save: int = 100, accumulate: int = 1, **chosen: Any) -> RunConfig:
-    """Of a run with this method."""
+def config(method: str, *args: str, save: int = 100, accumulate: int = 1, **fields: Any) -> RunConfig:
+    """Return a job with this method. Further keyword arguments are fields of `Synchronization`."""
     return RunConfig(
         entrypoint="support.tasks.local_sgd:build",
         args=(f"--steps={STEPS}", *args),
         checkpoint=CheckpointConfig(every_steps=save, asynchronous=False),
-        strategy=StrategyConfig(synchronization=Synchronization(method=method, **chosen), accumulate=accumulate),
+        strategy=StrategyConfig(synchronization=Synchronization(method=method, **fields), accumulate=accumulate),
     )
 
 
 def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnation: int = 1) -> Ranks:
-    """To its good end."""
+    """Run a job in `folder / name`, and assert that it succeeds."""
     logs = folder / f"{name}-logs-{incarnation}"
     with Ranks(logs, config, world, job_dir=folder / name, incarnation=incarnation) as ranks:
         assert ranks.ended() == [0] * world, ranks.output(0)
@@ -37,12 +38,26 @@ def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnat
 
 
 def with_pause(config: RunConfig, folder: Path, at: int, rank: int = 1) -> RunConfig:
-    """One rank stops before one step."""
+    """Make a rank wait at a `StepGate` before step `at`."""
     return replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
 
 
 def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
-    """The model of a checkpoint as one vector."""
+    """Return the model of a checkpoint as one vector."""
     tensors = load_file(folder / name / "checkpoints" / f"step-{step:08d}" / "model.safetensors")
     order = sorted(tensors, key=lambda key: (int(key.split(".")[0]), key.endswith("bias")))
     return torch.cat([tensors[key].flatten() for key in order]).double()
+
+
+def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
+    """Start a job, kill rank 1 before step 13, and return once the survivors wait for a new group."""
+    gate = StepGate(folder, 13)
+    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", regroups=True)
+    gate.arrive()
+    ranks.kill(1)
+    running = {0, 2}
+    while running:
+        running -= {rank for rank, _, body in ranks.reports.messages if isinstance(body, GroupAborted)}
+        if running:
+            ranks.wait_for(lambda _, body: isinstance(body, GroupAborted))
+    return ranks

@@ -92,7 +92,7 @@ def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any]
         ),
         (
             {"strategy": {"parallelism": {"pipeline": {"stages": 3, "split": ["1"]}}}},
-            "pipeline.split names the layer at each cut",
+            "pipeline.split must name the first layer",
         ),
         (
             {"strategy": {"parallelism": {"shard": "hybrid"}}, "processesPerWorker": 1},
@@ -102,8 +102,8 @@ def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any]
             {"strategy": {"parallelism": {"shard": "hybrid", "tensor": 3}}, "processesPerWorker": 2},
             "tensor must divide processesPerWorker",
         ),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to pipeline.stages or more"),
-        ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "set pipeline.microbatches"),
+        ({"strategy": {"parallelism": {"pipeline": {"stages": 3, "microbatches": 2}}}}, "to at least pipeline.stages"),
+        ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "Set pipeline.microbatches"),
         ({"activeDeadlineSeconds": 10**14}, "less than or equal to 2147483647"),
         (
             {"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]},
@@ -324,21 +324,21 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
         (synchronized(method="gossip", bucketMegabytes=50), "staticGraph and bucketMegabytes are for allReduce"),
         (
             {"strategy": {"synchronization": {"staticGraph": True}, "parallelism": {"shard": "full"}}},
-            "with parallelism.tensor, pipeline or shard leave them out",
+            "need the whole model on every rank",
         ),
         (
             {"strategy": {"synchronization": {"bucketMegabytes": 50}, "compression": {"method": "powerSGD"}}},
-            "wait for all gradients and send them as one",
+            "send all gradients in one message",
         ),
         (synchronized(bucketMegabytes=0), "spec.strategy.synchronization.bucketMegabytes: must be greater than or"),
-        (synchronized(method="diLoCo", everySteps=3, fragments=4), "fragments may not be more than everySteps"),
+        (synchronized(method="diLoCo", everySteps=3, fragments=4), "fragments must not exceed everySteps"),
         (
             synchronized(method="gossip", outerMomentum=0.5),
             "outerLearningRate, outerMomentum and fragments are for diLoCo",
         ),
         (
             {"strategy": {"synchronization": {"method": "roundRobin"}, "parallelism": {"shard": "full"}}},
-            "there is nobody left to average with",
+            "no other replica to synchronize with",
         ),
         ({"checkpoint": {"volume": {"size": "1Gi", "claimName": "x"}}}, "set exactly one of claimName"),
         *((ignored, f"{field} appl") for field, ignored in TASK_ONLY_FIELDS),

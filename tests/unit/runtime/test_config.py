@@ -51,7 +51,7 @@ def test_invalid_strategy_error_has_example(strategy_json: str) -> None:
 def test_too_many_servers_are_refused_only_at_first_start() -> None:
     strategy_json = '{"synchronization": {"method": "parameterServer", "servers": 3}}'
     arguments = ["--entrypoint", "a:b", "--strategy", strategy_json]
-    with pytest.raises(EntrypointError, match="servers is more than there are ranks"):
+    with pytest.raises(EntrypointError, match="servers is larger than the world size"):
         from_command_line(arguments, {"WORLD_SIZE": "2"})
     assert from_command_line(arguments, {"WORLD_SIZE": "3"}).rank_info.world_size == 3
     assert (

@@ -15,6 +15,7 @@ from pathlib import PurePosixPath
 from disttrain_contract import env, paths
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
+from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_contract.torchrun import add_torchrun_options, is_torchrun, torchrun_env
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
@@ -71,7 +72,7 @@ def select_preload_modules(run: RunConfig, path: str | None) -> tuple[str, ...]:
         path: The PATH in which the command is looked up.
     """
     if run.entrypoint is not None:
-        return PRELOAD if run.strategy.home is None else (*PRELOAD, run.strategy.home.partition(":")[0])
+        return (*PRELOAD, *runtime_modules(run.strategy))
     if not can_fork(build_rank_command(run), path):
         return ()
     return (*SCRIPT_PRELOAD, CONTEXT_MODULE) if run.in_process_recovery else SCRIPT_PRELOAD

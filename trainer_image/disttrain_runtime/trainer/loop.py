@@ -16,7 +16,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.runtime import RankRuntime
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
@@ -33,9 +33,8 @@ class TaskTrainer:
         run = runtime.config.run
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
-        self.strategy = make_strategy(run.strategy, task, device)
-        self.strategy.enter, self.strategy.before_update = self._enter_phase, self._before_update
-        self.strategy.is_cut_off = runtime.is_aborted
+        hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
+        self.strategy = make_strategy(run.strategy, task, device, hooks)
         check_metric(task, run.evaluation.metric)
         self._warm_up()
         self.hooks = TaskHooks(task, self.strategy, self._order, runtime)

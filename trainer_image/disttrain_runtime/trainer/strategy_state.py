@@ -8,7 +8,7 @@ number, so neither has any state to save.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 from torch import Tensor
 from typing_extensions import override
@@ -62,7 +62,7 @@ class StrategyState(TrainingState):
     @property
     @override
     def shards(self) -> ShardedState | None:
-        return cast(ShardedState, self._strategy) if self._strategy.is_sharded else None
+        return self._strategy if self._strategy.is_sharded else None
 
     # The remaining members only forward to the strategy.
 

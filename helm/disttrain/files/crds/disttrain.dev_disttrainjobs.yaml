@@ -107,9 +107,9 @@ spec:
                 && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) % (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
                 ? self.strategy.parallelism.pipeline.stages : 1)) == 0'
-            - message: "strategy.parallelism.tensor \xD7 pipeline.stages takes all ranks, so the model has no replicas over\
-                \ which shard: full could cut it, or between which compression could make gradients smaller: leave shard and\
-                \ compression out, or add ranks (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
+            - message: "strategy.parallelism.tensor \xD7 pipeline.stages uses all ranks, so there are no replicas to shard\
+                \ over with shard: full, or to compress gradients between. Remove shard and compression, or add ranks (auto\
+                \ is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || !((has(self.strategy)
@@ -121,9 +121,9 @@ spec:
                 && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
                 ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) != (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
                 ? self.strategy.parallelism.pipeline.stages : 1))'
-            - message: 'strategy.synchronization.servers is more than there are ranks, and each server is one of them: choose
-                fewer servers, or leave it out, and all ranks are (auto is one per nvidia.com/gpu in resources.limits, or
-                one without GPUs)'
+            - message: strategy.synchronization.servers is larger than the world size, and each server is one of the ranks.
+                Use fewer servers, or remove the field to make every rank a server (auto is one per nvidia.com/gpu in resources.limits,
+                or one without GPUs)
               rule: '!(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))
                 || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
                 || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.strategy.synchronization.servers
@@ -1330,167 +1330,155 @@ spec:
                 description: How the model is parallelized and how its replicas are synchronized (entrypoint jobs).
                 type: object
                 x-kubernetes-validations:
-                - message: 'parallelism.pipeline with one stage is no pipeline, and has no use for schedule and microbatches:
-                    set stages to 2 or more, or leave pipeline out (accumulate cuts batches into parts)'
+                - message: parallelism.pipeline with one stage is not a pipeline, so schedule and microbatches have no effect.
+                    Set stages to 2 or more, or remove pipeline and use accumulate to split batches.
                   rule: '!(!has(self.parallelism) || !has(self.parallelism.pipeline) || !has(self.parallelism.pipeline.stages)
                     || (self.parallelism.pipeline.stages in [1])) || !(has(self.parallelism) && has(self.parallelism.pipeline)
                     && has(self.parallelism.pipeline.schedule) && !(self.parallelism.pipeline.schedule in ["1f1b"]) || has(self.parallelism)
                     && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.microbatches))'
-                - message: 'parallelism.sequence divides sequences over the ranks that share layers: set tensor to 2 or more'
+                - message: parallelism.sequence divides sequences over the tensor-parallel ranks. Set tensor to 2 or more.
                   rule: '!(has(self.parallelism) && has(self.parallelism.sequence) && !(self.parallelism.sequence in [false]))
                     || !(!has(self.parallelism) || !has(self.parallelism.tensor) || (self.parallelism.tensor in [1]))'
-                - message: 'synchronization.everySteps is for methods that exchange parameters (modelAveraging, diLoCo, roundRobin,
-                    asyncRing, gossip): allReduce and parameterServer exchange gradients in every step'
+                - message: synchronization.everySteps is for methods that exchange parameters (modelAveraging, diLoCo, roundRobin,
+                    asyncRing, gossip). allReduce and parameterServer exchange gradients in every step.
                   rule: '!(has(self.synchronization) && has(self.synchronization.everySteps)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || (self.synchronization.method in ["allReduce", "parameterServer"]))'
-                - message: 'synchronization.maxStaleness is for parameterServer and asyncRing: the other methods never use
-                    an old value'
+                - message: synchronization.maxStaleness is for parameterServer and asyncRing. The other methods never use
+                    stale values.
                   rule: '!(has(self.synchronization) && has(self.synchronization.maxStaleness)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["parameterServer", "asyncRing"]))'
-                - message: synchronization.servers is for parameterServer
+                - message: synchronization.servers is for parameterServer.
                   rule: '!(has(self.synchronization) && has(self.synchronization.servers)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["parameterServer"]))'
-                - message: 'synchronization.synchronousSteps is for modelAveraging: the steps before replicas begin to train
-                    alone'
+                - message: synchronization.synchronousSteps is for modelAveraging, where it counts the steps before replicas
+                    begin to train independently.
                   rule: '!(has(self.synchronization) && has(self.synchronization.synchronousSteps)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["modelAveraging"]))'
-                - message: 'synchronization.globalSyncEverySteps is for asyncRing and gossip: with the other methods everySteps
-                    says when all replicas meet'
+                - message: synchronization.globalSyncEverySteps is for asyncRing and gossip. With the other methods, everySteps
+                    sets how often all replicas synchronize.
                   rule: '!(has(self.synchronization) && has(self.synchronization.globalSyncEverySteps)) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["asyncRing", "gossip"]))'
-                - message: 'synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps (50 if unset):
-                    asyncRing and gossip exchange between two meetings, and there would be nothing but meetings; for that
-                    choose modelAveraging'
+                - message: synchronization.everySteps (1 if unset) must be less than globalSyncEverySteps (50 if unset), because
+                    asyncRing and gossip exchange parameters between global synchronizations. To synchronize globally every
+                    time, choose modelAveraging.
                   rule: '!(has(self.synchronization) && has(self.synchronization.method) && (self.synchronization.method in
                     ["asyncRing", "gossip"])) || !((has(self.synchronization) && has(self.synchronization.everySteps) ? self.synchronization.everySteps
                     : 1) >= (has(self.synchronization) && has(self.synchronization.globalSyncEverySteps) ? self.synchronization.globalSyncEverySteps
                     : 50))'
-                - message: 'synchronization.staticGraph and bucketMegabytes are for allReduce: they say how gradients go round
-                    while the backward pass still computes, and the other methods send what they send behind it'
+                - message: synchronization.staticGraph and bucketMegabytes are for allReduce. They control the reduction during
+                    the backward pass, and the other methods communicate after it.
                   rule: '!(has(self.synchronization) && has(self.synchronization.staticGraph) && !(self.synchronization.staticGraph
                     in [false]) || has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.synchronization)
                     && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce"]))'
-                - message: synchronization.outerLearningRate, outerMomentum and fragments are for diLoCo
+                - message: synchronization.outerLearningRate, outerMomentum and fragments are for diLoCo.
                   rule: '!(has(self.synchronization) && has(self.synchronization.outerLearningRate) || has(self.synchronization)
                     && has(self.synchronization.outerMomentum) || has(self.synchronization) && has(self.synchronization.fragments))
                     || !(!has(self.synchronization) || !has(self.synchronization.method) || !(self.synchronization.method
                     in ["diLoCo"]))'
-                - message: compression.rank is for powerSGD
+                - message: compression.rank is for powerSGD.
                   rule: '!(has(self.compression) && has(self.compression.rank)) || !(!has(self.compression) || !has(self.compression.method)
                     || !(self.compression.method in ["powerSGD"]))'
-                - message: compression.ratio is for topK
+                - message: compression.ratio is for topK.
                   rule: '!(has(self.compression) && has(self.compression.ratio)) || !(!has(self.compression) || !has(self.compression.method)
                     || !(self.compression.method in ["topK"]))'
-                - message: 'parallelism.shard: full makes one replica of all ranks, and there is nobody left to average with:
-                    take shard: hybrid, which makes one of each worker'
+                - message: 'parallelism.shard: full makes all ranks one replica, so this synchronization.method has no other
+                    replica to synchronize with. Use shard: hybrid, which makes each worker a replica.'
                   rule: '!(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard in ["full"])) ||
                     !(has(self.synchronization) && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce"]))'
-                - message: 'synchronization.staticGraph and bucketMegabytes are for gradients of a whole model on every rank:
-                    with parallelism.tensor, pipeline or shard leave them out'
+                - message: synchronization.staticGraph and bucketMegabytes need the whole model on every rank. Remove them
+                    when using parallelism.tensor, pipeline or shard.
                   rule: '!(has(self.synchronization) && has(self.synchronization.staticGraph) && !(self.synchronization.staticGraph
                     in [false]) || has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.parallelism)
                     && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism) && has(self.parallelism.pipeline)
                     && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages in [1]) || has(self.parallelism)
                     && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"]))'
-                - message: 'synchronization.staticGraph and bucketMegabytes are for gradients that go round while the backward
-                    pass still computes, and with privacy they wait for their noise: leave them out'
+                - message: synchronization.staticGraph and bucketMegabytes control the reduction during the backward pass,
+                    but with privacy gradients are reduced only after clipping and noise. Remove them.
                   rule: '!(has(self.synchronization) && has(self.synchronization.staticGraph) && !(self.synchronization.staticGraph
                     in [false]) || has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.privacy)
                     && has(self.privacy.unit))'
-                - message: 'compression powerSGD, topK and sign wait for all gradients and send them as one: synchronization.bucketMegabytes
-                    would only make more messages of them, leave it out'
+                - message: compression powerSGD, topK and sign send all gradients in one message, which synchronization.bucketMegabytes
+                    would only split up. Remove bucketMegabytes.
                   rule: '!(has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.compression)
                     && has(self.compression.method) && (self.compression.method in ["powerSGD", "topK", "sign"]))'
-                - message: 'steps that are run again after a failure have the same noise, so with privacy of single samples
-                    (privacy.unit sample) they must be the same steps, and with maxStaleness the clock decides what they compute:
-                    leave maxStaleness out'
+                - message: privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must
+                    be reproducible. With maxStaleness its result depends on timing. Remove maxStaleness.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["parameterServer"])) || !(has(self.synchronization)
                     && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0])) || !(!has(self.parallelism)
                     || !has(self.parallelism.tensor) || (self.parallelism.tensor in [1])) || !(!has(self.parallelism) || !has(self.parallelism.pipeline)
                     || !has(self.parallelism.pipeline.stages) || (self.parallelism.pipeline.stages in [1])) || !(!has(self.parallelism)
                     || !has(self.parallelism.shard) || (self.parallelism.shard in ["none"]))'
-                - message: 'steps that are run again after a failure have the same noise, so with privacy of single samples
-                    (privacy.unit sample) they must be the same steps, or both together show what the noise hides; with this
-                    synchronization.method a rank takes something of its own along when it dies, and they are not: choose
-                    modelAveraging'
+                - message: privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must
+                    be reproducible, or the two results would reveal what the noise hides. With this synchronization.method
+                    a failed rank loses state of its own, and steps are not reproducible. Choose modelAveraging, allReduce
+                    or parameterServer.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
-                    && has(self.synchronization.method) && (self.synchronization.method in ["diLoCo", "roundRobin", "asyncRing",
-                    "gossip"]))'
-                - message: 'privacy.unit worker adds noise to what workers exchange after steps of their own: choose synchronization.method
-                    modelAveraging or diLoCo, or privacy.unit sample'
+                    && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce", "parameterServer",
+                    "modelAveraging"]))'
+                - message: privacy.unit worker adds noise to the changes that workers exchange after local steps. Choose synchronization.method
+                    modelAveraging or diLoCo, or privacy.unit sample.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["worker"])) || !(!has(self.synchronization)
                     || !has(self.synchronization.method) || !(self.synchronization.method in ["modelAveraging", "diLoCo",
                     "gossip", "asyncRing", "roundRobin"]))'
-                - message: 'privacy.unit worker and gossip exclude each other: pairs mix their models before any noise is
-                    added, so what one worker learnt changes what all others learn, and clipping bounds none of it'
+                - message: privacy.unit worker cannot be combined with gossip. Pairs mix their models before any noise is
+                    added, so clipping does not bound one worker's influence on the others. Choose modelAveraging or diLoCo.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["worker"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["gossip"]))'
-                - message: 'privacy.unit worker and asyncRing exclude each other: the clock decides what goes into a round,
-                    so a round that is run again after a failure would be another one with the same noise, and the two together
-                    would show what the noise hides'
+                - message: privacy.unit worker cannot be combined with asyncRing. The contents of a round depend on timing,
+                    so a round that is repeated after a failure would differ but have the same noise, which would reveal what
+                    the noise hides. Choose modelAveraging or diLoCo.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["worker"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["asyncRing"]))'
-                - message: 'privacy.unit worker and roundRobin exclude each other: a checkpoint holds what each worker has
-                    learnt since its last turn, and no noise was added to that'
+                - message: privacy.unit worker cannot be combined with roundRobin. A checkpoint would hold each worker's progress
+                    since its last turn without noise. Choose modelAveraging or diLoCo.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["worker"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["roundRobin"]))'
-                - message: 'privacy.unit worker needs the whole model exchanged at once: with synchronization.fragments a
-                    checkpoint holds what each worker has learnt alone, and no noise was added to that; leave fragments out'
+                - message: privacy.unit worker needs the whole model to be exchanged at once. With synchronization.fragments
+                    a checkpoint would hold each worker's own progress without noise. Remove fragments.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["worker"])) || !(has(self.synchronization)
                     && has(self.synchronization.fragments) && !(self.synchronization.fragments in [1]))'
-                - message: 'privacy and compression exclude each other: clipping bounds what one sample or worker adds to
-                    a sum, and what each rank''s part loses on its way there depends on all of its data; leave compression
-                    out'
+                - message: privacy cannot be combined with compression. Clipping bounds what one sample or worker adds to
+                    a sum, but a rank's compression error depends on all of its data. Remove compression.
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.compression) && has(self.compression.method)
                     && !(self.compression.method in ["none"]))'
-                - message: 'where a model is split, privacy knows a sample''s norm before its gradient is made, and with precision
-                    bf16 that is rounded and may be longer: use fp32'
+                - message: privacy with a sharded model computes each sample's gradient norm before the gradient, and with
+                    precision bf16 rounding can make the gradient longer than that. Use fp32.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
                     && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism) && has(self.parallelism.pipeline)
                     && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages in [1]) || has(self.parallelism)
                     && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"])) || !(has(self.precision) && (self.precision
                     in ["bf16"]))'
-                - message: 'the scale of fp16 follows from the data and has no noise: with privacy use fp32 or bf16'
+                - message: privacy cannot be combined with precision fp16, whose loss scale depends on the data and has no
+                    noise. Use fp32 or bf16.
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.precision) && (self.precision in ["fp16"]))'
-                - message: 'compression powerSGD, topK and sign need error feedback, and what they leave for later would be
-                    a whole model on every rank, which parallelism.shard: full is there to spare: take shard: hybrid, or fp16
-                    or bf16 with errorFeedback false'
+                - message: 'compression powerSGD, topK and sign need error feedback, whose residual would put a whole model
+                    on every rank and defeat parallelism.shard: full. Use shard: hybrid, or fp16 or bf16 with errorFeedback:
+                    false.'
                   rule: '!(has(self.compression) && has(self.compression.method) && (self.compression.method in ["powerSGD",
                     "topK", "sign"])) || !(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard
                     in ["full"]))'
-                - message: 'what error feedback leaves for later would be a whole model on every rank, which parallelism.shard:
-                    full is there to spare: set compression.errorFeedback to false, or take shard: hybrid'
+                - message: 'The residual of error feedback would put a whole model on every rank and defeat parallelism.shard:
+                    full. Set compression.errorFeedback to false, or use shard: hybrid.'
                   rule: '!(has(self.compression) && has(self.compression.method) && (self.compression.method in ["fp16", "bf16"]))
                     || !(!has(self.compression) || !has(self.compression.errorFeedback) || (self.compression.errorFeedback
                     in [true])) || !(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard in ["full"]))'
-                - message: 'a pipeline accumulates over its microbatches: set pipeline.microbatches and leave accumulate out'
+                - message: A pipeline already accumulates gradients over its microbatches. Set pipeline.microbatches and remove
+                    accumulate.
                   rule: '!(has(self.parallelism) && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.stages)
                     && !(self.parallelism.pipeline.stages in [1])) || !(has(self.accumulate) && !(self.accumulate in [1]))'
-                - message: 'this synchronization.method is made for a whole model on every rank: leave parallelism.tensor,
-                    pipeline and shard out, or choose another method'
-                  rule: '!(has(self.parallelism) && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism)
-                    && has(self.parallelism.pipeline) && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages
-                    in [1]) || has(self.parallelism) && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"]))
-                    || !(has(self.synchronization) && has(self.synchronization.method) && !(self.synchronization.method in
-                    ["allReduce", "parameterServer", "modelAveraging", "diLoCo", "roundRobin", "asyncRing", "gossip"]))'
-                - message: 'this synchronization.method sends everything in full: leave compression out, or choose another
-                    method'
+                - message: This synchronization.method does not support compression. Remove compression, or choose another
+                    method.
                   rule: '!(has(self.compression) && has(self.compression.method) && !(self.compression.method in ["none"]))
                     || !(has(self.synchronization) && has(self.synchronization.method) && !(self.synchronization.method in
-                    ["allReduce", "parameterServer", "modelAveraging", "diLoCo", "roundRobin", "asyncRing", "gossip"]))'
-                - message: 'this synchronization.method neither clips the gradients of single samples nor adds noise to them:
-                    leave privacy out, or choose allReduce or modelAveraging'
-                  rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
-                    && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce", "parameterServer",
-                    "modelAveraging", "diLoCo", "roundRobin", "asyncRing", "gossip"]))'
+                    ["allReduce", "parameterServer", "modelAveraging", "diLoCo", "asyncRing", "roundRobin", "gossip"]))'
                 properties:
                   parallelism:
-                    description: Degrees of the mesh.
+                    description: How the model is partitioned over the ranks.
                     type: object
                     properties:
                       data:
-                        description: 'Number of replicas; auto: what the other axes leave.'
+                        description: Number of data-parallel replicas. auto derives it from the world size.
                         pattern: ^(auto)$
                         x-kubernetes-int-or-string: true
                         anyOf:
@@ -1498,42 +1486,42 @@ spec:
                         - type: string
                       tensor:
                         default: 1
-                        description: Ranks that share each layer.
+                        description: Number of ranks over which tensor parallelism shards a layer.
                         maximum: 1024
                         minimum: 1
                         type: integer
                       sequence:
                         default: false
-                        description: 'With tensor: between the layers that are cut, each of those ranks has its part of every
-                          sequence (sequence parallel): less memory.'
+                        description: Also shard activations along the sequence between tensor-parallel layers, which saves
+                          memory. Requires tensor.
                         type: boolean
                       pipeline:
-                        description: Split layers into stages.
+                        description: 'Pipeline parallelism: split the layers into stages.'
                         required:
                         - stages
                         type: object
                         x-kubernetes-validations:
-                        - message: "pipeline.split names the layer at each cut: stages - 1 of them, or 2 \xD7 stages - 1 with\
-                            \ schedule interleaved1f1b or zeroBubble, which give each rank two runs of layers"
+                        - message: "pipeline.split must name the first layer of each stage except the first. List stages -\
+                            \ 1 names, or 2 \xD7 stages - 1 with schedule interleaved1f1b or zeroBubble, which run two virtual\
+                            \ stages per rank."
                           rule: '!has(self.split) || size(self.split) == self.stages * (self.schedule in [''interleaved1f1b'',
                             ''zeroBubble''] ? 2 : 1) - 1'
-                        - message: 'schedule 1f1b has a microbatch on every stage at once: set pipeline.microbatches to pipeline.stages
-                            or more, or leave it out'
+                        - message: schedule 1f1b needs a microbatch for every stage. Set pipeline.microbatches to at least
+                            pipeline.stages, or remove it.
                           rule: '!has(self.microbatches) || self.schedule != ''1f1b'' || self.microbatches >= self.stages'
-                        - message: 'schedule interleaved1f1b goes in microbatches / stages rounds (rounded down), and each
-                            has equally many microbatches: make pipeline.microbatches a multiple of pipeline.stages, or leave
-                            it out'
+                        - message: schedule interleaved1f1b divides the microbatches evenly into floor(microbatches / stages)
+                            rounds. Make pipeline.microbatches a multiple of pipeline.stages, or remove it.
                           rule: '!has(self.microbatches) || self.schedule != ''interleaved1f1b'' || self.microbatches < self.stages
                             || self.microbatches % (self.microbatches / self.stages) == 0'
                         properties:
                           stages:
-                            description: Number of stages.
+                            description: Number of pipeline stages.
                             maximum: 1024
                             minimum: 1
                             type: integer
                           schedule:
                             default: 1f1b
-                            description: Order of forward and backward passes.
+                            description: Order in which the forward and backward passes of the microbatches run.
                             enum:
                             - gpipe
                             - 1f1b
@@ -1544,21 +1532,20 @@ spec:
                             maximum: 1024
                             minimum: 1
                             type: integer
-                            description: Microbatches per step; four per stage if unset.
+                            description: Number of microbatches per step. Defaults to four per stage.
                           split:
                             maxItems: 2047
                             type: array
-                            description: Names of the layers that begin a stage, all but the first (two runs of layers a stage
-                              with interleaved1f1b and zeroBubble); if unset, the model is cut so that the slowest stage is
-                              as fast as possible, by measured time.
+                            description: Name of the first layer of each stage except the first. The interleaved1f1b and zeroBubble
+                              schedules have two virtual stages per rank. By default, stages are balanced by measured time.
                             items:
                               maxLength: 256
                               type: string
                       shard:
                         default: none
-                        description: 'Shard parameters, gradients and optimizer state over replicas (FSDP): full over all
-                          ranks (with pipeline: those that have the stage), hybrid over those of a worker (with pipeline:
-                          a worker is a stage).'
+                        description: Shard parameters, gradients and optimizer state with FSDP. full shards over all data-parallel
+                          ranks. hybrid shards within each worker and replicates across workers; with pipeline, a worker is
+                          one stage.
                         enum:
                         - none
                         - full
@@ -1569,20 +1556,19 @@ spec:
                       message: 'not implemented yet: spec.strategy.parallelism.data other than auto'
                       fieldPath: .data
                   synchronization:
-                    description: How replicas stay in step.
+                    description: How the replicas are synchronized.
                     type: object
                     x-kubernetes-validations:
-                    - message: 'fragments may not be more than everySteps (50 if unset): each of them is exchanged after a
-                        step of its own'
+                    - message: fragments must not exceed everySteps (50 if unset), because each fragment is synchronized after
+                        a different step. Lower fragments or raise everySteps.
                       rule: '!has(self.fragments) || self.fragments <= (has(self.everySteps) ? self.everySteps : 50)'
                     properties:
                       method:
                         default: allReduce
-                        description: 'allReduce: average gradients in every step. parameterServer: ranks that own parts of
-                          the model average, update, send back. modelAveraging: train alone, average the models every everySteps.
-                          diLoCo: the same with an outer Nesterov step. roundRobin: one rank after the other brings the common
-                          model up to date. asyncRing: parameters travel round a ring while training goes on. gossip: random
-                          pairs average.'
+                        description: allReduce averages gradients in every step. parameterServer sends gradients to ranks
+                          that update a partition of the model. modelAveraging trains locally and averages the models periodically.
+                          diLoCo does the same with an outer Nesterov optimizer. roundRobin lets the replicas update a global
+                          model in turn. asyncRing exchanges updates in the background. gossip averages random pairs of replicas.
                         enum:
                         - allReduce
                         - parameterServer
@@ -1596,66 +1582,68 @@ spec:
                         maximum: 64
                         minimum: 1
                         type: integer
-                        description: 'parameterServer: over how many ranks the state is spread (of a model that is cut: rounded
-                          up to whole replicas); all, if unset.'
+                        description: For parameterServer, the number of ranks that act as servers. With a sharded model it
+                          is rounded up to whole replicas. Defaults to all ranks.
                       everySteps:
                         maximum: 100000
                         minimum: 1
                         type: integer
-                        description: 'Methods that exchange parameters: after this many steps. If unset: modelAveraging 8,
-                          diLoCo 50, roundRobin 4, asyncRing and gossip 1.'
+                        description: Number of local steps between exchanges of parameters. Defaults to 8 for modelAveraging,
+                          50 for diLoCo, 4 for roundRobin, and 1 for asyncRing and gossip.
                       synchronousSteps:
                         minimum: 0
                         type: integer
-                        description: 'modelAveraging: average after every one of the first steps (post-local SGD).'
+                        description: For modelAveraging, the number of initial steps that are each followed by an average
+                          (post-local SGD).
                       globalSyncEverySteps:
                         maximum: 100000
                         minimum: 1
                         type: integer
-                        description: 'asyncRing and gossip: all replicas come together after this many steps; only then is
-                          training saved, evaluated, stopped. 50 if unset.'
+                        description: For asyncRing and gossip, the number of steps between synchronizations of all replicas.
+                          Training is checkpointed, evaluated and stopped only at these sync points. Defaults to 50.
                       maxStaleness:
                         maximum: 1024
                         minimum: 0
                         type: integer
-                        description: 'How many steps an update may be on its way; 0 is synchronous. parameterServer: 0 if
-                          unset, asyncRing: 4.'
+                        description: Maximum delay of an update, in steps. 0 is synchronous. Defaults to 0 for parameterServer
+                          and 4 for asyncRing.
                       outerLearningRate:
                         maximum: 10
                         type: number
-                        description: 'diLoCo: step size of the outer optimizer; 0.7 if unset.'
+                        description: For diLoCo, the learning rate of the outer optimizer. Defaults to 0.7.
                         minimum: 0
                         exclusiveMinimum: true
                       outerMomentum:
                         minimum: 0
                         type: number
-                        description: 'diLoCo: Nesterov momentum of the outer optimizer; 0.9 if unset.'
+                        description: For diLoCo, the Nesterov momentum of the outer optimizer. Defaults to 0.9.
                         maximum: 1
                         exclusiveMaximum: true
                       fragments:
                         maximum: 1024
                         minimum: 1
                         type: integer
-                        description: 'diLoCo: parts of the model that are exchanged one after the other (streaming).'
+                        description: For diLoCo, the number of model fragments that are synchronized at staggered steps (Streaming
+                          DiLoCo).
                       staticGraph:
                         default: false
-                        description: 'allReduce: every step uses the same parameters in the same order, which spares DDP to
-                          find out (its static_graph). A promise of the model: where it does not hold, steps go wrong or stop
-                          with an error.'
+                        description: For allReduce, sets DDP's static_graph. Enable it only if every step uses the same parameters
+                          in the same order. Otherwise steps give wrong results or fail.
                         type: boolean
                       bucketMegabytes:
                         maximum: 65536
                         minimum: 1
                         type: integer
-                        description: 'allReduce: gradients that go round together are at most so large (DDP''s bucket_cap_mb);
-                          25 if unset, the first ones 1. More: fewer messages, which overlap less with the backward pass.'
+                        description: For allReduce, the maximum size of a gradient bucket (DDP's bucket_cap_mb). Defaults
+                          to 25, with a first bucket of 1. Larger buckets need fewer messages but overlap less with the backward
+                          pass.
                   compression:
-                    description: Send fewer bytes.
+                    description: Lossy compression of what the replicas exchange.
                     type: object
                     properties:
                       method:
                         default: none
-                        description: How gradients are compressed.
+                        description: The compression method.
                         enum:
                         - none
                         - fp16
@@ -1666,18 +1654,18 @@ spec:
                         type: string
                       errorFeedback:
                         default: true
-                        description: 'Add what compression lost to the next step''s gradient. With parallelism.shard: full
-                          fp16 and bf16 ask for false.'
+                        description: 'Add the compression error to the next step''s gradient. Must be false for fp16 and bf16
+                          with parallelism.shard: full.'
                         type: boolean
                       rank:
                         maximum: 1024
                         minimum: 1
                         type: integer
-                        description: 'powerSGD: rank of the approximation; 1 if unset.'
+                        description: For powerSGD, the rank of the approximation. Defaults to 1.
                       ratio:
                         maximum: 1
                         type: number
-                        description: 'topK: share of values that is sent; 0.01 if unset.'
+                        description: For topK, the fraction of values that is sent. Defaults to 0.01.
                         minimum: 0
                         exclusiveMinimum: true
                   privacy:
@@ -1689,41 +1677,42 @@ spec:
                     properties:
                       unit:
                         default: sample
-                        description: 'Who can hide. sample: any one sample; gradients are clipped and get noise in every step.
-                          worker: all samples of one worker, which trains on a part of the data of its own; what replicas
-                          exchange is clipped and gets noise.'
+                        description: What the guarantee protects. sample clips per-sample gradients and adds noise in every
+                          step. worker gives each worker its own partition of the data, and clips and adds noise to the workers'
+                          updates.
                         enum:
                         - sample
                         - worker
                         type: string
                       noiseMultiplier:
-                        description: Standard deviation of the noise over the clipping norm.
+                        description: Standard deviation of the noise divided by the clipping norm.
                         maximum: 1000
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                       maxGradNorm:
-                        description: Each sample's gradient, or what a worker has changed since the last exchange (its outer
-                          gradient), is clipped to this norm.
+                        description: Clipping norm for each sample's gradient, or for a worker's update since the last exchange.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                       delta:
                         type: number
-                        description: 'Probability of failure of the guarantee; well below 1 / samples (of unit worker: 1 /
-                          workers). A tenth of that if unset.'
+                        description: Probability that the guarantee fails. It should be well below 1 / n, where n is the number
+                          of samples or workers. Defaults to 0.1 / n.
                         minimum: 0
                         exclusiveMinimum: true
                         maximum: 1
                         exclusiveMaximum: true
                       targetEpsilon:
                         type: number
-                        description: End training early, as a success, before more than this is spent. What is spent is status.progress.metrics.epsilon.
+                        description: Privacy budget. Training ends successfully before it would be exceeded. The amount spent
+                          is reported in status.progress.metrics.epsilon.
                         minimum: 0
                         exclusiveMinimum: true
                   precision:
                     default: fp32
-                    description: Of forward and backward passes (autocast); fp16 scales the loss. Parameters stay fp32.
+                    description: Precision of the forward and backward passes (autocast). fp16 uses loss scaling. Parameters
+                      stay in fp32.
                     enum:
                     - fp32
                     - bf16
@@ -1731,7 +1720,8 @@ spec:
                     type: string
                   accumulate:
                     default: 1
-                    description: 'Cut each rank''s batch into so many parts, one after the other: less memory, the same step.'
+                    description: Number of microbatches into which each rank splits its batch. This saves memory and does
+                      not change the gradient.
                     maximum: 1024
                     minimum: 1
                     type: integer
@@ -1742,8 +1732,8 @@ spec:
                     exclusiveMinimum: true
                   activationCheckpointing:
                     default: false
-                    description: 'Keep only what goes into each block of layers, and compute the rest again in the backward
-                      pass: one more forward pass, and less memory where blocks hold more than goes into them.'
+                    description: Store only the input of each block of layers, and recompute its activations in the backward
+                      pass. This costs an extra forward pass, and saves memory if a block's activations exceed its input.
                     type: boolean
               checkpoint:
                 description: Saves checkpoints to a volume. Without it, training restarts from step 0 after a failure that

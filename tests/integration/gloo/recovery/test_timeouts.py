@@ -86,7 +86,7 @@ def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
     """Wait for rank 0 on every kind of group at once, in both directions."""
     rendezvous.CONNECT = CONNECT
     group, _ = join_group()
-    channel, stages = group.with_p2p_channel(), Mesh(group, 2, 1).ranks(STAGE)
+    channel, stages = group.with_p2p_channel(), Mesh(group, 2, 1).get_group(STAGE)
     values = torch.full((3,), float(group.rank))
 
     def transfer_state() -> None:

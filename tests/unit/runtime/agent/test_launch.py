@@ -55,9 +55,17 @@ def test_gke_driver_path_is_default() -> None:
 
 def test_preload_includes_only_job_strategy() -> None:
     run = RunConfig(entrypoint="a:b", strategy=StrategyConfig(synchronization=Synchronization(method="gossip")))
-    assert select_preload_modules(run, None) == (*PRELOAD, "disttrain_runtime.strategies.sync.gossip")
+    assert select_preload_modules(run, None) == (
+        *PRELOAD,
+        "disttrain_runtime.strategies.parallel.replicated",
+        "disttrain_runtime.strategies.sync.gossip",
+    )
     run = replace(run, strategy=StrategyConfig(parallelism=Parallelism(shard="full", stages=2)))
-    assert select_preload_modules(run, None) == (*PRELOAD, "disttrain_runtime.strategies.parallel.pipeline.plan")
+    assert select_preload_modules(run, None) == (
+        *PRELOAD,
+        "disttrain_runtime.strategies.parallel.pipeline.plan",
+        "disttrain_runtime.strategies.sync.all_reduce",
+    )
 
 
 def test_task_runs_worker_module() -> None:
