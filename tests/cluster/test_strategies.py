@@ -219,7 +219,7 @@ CASES = {
     ),
 }  # fmt: skip
 
-ALWAYS = ("all-reduce", "diloco", "private", "fsdp-full", "one-forward-one-backward")
+ALWAYS = ("all-reduce", "diloco", "private", "fsdp-full", "zero-bubble")
 """The cases that `make test` runs."""
 
 
@@ -237,6 +237,10 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
         running.kill_rank(case.victim, worker=case.workers - 1)
         running.wait("Succeeded", timeout=180)
         return running.status
+    except AssertionError as error:
+        error.add_note(cluster.kubectl("get", "dtj", name, "-o", "jsonpath={.status}", check=False).stdout)
+        error.add_note(cluster.kubectl("logs", f"{name}-{case.workers - 1}", "--tail=80", check=False).stdout)
+        raise
     finally:
         cluster.kubectl("delete", "dtj", name, "--wait=false")  # one that hangs would slow down all behind it
 

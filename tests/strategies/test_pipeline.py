@@ -101,6 +101,13 @@ def test_every_schedule_trains_what_one_process_trains(
     assert told.of(Progress)[0].loss == pytest.approx(loss, rel=1e-4)
 
 
+def test_zero_bubble_trains_stages_that_return_views(tmp_path: Path) -> None:
+    config = replace(TASK, entrypoint="support.split_tasks:build_views")
+    run(tmp_path, "one", config, 1)
+    run(tmp_path, "job", piped(2, "zeroBubble", config=config), 2)
+    torch.testing.assert_close(state(tmp_path, "job"), state(tmp_path, "one"), rtol=5e-4, atol=5e-5)
+
+
 @pytest.mark.more
 def test_both_halves_of_a_backward_pass_compute_layers_again_without_another_bit(tmp_path: Path) -> None:
     config = piped(2, "zeroBubble", config=replace(TASK, args=(*TASK.args, "--dropout=0.2")))

@@ -111,6 +111,17 @@ def build_words(by: str = "row", **arguments: Any) -> Task:
     return replace(build(**arguments), model=nn.Sequential(*layers), tensor_plan=plan)
 
 
+def build_views(**arguments: Any) -> Task:
+    """Build a task in which every layer and the loss return a view of another tensor."""
+    layers = [nn.Sequential(nn.Flatten(), nn.Linear(12, 12), nn.Tanh(), nn.Unflatten(1, (3, 4))) for _ in range(3)]
+    head = nn.Sequential(nn.Flatten(), nn.Linear(12, 2))
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(outputs, targets).view(())
+
+    return replace(build(**arguments), model=nn.Sequential(*layers, head), loss=loss)
+
+
 class Stumbling(nn.Module):
     """A mistake in a layer."""
 

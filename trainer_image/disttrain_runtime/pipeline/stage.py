@@ -131,6 +131,11 @@ class Stage(PipelineStage):
             loss, turn = bwd_kwargs["stage_output"], self._chunk.turn
             weight = torch.full_like(as_tuple(loss)[0], turn.weights[turn.microbatch])
             bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
+        if backward_type == "input":
+            # Before 2.16, torch detaches the outputs in place, which raises for a view such as that of nn.Flatten.
+            bwd_kwargs["stage_output"] = tuple(
+                output.clone() if output._is_view() else output for output in as_tuple(bwd_kwargs["stage_output"])
+            )
         return super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
 
     @override
