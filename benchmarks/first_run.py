@@ -65,6 +65,7 @@ def measure_demo(clone: Clone) -> tuple[float, float]:
 
 
 def main() -> None:
+    """Measure both commits and record the targets."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "--baseline",
@@ -111,7 +112,8 @@ def main() -> None:
             "<= 15",
             ours=format_elapsed(second),
             baseline=f"46 min ({BASELINE}, an earlier CI run)",
-            note=f"The first run, which also installs torch, took {format_elapsed(first)}. Further cases are in `make test-all`.",
+            note=f"The first run, which also installs torch, took {format_elapsed(first)}. "
+            "Further cases are in `make test-all`.",
             **details,
         )
 

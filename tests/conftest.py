@@ -1,4 +1,4 @@
-"""Shared by every test layer."""
+"""Configuration and fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import pytest
 from dev.access import environment
 from hypothesis import settings
 
-sys.path.insert(0, str(Path(__file__).parent))  # so that stories can say `from support.snapshots import …`
+sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
 
-# No timing is asserted, not even by the way: a busy machine is no failure. And a change is judged by what it did: the same
-# examples for the same code. New ones are what `make explore` looks for.
+# Hypothesis has no deadline, because a busy machine is not a failure, and draws the same examples in every run. `make
+# explore` draws new ones.
 settings.register_profile("gate", deadline=None, derandomize=True)
 settings.register_profile("explore", deadline=None, max_examples=3_000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "gate"))
@@ -23,15 +23,14 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "gate"))
 
 @pytest.fixture(scope="session")
 def kubeconfig() -> Path:
-    """Of the cluster under test, which is the one that the `make` commands choose."""
+    """Return the kubeconfig of the cluster that the `make` targets use."""
     path = Path(environment()["KUBECONFIG"])
     if not path.exists():
         pytest.fail(f"no cluster: {path} does not exist; run `make cluster-up` first (make test does)")
     return path
 
 
-# What a shell puts into the background ignores SIGINT, and what nohup starts ignores SIGHUP. Children inherit that: stories about
-# these signals would wait for ever.
+# A background job inherits an ignored SIGINT, and nohup an ignored SIGHUP. Tests that send these signals would hang.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 

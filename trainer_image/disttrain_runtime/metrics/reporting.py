@@ -12,6 +12,8 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 
+from typing_extensions import override
+
 from disttrain_contract.messages import (
     MAX_METRICS,
     Checkpoint,
@@ -109,6 +111,7 @@ class Reporter:
 class _FallbackHandler(logging.Handler):
     """Writes plain lines to stdout, unless they propagate to a root logger that the program has configured."""
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         if not (_package_logger.propagate and logging.getLogger().handlers):
             try:

@@ -21,6 +21,7 @@ from torch.utils.data import (
     SubsetRandomSampler,
     WeightedRandomSampler,
 )
+from typing_extensions import override
 
 from disttrain_runtime.errors import UsageError
 from disttrain_runtime.recovery.engine import RecoveryEngine
@@ -234,6 +235,7 @@ class _SeededDataset:
             raise AttributeError(name)
         return getattr(self._dataset, name)
 
+    @override
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._dataset, name, value)
 

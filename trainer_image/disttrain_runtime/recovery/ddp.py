@@ -30,7 +30,7 @@ class ReproducibleDDP(DistributedDataParallel):
             raise UsageError("ctx.ddp() does not support static_graph, which changes the buckets. Remove the option")
         super().__init__(module, **{"init_sync": False, **options})
         self._enter_phase, self._is_released = enter_phase, False
-        self.reducer._push_all_rebuilt_params()  # type: ignore[attr-defined]
+        self.reducer._push_all_rebuilt_params()
         self.reducer._rebuild_buckets()
 
     def release(self) -> None:
@@ -57,7 +57,7 @@ class ReproducibleDDP(DistributedDataParallel):
         self._report_phase(Phase.FORWARD)
         return super()._run_ddp_forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
 
-    @torch._disable_dynamo
+    @torch._disable_dynamo  # type: ignore[attr-defined]
     def _report_phase(self, phase: Phase) -> None:
         if self._is_released:
             raise UsageError(
