@@ -18,10 +18,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.targets import record_target
 from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
-
-from benchmarks.targets import record_target
 
 BASELINE = "647bbbd"
 # These would point the clone at this machine's caches, cluster or virtual environment.

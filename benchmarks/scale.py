@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import psutil
+
 from dev.access import REPOSITORY, environment, run
 from dev.cluster.progress import print_line, step
 

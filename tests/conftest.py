@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from dev.access import environment
 from hypothesis import settings
+
+from dev.access import environment
 
 sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
 

@@ -16,9 +16,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from dev.access import REPOSITORY
-from dev.cluster.progress import print_line, step
-
 from benchmarks.recovery import limits, report
 from benchmarks.recovery.session import SessionResult, draw_faults, run_session
 from benchmarks.recovery.step_log import Audit, audit_run
@@ -27,6 +24,8 @@ from benchmarks.recovery.systems.disttrain import Disttrain
 from benchmarks.recovery.systems.torchft import Torchft
 from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.recovery.workload import SAMPLES, STEPS_PER_EPOCH
+from dev.access import REPOSITORY
+from dev.cluster.progress import print_line, step
 
 OUT = REPOSITORY / "benchmarks" / "results"
 EVERY_STEPS = {4: 50, 40: 20, 400: 10}

@@ -22,8 +22,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from dev.cluster.progress import print_line, step
-
 from benchmarks import report
 from benchmarks.recovery.__main__ import OUT
 from benchmarks.recovery.hang_workload import SIGNALS
@@ -31,6 +29,7 @@ from benchmarks.recovery.session import RECOVERY_SECONDS, SETTLE_SECONDS, START_
 from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import Run, RunningJob
 from benchmarks.recovery.systems.disttrain import Disttrain
+from dev.cluster.progress import print_line, step
 
 FLOOR_SECONDS, FACTOR = 2.0, 5.0
 """The target is detection within max(2 s, 5 × the 99th percentile of the step time)."""

@@ -11,9 +11,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dev.access import REPOSITORY
-
 from benchmarks.recovery.systems.base import RANK_ENV, RANKS, source_path
+from dev.access import REPOSITORY
 
 REPEATS = 3
 

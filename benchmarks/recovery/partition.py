@@ -20,11 +20,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from dev.access import environment, run
-from dev.cluster import network
-from dev.cluster.addresses import NodeNet, node_number
-from dev.cluster.progress import print_line, step
-
 from benchmarks import report
 from benchmarks.recovery.commits import (
     LIST_COMMITS_SCRIPT,
@@ -33,6 +28,10 @@ from benchmarks.recovery.commits import (
     find_late_commits,
     parse_commits,
 )
+from dev.access import environment, run
+from dev.cluster import network
+from dev.cluster.addresses import NodeNet, node_number
+from dev.cluster.progress import print_line, step
 from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels

@@ -12,14 +12,13 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from dev.cluster.progress import print_line, step
-
 from benchmarks.recovery import report
 from benchmarks.recovery.__main__ import EVERY_STEPS, OUT, rotate
 from benchmarks.recovery.session import draw_faults, run_session
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.recovery.systems.disttrain import Disttrain
 from benchmarks.recovery.systems.jobs import Job, JobSet
+from dev.cluster.progress import print_line, step
 
 SYSTEMS: dict[str, System] = {system.name: system for system in (JobSet(), Job(), Disttrain(), Disttrain(standby=1))}
 RANK = 1

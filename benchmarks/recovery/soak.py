@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from dev.cluster.progress import print_line, step
 
 from benchmarks.recovery.__main__ import EVERY_STEPS as SIZES
 from benchmarks.recovery.__main__ import OUT
@@ -23,6 +22,7 @@ from benchmarks.recovery.session import RECOVERY_SECONDS, START_SECONDS, inject_
 from benchmarks.recovery.step_log import StepLog
 from benchmarks.recovery.systems.base import Run
 from benchmarks.recovery.systems.disttrain import Disttrain
+from dev.cluster.progress import print_line, step
 
 BETWEEN_STEPS, EVERY_STEPS = 25, 5
 """Faults are far enough apart for a new checkpoint. Without one, the operator backs off for up to a minute."""

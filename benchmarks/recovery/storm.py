@@ -20,10 +20,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from benchmarks import report
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
-
-from benchmarks import report
 from disttrain.api.status import DrillResult
 from disttrain.sdk import Client, errors
 from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions

@@ -19,13 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dev.cluster.progress import step
-
 from benchmarks import report
 from benchmarks.recovery.__main__ import EVERY_STEPS, OUT, SYSTEM_NAMES, available_systems
 from benchmarks.recovery.session import RECOVERY_SECONDS, START_SECONDS, wait_for_step, wait_until
 from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import RANKS, Run, System
+from dev.cluster.progress import step
 
 CALIBRATION_SECONDS = 20.0
 """Time over which the fault-free step rate is measured."""

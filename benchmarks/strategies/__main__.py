@@ -15,12 +15,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dev.access import REPOSITORY
-from dev.cluster.progress import step
-
 from benchmarks.strategies import bubble, link, measure, plot, report, workload
 from benchmarks.strategies.report import BASELINE_DDP
 from benchmarks.strategies.rows import ROWS, Row, select_rows
+from dev.access import REPOSITORY
+from dev.cluster.progress import step
 
 OUT = REPOSITORY / "benchmarks" / "results"
 PARTS = ("counts", "race", "long", "accuracy", "bubble", "link")

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from dev.access import environment
 
+from dev.access import environment
 from support.harness.cluster import RUN_ID, RUN_LABEL, Cluster, fresh_namespaces
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import pytest
+
 from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.paths import current_paths
-
 from support.harness.cluster import Cluster, Job, job
 from support.harness.lossy_network import LossyLink, find_network_namespace
 

@@ -6,8 +6,8 @@ import uuid
 from pathlib import Path
 
 import pytest
-from dev.access import environment, image
 
+from dev.access import environment, image
 from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+
 from dev.cluster.paths import current_paths
 from dev.cluster.processes import Processes
-
 from support.harness.cluster import Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]

@@ -4,6 +4,7 @@ import json
 import subprocess
 
 import pytest
+
 from dev.cluster import local
 from dev.cluster.images import build, load
 from dev.cluster.images.build import image_name

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
+
 from benchmarks.recovery import commits as on_volume
 from dev.access import REPOSITORY
 from dev.cluster import cgroups, local, network
@@ -20,7 +21,6 @@ from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.command import run
 from dev.cluster.paths import current_paths
 from dev.cluster.render import CGROUP_ROOT
-
 from support.harness.cluster import Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]

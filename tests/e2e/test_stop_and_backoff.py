@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from dev.access import environment, image
 
+from dev.access import environment, image
 from support.harness.cluster import Cluster, job, python
 
 pytestmark = pytest.mark.cluster

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dev.cluster.paths import REPOSITORY, current_paths
 
+from dev.cluster.paths import REPOSITORY, current_paths
 from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 

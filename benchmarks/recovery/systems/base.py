@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dev.access import REPOSITORY
-
 from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RANKS = 3

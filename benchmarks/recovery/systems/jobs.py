@@ -13,11 +13,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from dev.cluster.paths import current_paths
-
 from benchmarks.recovery.systems.base import RANKS, Run, stop_process_group
 from benchmarks.recovery.systems.kubelet import COMPLETION_INDEX, address
 from benchmarks.recovery.systems.server import NAMESPACE, api_server, delete_pod, find_missing_requirement, kubelet
+from dev.cluster.paths import current_paths
 from support.harness.agent_server import make_certificates
 from support.harness.apiserver import ApiServer, free_ports
 

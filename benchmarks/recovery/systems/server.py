@@ -6,9 +6,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dev.access import REPOSITORY
-
 from benchmarks.recovery.systems.base import Run, run_python, source_path
+from dev.access import REPOSITORY
 
 sys.path.insert(0, str(REPOSITORY / "tests"))  # Makes the `support` package importable.
 

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess
-from tests.support.harness.agent_server import Certificates, Rig, make_certificates
 
 from disttrain_contract.env import RunConfig
+from tests.support.harness.agent_process import AgentProcess
+from tests.support.harness.agent_server import Certificates, Rig, make_certificates
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

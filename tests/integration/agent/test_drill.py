@@ -7,6 +7,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+
+from disttrain_contract.drill import DrillExitCode, DrillRequest, Fault
+from disttrain_contract.env import RunConfig
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState
+from disttrain_runtime.agent.fault_injection import find_ranks, main
 from tests.support.fakes.task_agent import (
     RECONFIGURABLE_RANK,
     SLEEPING_RANK,
@@ -18,12 +24,6 @@ from tests.support.fakes.task_agent import (
 )
 from tests.support.harness.agent_process import AgentProcess, children, make_assignment, until
 from tests.support.harness.agent_server import Rig
-
-from disttrain_contract.drill import DrillExitCode, DrillRequest, Fault
-from disttrain_contract.env import RunConfig
-from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
-from disttrain_runtime.agent.fault_injection import find_ranks, main
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

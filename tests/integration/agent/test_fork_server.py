@@ -8,9 +8,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 
 from disttrain_runtime.agent.forkserver import client
+from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 
 DESCRIBE_PROCESS = """
 import faulthandler, json, os, signal, sys

@@ -9,11 +9,11 @@ import tempfile
 from unittest import mock
 
 import pytest
+
+from disttrain_runtime.agent.forkserver import client
 from tests.support.fakes.rank import BLOCK
 from tests.support.harness.agent_process import is_alive
 from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
-
-from disttrain_runtime.agent.forkserver import client
 
 PRINT_ORIGIN = "import gc; print('forked' if gc.get_freeze_count() > 1000 else 'new interpreter')"
 

@@ -8,6 +8,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+
+from disttrain_operator.core.conditions import ConditionType, find, is_true
+from support.harness.planner_loop import PlannerLoop
 from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
     RECONFIGURABLE_RANK,
@@ -17,9 +20,6 @@ from tests.support.fakes.task_agent import (
     find_fork_servers,
 )
 from tests.support.harness.agent_server import Rig
-
-from disttrain_operator.core.conditions import ConditionType, find, is_true
-from support.harness.planner_loop import PlannerLoop
 
 
 async def test_condition_and_spare_follow_fork_server(

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, is_alive, python, until
 
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.agent.launch import build_base_environment
+from tests.support.harness.agent_process import AgentProcess, is_alive, python, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 SLOW_SAVE = """

@@ -7,11 +7,11 @@ from pathlib import Path, PurePosixPath
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.harness.agent_process import until
-from tests.support.harness.agent_server import Rig
 
 from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
 from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
+from tests.support.harness.agent_process import until
+from tests.support.harness.agent_server import Rig
 
 
 @given(st.integers(0, 10**6), st.booleans(), st.floats(0, 1))

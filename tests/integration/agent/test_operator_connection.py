@@ -14,14 +14,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
-from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 from websockets.asyncio.server import ServerConnection, serve
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Report, encode
 from disttrain_runtime.agent import operator_client
 from support.harness.limits import limit_file_descriptors, temporary_cgroup
+from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
+from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 
 MakeAgent = Callable[..., AgentProcess]
 SLEEPER = python("import time; print('up', flush=True); time.sleep(100)")

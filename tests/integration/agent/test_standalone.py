@@ -15,11 +15,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
+from tests.support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

@@ -8,6 +8,9 @@ import signal
 from collections.abc import Callable
 from dataclasses import replace
 
+from disttrain_contract.env import RunConfig
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState, Assignment
 from tests.support.fakes.task_agent import (
     RECONFIGURABLE_RANK,
     SLEEPING_RANK,
@@ -18,10 +21,6 @@ from tests.support.fakes.task_agent import (
 )
 from tests.support.harness.agent_process import AgentProcess, children, is_alive, make_assignment, memory_cgroup, until
 from tests.support.harness.agent_server import Rig
-
-from disttrain_contract.env import RunConfig
-from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment
 
 
 async def test_task_ranks_are_forked(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:

@@ -8,10 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import ROOT
 
 from disttrain_contract.env import WorkerEnv
 from disttrain_runtime.agent.trial import build_trial_environment
+from tests.support.harness.agent_process import ROOT
 
 TASK = """
 import torch

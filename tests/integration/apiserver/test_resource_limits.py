@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from dev.cluster.paths import current_paths
 
+from dev.cluster.paths import current_paths
 from support.harness.apiserver import ApiServer
 from support.harness.limits import temporary_cgroup
 from support.harness.operator_harness import OperatorHarness, SimulatedAgent

@@ -8,10 +8,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
+
 from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
-
 from support.harness.apiserver import REPOSITORY
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import OperatorProcess

@@ -15,7 +15,6 @@ from typing import Any
 import kmock
 import pytest
 from kubernetes.aio.client.configuration import Configuration
-from tests.support.harness.agent_server import Proxy
 
 from disttrain_contract import labels
 from disttrain_operator import handlers, kopf_settings
@@ -29,6 +28,7 @@ from disttrain_operator.kube.resync import Resync
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings
 from support.raw_objects import make_raw_job, make_raw_pod
+from tests.support.harness.agent_server import Proxy
 
 JOBS = f"{labels.API_VERSION}/{labels.PLURAL}"
 KEY = ("team", "mnist")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from tests.support.harness.agent_process import AgentProcess, children
-from tests.support.harness.agent_server import pod
-
 from disttrain_contract.env import RunConfig
 from support.command_lines import command_line
+from tests.support.harness.agent_process import AgentProcess, children
+from tests.support.harness.agent_server import pod
 
 USE_FAKE_WORKER = """
 from disttrain_runtime.agent import launch

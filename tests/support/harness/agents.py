@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.harness.agent_process import AgentProcess, children, until
-from tests.support.harness.agent_server import Rig, pod
-
 from disttrain_contract.messages import Assignment, Membership, Report
 from disttrain_contract.stall import Stall
 from support.command_lines import command_line
 from support.harness.gloo_ranks import free_port
+from tests.support.harness.agent_process import AgentProcess, children, until
+from tests.support.harness.agent_server import Rig, pod
 
 StartAgent = Callable[..., AgentProcess]
 """Starts an agent; see the `start` fixture in tests/integration/gloo/recovery/conftest.py."""

@@ -21,6 +21,7 @@ import pytest
 import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+
 from dev.access import environment
 from dev.cluster.components import make_storage_flags
 from dev.cluster.paths import current_paths

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from dev.access import environment, image
-
 from disttrain.sdk.connection import connect
 from disttrain.sdk.errors import NotFound
 from disttrain.sdk.transport import Request, Transport

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 
 import pytest
+
 from dev.tun import create_tun, forward_packets, leave_network, read_packets
 
 NAMESPACE = "TEST_NETWORK_NAMESPACE"

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any
 
 from dev.tun import enter_network
-
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import (

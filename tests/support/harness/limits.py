@@ -11,6 +11,7 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
+
 from dev.cluster import cgroups
 
 

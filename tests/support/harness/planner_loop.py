@@ -8,9 +8,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig, pod
-
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import JobSnapshot, PlannedDrill, Status
@@ -18,6 +15,8 @@ from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
 from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, starting
+from tests.support.harness.agent_process import AgentProcess, until
+from tests.support.harness.agent_server import Rig, pod
 
 
 class PlannerLoop:

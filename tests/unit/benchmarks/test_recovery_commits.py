@@ -18,7 +18,6 @@ from benchmarks.recovery.commits import (
     find_late_commits,
     parse_commits,
 )
-
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from support.checkpoints import CheckpointDir, make_checkpoint_dir
 

@@ -1,6 +1,7 @@
 """The systems of the recovery benchmark can report missing requirements without starting anything."""
 
 import pytest
+
 from benchmarks.recovery.systems.base import System
 from benchmarks.recovery.systems.disttrain import Disttrain
 from benchmarks.recovery.systems.torchft import Torchft

@@ -6,6 +6,7 @@ import json
 from importlib import import_module
 
 import pytest
+
 from benchmarks.report import BENCHMARKS, RESULTS, table
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from benchmarks.strategies import formulas
 from benchmarks.strategies.formulas import Sizes
 from benchmarks.strategies.formulas_mesh import Grid, mesh

@@ -10,9 +10,9 @@ pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
 import torch
+
 from benchmarks.strategies.digits import build_mlp_task
 from benchmarks.strategies.link import iterate_batches
-
 from disttrain_runtime.trainer.sampler import SampleOrder
 
 pytestmark = pytest.mark.torch

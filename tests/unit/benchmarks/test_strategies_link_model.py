@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+
 from benchmarks.strategies.formulas import Sizes
 from benchmarks.strategies.link_cases import LINK_CASES, POWER_MESSAGES, RANK, get_link_case
 from benchmarks.strategies.link_model import Link, LinkCase, direct, pairs, rings
-
 from disttrain_contract.strategy import StrategyConfig
 
 LINK = Link(megabits=80, delay=0.02)

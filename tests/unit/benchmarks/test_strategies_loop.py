@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from benchmarks.strategies import loop
 
+from benchmarks.strategies import loop
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group

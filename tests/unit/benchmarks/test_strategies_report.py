@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
 from benchmarks.strategies import report
 from benchmarks.strategies.ratio import ratio, ratio_with_confidence
 

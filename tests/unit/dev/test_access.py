@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+
 from dev.access import apply_exports, image
 from dev.cluster import cli
 

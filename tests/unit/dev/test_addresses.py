@@ -1,6 +1,7 @@
 import ipaddress
 
 import pytest
+
 from dev.cluster import addresses
 from dev.cluster.addresses import MAX_NODES, NodeNet, node_number
 

@@ -5,6 +5,7 @@ import threading
 import pytest
 import yaml
 from cryptography import x509
+
 from dev.cluster import addresses, render
 from dev.cluster.addresses import NodeNet
 from dev.cluster.certificates import ADMIN, API_SERVER, Authority, node_identity

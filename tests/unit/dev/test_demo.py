@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 import pytest
+
 from dev.demo.report import print_report
 from dev.demo.watcher import DemoOutcome, JobWatcher
-
 from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
 from support.api_objects import condition, job
 

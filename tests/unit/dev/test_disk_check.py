@@ -9,9 +9,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from dev.cluster.budget import VENV_MEGABYTES
 
 from dev import disk_check
+from dev.cluster.budget import VENV_MEGABYTES
 
 ROOT = Path(__file__).parents[3]
 

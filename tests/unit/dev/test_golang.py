@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster.golang import is_new_enough
 
 

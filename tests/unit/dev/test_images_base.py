@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster.command import ClusterError
 from dev.cluster.images.base import find_mirror, parse_suite
 

@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster.command import ClusterError
 from dev.cluster.images import build
 from dev.cluster.images.dockerfile import inputs, instructions, stages

@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster.images import inputs
 
 

@@ -2,6 +2,7 @@ import base64
 import json
 
 import pytest
+
 from dev.cluster.command import ClusterError
 from dev.cluster.images import storage
 from dev.cluster.images.storage import chain_ids, compute_digest

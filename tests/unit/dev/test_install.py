@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from dev.install import ANNOTATION, check_release_is_managed
 
 

@@ -1,4 +1,5 @@
 import yaml
+
 from dev.cluster import external, kind
 from dev.cluster.images.build import TARGETS, image_name
 

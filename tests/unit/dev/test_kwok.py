@@ -1,4 +1,5 @@
 import yaml
+
 from dev.cluster.kwok import STAGES, fake_node
 
 

@@ -1,6 +1,7 @@
 """A machine runs one local cluster at a time, and the leftovers of a dead one are removed."""
 
 import pytest
+
 from dev.cluster import cgroups, local, mounts, network
 from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths

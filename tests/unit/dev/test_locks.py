@@ -2,11 +2,12 @@ import json
 import tomllib
 
 import pytest
-from dev.cluster.paths import LOCKS, REPOSITORY
-from dev.lock import remove_addresses
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
+
+from dev.cluster.paths import LOCKS, REPOSITORY
+from dev.lock import remove_addresses
 
 LOCK_FILES = [REPOSITORY / "uv.lock", *sorted(LOCKS.glob("*.json"))]
 

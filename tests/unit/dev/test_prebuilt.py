@@ -9,6 +9,7 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+
 from dev.cluster import prebuilt, versions
 from dev.cluster.command import ClusterError
 from dev.cluster.paths import Paths

@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster import prerequisites
 from dev.cluster.command import ClusterError
 from dev.cluster.prerequisites import Prerequisite, ensure_packages, list_missing_packages

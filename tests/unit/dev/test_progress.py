@@ -1,6 +1,7 @@
 import io
 
 import pytest
+
 from dev.cluster import progress
 
 

@@ -1,6 +1,7 @@
 from pathlib import Path
 
 import pytest
+
 from dev.cluster.provider import HostState, Provider, choose_provider
 
 MANAGED = Path("/home/ada/.cache/disttrain/cluster/kubeconfig")

@@ -3,6 +3,7 @@ import tomllib
 from pathlib import Path
 
 import yaml
+
 from dev.cluster import addresses, render
 from dev.cluster.addresses import NodeNet
 

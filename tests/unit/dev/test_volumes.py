@@ -1,4 +1,5 @@
 import pytest
+
 from dev.cluster.render import PROVISIONER, SHARED_CLASS, SIZED_CLASS
 from dev.cluster.volumes import CreateVolume, RemoveVolume, parse_quantity, plan
 

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess
-from tests.support.harness.agent_server import Rig, make_certificates
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from support.harness.agents import StartAgent
+from tests.support.harness.agent_process import AgentProcess
+from tests.support.harness.agent_server import Rig, make_certificates
 
 
 @pytest.fixture

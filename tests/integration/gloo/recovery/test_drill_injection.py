@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_server import Rig
 
 from disttrain_contract.drill import Fault
 from disttrain_contract.env import RunConfig
@@ -15,6 +14,7 @@ from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Sy
 from disttrain_operator.core.model import PlannedDrill
 from support.cases import more
 from support.harness.planner_loop import PlannerLoop
+from tests.support.harness.agent_server import Rig
 
 pytestmark = pytest.mark.torch
 

@@ -6,13 +6,12 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.harness.agent_process import until
-from tests.support.harness.agent_server import Rig
-
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from support.harness.agents import UID, StartAgent, assignment, latest_report, rank_processes, start_connected
 from support.harness.limits import temporary_cgroup
+from tests.support.harness.agent_process import until
+from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 

@@ -11,8 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import AgentProcess, is_alive, until
-from tests.support.harness.agent_server import Rig, pod
 
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
@@ -22,6 +20,8 @@ from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from support.cases import more
 from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, run_plan
+from tests.support.harness.agent_process import AgentProcess, is_alive, until
+from tests.support.harness.agent_server import Rig, pod
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 

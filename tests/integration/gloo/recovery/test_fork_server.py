@@ -10,9 +10,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.harness.agent_process import AgentProcess, until
-
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from tests.support.harness.agent_process import AgentProcess, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 

@@ -11,9 +11,6 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig, pod
-
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.stall import Phase
@@ -27,6 +24,8 @@ from support.harness.agents import (
     start_connected,
     wait_for_stall,
 )
+from tests.support.harness.agent_process import AgentProcess, until
+from tests.support.harness.agent_server import Rig, pod
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 

@@ -12,13 +12,12 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
-
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import GroupAborted, Restore
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.tasks.interrupted import SEND_GATE
+from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -13,13 +13,13 @@ import pytest
 pytest.importorskip("torch")
 
 from safetensors.numpy import load_file
-from tests.integration.gloo.recovery.test_group_training import expected_ledger
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Restore
 from support.harness.faulty_network import FaultyNetwork, Noise
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from tests.integration.gloo.recovery.test_group_training import expected_ledger
+from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

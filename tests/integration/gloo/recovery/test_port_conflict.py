@@ -12,11 +12,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
-
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import GroupAborted
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
+from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -6,7 +6,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_server import Rig
 
 from disttrain_contract.drill import Fault
 from disttrain_contract.env import CheckpointConfig, RunConfig
@@ -14,6 +13,7 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import PlannedDrill
 from support.harness.planner_loop import PlannerLoop
+from tests.support.harness.agent_server import Rig
 
 pytestmark = pytest.mark.torch
 

@@ -12,7 +12,6 @@ import pytest
 pytest.importorskip("torch")
 
 from safetensors.numpy import load_file
-from tests.integration.gloo.recovery.test_group_training import expected_ledger
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
@@ -20,6 +19,7 @@ from disttrain_contract.messages import GroupAborted, RankEvent, Restore
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from tests.integration.gloo.recovery.test_group_training import expected_ledger
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

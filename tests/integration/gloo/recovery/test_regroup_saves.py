@@ -11,8 +11,6 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
-
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.command_lines import command_line
@@ -24,6 +22,7 @@ from support.harness.gloo_ranks import (
     wait_for_checkpoint,
     wait_for_writer,
 )
+from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -11,9 +11,6 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig
-
 from disttrain_contract import env
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
@@ -24,6 +21,8 @@ from disttrain_runtime.config import from_command_line, from_env
 from disttrain_runtime.errors import RunChangedError
 from support.harness.agents import UID, assignment
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
+from tests.support.harness.agent_process import AgentProcess, until
+from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -9,10 +9,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.harness.agent_process import AgentProcess, until
-
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
+from tests.support.harness.agent_process import AgentProcess, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 

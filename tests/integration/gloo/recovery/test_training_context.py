@@ -14,8 +14,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.support.harness.agent_process import ROOT, AgentProcess, is_alive, until
-from tests.support.harness.agent_server import Rig
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.exits import ExitCode
@@ -23,6 +21,8 @@ from disttrain_contract.messages import AgentState
 from support.cases import more
 from support.harness.agents import UID, assignment, latest_report
 from support.harness.gloo_ranks import free_port
+from tests.support.harness.agent_process import ROOT, AgentProcess, is_alive, until
+from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 

@@ -16,12 +16,11 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.integration.gloo.recovery.test_regroup import holding
-
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.cases import more
 from support.harness.gloo_ranks import USER, Ranks, StepGate, find_writers, wait_for_writer
+from tests.integration.gloo.recovery.test_regroup import holding
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

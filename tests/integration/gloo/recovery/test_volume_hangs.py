@@ -15,14 +15,13 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.integration.gloo.recovery.test_regroup import holding
-from tests.integration.gloo.recovery.test_volume_faults import TASK
-
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.paths import METRICS
 from disttrain_runtime.metrics.history import decode
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
+from tests.integration.gloo.recovery.test_regroup import holding
+from tests.integration.gloo.recovery.test_volume_faults import TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -10,10 +10,10 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from tests.integration.gloo.recovery.test_group_training import PLAIN, TASK, run, weights
 
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
+from tests.integration.gloo.recovery.test_group_training import PLAIN, TASK, run, weights
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
+
 from tests.support.harness.agent_server import Certificates, Rig, make_certificates
 
 

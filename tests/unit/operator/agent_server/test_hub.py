@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
@@ -29,6 +28,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.agent_server import connection as limits
 from disttrain_operator.agent_server import hub as hub_module
+from tests.support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
 
 IDLE = Report(incarnation=0, state=AgentState.IDLE)
 RUNNING = Report(incarnation=1, state=AgentState.RUNNING, processes=2)

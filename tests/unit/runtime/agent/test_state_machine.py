@@ -7,18 +7,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.harness.agent_simulator import (
-    CONFIG,
-    EVENTS,
-    GIVE_UP_SECONDS,
-    AgentSimulator,
-    assign,
-    assign_resize,
-    assign_stop,
-    assign_waiting,
-    failure,
-    members,
-)
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment
@@ -38,6 +26,18 @@ from disttrain_runtime.agent.state_machine import (
     TerminateRanks,
     Tick,
     transition,
+)
+from tests.support.harness.agent_simulator import (
+    CONFIG,
+    EVENTS,
+    GIVE_UP_SECONDS,
+    AgentSimulator,
+    assign,
+    assign_resize,
+    assign_stop,
+    assign_waiting,
+    failure,
+    members,
 )
 
 

@@ -6,18 +6,6 @@ from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.harness.agent_simulator import (
-    CONFIG,
-    EVENTS,
-    GIVE_UP_SECONDS,
-    AgentSimulator,
-    assign,
-    assign_resize,
-    assign_stop,
-    assign_waiting,
-    failure,
-    members,
-)
 
 from disttrain_contract.drill import DrillRequest, Fault
 from disttrain_contract.failures import FailureClass
@@ -38,6 +26,18 @@ from disttrain_runtime.agent.state_machine import (
     StartRanks,
     TerminateRanks,
     Tick,
+)
+from tests.support.harness.agent_simulator import (
+    CONFIG,
+    EVENTS,
+    GIVE_UP_SECONDS,
+    AgentSimulator,
+    assign,
+    assign_resize,
+    assign_stop,
+    assign_waiting,
+    failure,
+    members,
 )
 
 RECOVERING = replace(CONFIG, in_process_recovery=True)

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import ROOT, is_alive, until
 
 from disttrain_contract.messages import Progress, RankBody, RankEvent
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from support.harness.limits import limit_file_descriptors
+from tests.support.harness.agent_process import ROOT, is_alive, until
 
 
 @dataclass

@@ -12,11 +12,11 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from tests.support.harness.agent_process import ROOT, TIMEOUT_SECONDS
 
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_runtime.recovery.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
+from tests.support.harness.agent_process import ROOT, TIMEOUT_SECONDS
 
 RANK = """
 import os, sys

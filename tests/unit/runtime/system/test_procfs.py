@@ -7,9 +7,8 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.support.harness.agent_process import until
-
 from disttrain_runtime.system import procfs
+from tests.support.harness.agent_process import until
 
 
 async def test_name_with_invalid_utf8(tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.support.harness.agent_process import ROOT, until
 
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
@@ -20,6 +19,7 @@ from disttrain_runtime.agent.watchdog import stacks
 from disttrain_runtime.agent.watchdog.report import extract_main_frames
 from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, HeartbeatPage
 from disttrain_runtime.system import procfs
+from tests.support.harness.agent_process import ROOT, until
 
 SLEEPING = """
 import os, threading, time
