@@ -1,4 +1,4 @@
-"""Tests that aborting a gloo group at any moment ends every collective on every rank (docs/decisions/0018)."""
+"""Tests that aborting a gloo group at any moment ends every collective on every rank (docs/design/0018)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Early posting of receives, so that a stage's next microbatches arrive while it computes.
 
 gloo sends nothing until the receiver has posted a receive, and PyTorch's schedules post one only when the stage is
-idle. Each microbatch would then wait for a round trip and a transfer (docs/decisions/0029). `PrefetchingStage` uses
+idle. Each microbatch would then wait for a round trip and a transfer (docs/design/0029). `PrefetchingStage` uses
 this module on CPUs only, because NCCL has no tags and matches sends and receives in the order of posting.
 """
 
