@@ -7,6 +7,7 @@ optimizers, and refuses loops that would not resume correctly. See docs/guides/t
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import sys
@@ -30,7 +31,14 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.config import from_script
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import select_device
-from disttrain_runtime.errors import PeerGoneError, TrainingStopped, UsageError, WorkerError, is_peer_failure
+from disttrain_runtime.errors import (
+    DivergedError,
+    PeerGoneError,
+    TrainingStopped,
+    UsageError,
+    WorkerError,
+    is_peer_failure,
+)
 from disttrain_runtime.metrics.reporting import configure_logging
 from disttrain_runtime.recovery.data_position import DataIterator, DataPosition
 from disttrain_runtime.recovery.ddp import ReproducibleDDP
@@ -41,6 +49,7 @@ from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 
+logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _used_directories: set[Path | None] = set()
@@ -132,6 +141,7 @@ class TrainingContext:
         self._data: DataIterator | None = None
         self._wrappers: list[ReproducibleDDP] = []
         self._has_run = self._is_training = False
+        self._first_update_step: int | None = None
 
     @property
     def rank(self) -> int:
@@ -218,7 +228,7 @@ class TrainingContext:
         return self._wrappers[-1]
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the epochs below `count` that are not complete yet, like a `range(count)` that resumes."""
+        """Yield the incomplete epochs below `count`, like a `range(count)` that resumes. Call this only once."""
         return self._require_data("epochs").iterate_epochs(count)
 
     def batches(self, loader: Iterable[T]) -> Iterator[T]:
@@ -261,10 +271,25 @@ class TrainingContext:
             self._data = DataIterator(
                 self._position, self.engine, self._objects.before_fetch, self._objects.after_epoch
             )
-        self._is_training = True
+        self._is_training, is_new_run = True, self.engine.step == 0
         try:
             train(self)
             self._step_scope.raise_if_interrupted()
+        except DivergedError as error:
+            # Only a run that starts from step 0 is checked at once. Later differences may be hardware faults.
+            if is_new_run and self.engine.step == self._first_update_step:
+                raise UsageError(
+                    "the parameters differ between ranks after the first optimizer step, so the gradients were not "
+                    "averaged. Run the forward pass through the wrapper that ctx.ddp(model) returns"
+                ) from error
+            raise
+        except (NameError, ZeroDivisionError):
+            if self._data is not None and self._data.has_only_replayed:
+                logger.error(
+                    "training resumed after the last batch of an epoch, so the loop over ctx.batches() ran zero "
+                    "times. The code after that loop must not rely on variables or counts that its body sets"
+                )
+            raise
         finally:
             self._is_training = False
             for wrapper in self._wrappers:
@@ -277,6 +302,7 @@ class TrainingContext:
                 raise UsageError("optimizer.step() was called outside `with ctx.step():`. Move it into the block")
             self.engine.before_update()
             self._objects.mark_updated()
+            self._first_update_step = self._first_update_step or self.engine.step + 1
             self._runtime.heartbeat.enter(Phase.UPDATING)
 
     def _enter_phase_in_step(self, phase: Phase) -> None:

@@ -13,11 +13,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+import torch
 from torch.utils.data import (
     DataLoader,
     DistributedSampler,
     IterableDataset,
     RandomSampler,
+    Subset,
     SubsetRandomSampler,
     WeightedRandomSampler,
 )
@@ -33,6 +35,8 @@ T = TypeVar("T")
 _UNSHARDED_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 """Samplers that draw from the whole dataset, and would give all ranks the same batches if they had the same seed."""
 _SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size")
+_MIN_RECOGNIZABLE_SPLIT = 8
+"""Fewer indices could match a random permutation by chance."""
 
 
 @dataclass
@@ -68,7 +72,11 @@ class DataPosition:
 
 
 class DataIterator:
-    """Advances a `DataPosition` during one call of the train function."""
+    """Advances a `DataPosition` during one call of the train function.
+
+    Attributes:
+        has_only_replayed: Whether this call has passed through the end of an epoch without getting any batch yet.
+    """
 
     def __init__(
         self,
@@ -82,9 +90,20 @@ class DataIterator:
         self._rank, self._world_size = engine.group.rank, engine.group.world_size
         position.awaits_batches = False
         self._resumable: _ResumableLoader | None = None
+        self._setup_seed = torch.initial_seed()
+        self._has_epoch_loop = self._has_yielded = self.has_only_replayed = False
 
     def iterate_epochs(self, count: int) -> Iterator[int]:
-        """Yield the remaining epochs below `count`."""
+        """Return an iterator over the remaining epochs below `count`."""
+        if self._has_epoch_loop:
+            raise UsageError(
+                "ctx.epochs() was called twice, but there is only one epoch counter, so the second loop would skip "
+                "epochs. Use one loop for all phases of training, and choose the phase from the epoch"
+            )
+        self._has_epoch_loop = True
+        return self._generate_epochs(count)
+
+    def _generate_epochs(self, count: int) -> Iterator[int]:
         position = self._position
         while position.epoch < count and not self._engine.is_complete:
             self._position.awaits_batches = True
@@ -104,6 +123,11 @@ class DataIterator:
             raise UsageError(
                 "ctx.batches() needs an iterable that yields the same batches when it is iterated again, so it cannot "
                 "take an iterator or a DataLoader with in_order=False. Pass the DataLoader itself, with in_order=True"
+            )
+        if not self._has_yielded and _is_split_with_seed(getattr(_unwrap(loader), "dataset", None), self._setup_seed):
+            raise UsageError(
+                "random_split() was called inside the train function, where it gives another split on each rank and "
+                "after each recovery. Pass it generator=torch.Generator().manual_seed(0)"
             )
         self._position.awaits_batches, self._position.is_observed = False, True
         sampler = _find_sampler(loader)
@@ -137,9 +161,11 @@ class DataIterator:
                     engine.progress.add_samples(batches.count_samples(index - 1) * self._world_size)
                 # What loading drew from the generators depends on where the iteration started.
                 reseed(seed, RngStream.AFTER_BATCH, index, self._rank)
+                self._has_yielded, self.has_only_replayed = True, False
                 yield batch
             self._before_fetch()
         reseed(seed, RngStream.AFTER_BATCH, 0, self._rank)
+        self.has_only_replayed = position.batches > 0 and not self._has_yielded
         self._after_epoch()
 
     def _seed_epoch(self, loader: object, sampler: object, seed: int) -> None:
@@ -180,7 +206,27 @@ class DataIterator:
         position.batch_size, position.world_size = batch_size, self._world_size
 
 
+def _unwrap(loader: object) -> object:
+    """Return the DataLoader inside a wrapper such as a progress bar or a prefetcher, or else `loader` itself."""
+    inner = [value for value in getattr(loader, "__dict__", {}).values() if isinstance(value, DataLoader)]
+    return inner[0] if len(inner) == 1 and not isinstance(loader, DataLoader) else loader
+
+
+def _is_split_with_seed(dataset: object, seed: int) -> bool:
+    """Return whether `random_split` made `dataset` with the first draw after torch's generator got `seed`."""
+    if not isinstance(dataset, Subset) or not isinstance(dataset.dataset, Sized):
+        return False
+    generator, indices = torch.Generator().manual_seed(seed), dataset.indices
+    is_generator_unused = torch.equal(generator.get_state(), torch.get_rng_state())
+    if is_generator_unused or not isinstance(indices, list) or len(indices) < _MIN_RECOGNIZABLE_SPLIT:
+        return False
+    order = torch.randperm(len(dataset.dataset), generator=generator).tolist()
+    start = order.index(indices[0]) if indices[0] in order else 0
+    return order[start : start + len(indices)] == indices
+
+
 def _find_sampler(loader: object) -> object:
+    loader = _unwrap(loader)
     return getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
 
 

@@ -21,15 +21,16 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import distribute_module
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, random_split
 
 from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import TrainingContext
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.errors import ForeignCheckpointError, PeerGoneError, RunChangedError, UsageError
+from disttrain_runtime.errors import DivergedError, ForeignCheckpointError, PeerGoneError, RunChangedError, UsageError
 from disttrain_runtime.recovery import context
+from disttrain_runtime.recovery.consistency import ConsistencyCheck
 from disttrain_runtime.recovery.runtime import RankRuntime
 from support.cases import more
 
@@ -208,6 +209,61 @@ def test_total_steps_ends_the_iterators() -> None:
     assert steps == list(range(6))
 
 
+def test_wrapped_loader_is_reshuffled_in_each_epoch() -> None:
+    class ProgressBar:
+        def __init__(self, iterable: Iterable[Tensor]) -> None:
+            self.iterable = iterable
+
+        def __iter__(self) -> Iterator[Tensor]:
+            yield from self.iterable
+
+    sampler = DistributedSampler[Tensor](NoisyData(), num_replicas=1, rank=0)
+    epochs: list[int] = []
+    Script().train(ProgressBar(DataLoader(NoisyData(), 12, sampler=sampler)), lambda _: epochs.append(sampler.epoch))
+    assert epochs == [0, 1, 2]
+
+
+def test_split_with_its_own_seed_is_accepted() -> None:
+    def train(ctx: TrainingContext) -> None:
+        torch.rand(1)
+        subset, _ = random_split(NoisyData(), [9, 3], torch.Generator().manual_seed(0))
+        for _ in ctx.epochs(1):
+            assert len(list(ctx.batches(DataLoader(subset, 3)))) == 3
+
+    TrainingContext(Script().state).run(train)
+
+
+@pytest.mark.usefixtures("reconfigurable")
+def test_error_after_an_empty_resumed_epoch_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    script, fault, messages = Script(), fail_once_at(0), list[str]()
+    monkeypatch.setattr(context.logger, "error", messages.append)
+
+    def train(ctx: TrainingContext) -> None:
+        for epoch in ctx.epochs(1):
+            for inputs in ctx.batches(LOADERS["list"]()):
+                with ctx.step():
+                    script.update(inputs)
+            fault(epoch)
+            print(inputs)
+
+    with pytest.raises(NameError):
+        TrainingContext(script.state).run(train)
+    assert "ran zero times" in messages[0]
+
+
+@pytest.mark.parametrize(("first_step", "error"), [(1, UsageError), (2, DivergedError)])
+def test_divergence_in_the_first_step_is_a_usage_error(
+    monkeypatch: pytest.MonkeyPatch, first_step: int, error: type[Exception]
+) -> None:
+    def check(_: ConsistencyCheck, step: int) -> None:
+        if step >= first_step:
+            raise DivergedError("replicas differ")
+
+    monkeypatch.setattr(ConsistencyCheck, "check", check)
+    with pytest.raises(error):
+        Script().train(LOADERS["list"]())
+
+
 class Unserializable:
     def state_dict(self) -> dict[str, Any]:
         return {"path": Path()}
@@ -270,6 +326,12 @@ def pass_iterator(ctx: TrainingContext, script: Script) -> None:
         ctx.batches(iter(DataLoader(NoisyData())))
 
 
+def split_randomly(ctx: TrainingContext, script: Script) -> None:
+    _, subset = random_split(NoisyData(), [3, 9])
+    for _ in ctx.epochs(1):
+        ctx.batches(DataLoader(subset))
+
+
 def repeat(
     before: Callable[[Script], object] = lambda _: None, after: Callable[[Script], object] = lambda _: None
 ) -> Callable[[TrainingContext, Script], None]:
@@ -309,6 +371,8 @@ def nest_steps(ctx: TrainingContext, script: Script) -> None:
         (ignore_epoch, "exactly once in each iteration"),
         (use_foreign_sampler, "is for rank 0 of 2"),
         (pass_iterator, "cannot take an iterator"),
+        (split_randomly, "another split on each rank"),
+        (lambda ctx, _: [*ctx.epochs(2), *ctx.epochs(2)], "was called twice"),
         (repeat(after=lambda s: s.scheduler.step()), r"state\['scheduler'\] .* changed outside"),
         (repeat(after=lambda s: s.model[0].weight.data.mul_(0.5)), "parameters changed outside"),
         (repeat(before=lambda s: s.model[0].reset_parameters()), "parameters changed outside"),
