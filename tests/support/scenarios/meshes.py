@@ -12,9 +12,12 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain_contract.strategy import NONE, Parallelism, StrategyConfig
+from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.strategies import Strategy
@@ -157,6 +160,36 @@ def train_with_evaluations(join_group: JoinGroup, case: MeshCase) -> dict[str, A
                 trainer.strategy.evaluation_model()(batch.inputs)
         trainer.train(range(step, step + 1))
     return collect_weights(trainer)
+
+
+def resume_from_checkpoint(join_group: JoinGroup, before: MeshCase, after: MeshCase) -> tuple[bool, bool]:
+    """Train one case up to its first sync point, and train another one to the end from that checkpoint.
+
+    A pipeline measures that its last layer is the slowest in the first run, and its first layer in the second.
+
+    Returns:
+        Whether this rank's optimizer had moments after the load, and whether the final model is that of the first case.
+    """
+
+    def start(case: MeshCase, slowest_layer: int) -> RankTrainer:
+        costs = [1.0] * len(list(case.task().model.children()))
+        costs[slowest_layer] = 100.0
+        with patch("disttrain_runtime.strategies.parallel.pipeline.plan.measure_layer_costs", return_value=costs):
+            return start_case(join_group, case)
+
+    trainer = start(before, slowest_layer=-1)
+    step = next(step for step in range(1, before.steps) if trainer.strategy.is_sync_step(step))
+    states: list[Any] = [None] * before.world
+    dist.all_gather_object(states, trainer.train(range(step)).strategy.checkpoint_state())
+    entries = {key: value for state in states for key, value in state.items()}
+    shards = [entries.pop(key) for key in list(entries) if key.startswith(SHARD_KEY_PREFIX)]
+    expected = collect_weights(trainer.train(range(step, before.steps)))
+
+    trainer = start(after, slowest_layer=0)
+    trainer.strategy.load_checkpoint_state(merge_shards(shards) | entries)
+    has_moments = bool(trainer.strategy.optimizer.state)
+    differs = collect_weights(trainer.train(range(step, after.steps))) != expected
+    return has_moments, not trainer.group.all_reduce_max([differs])[0]
 
 
 def get_unsharded_parameters(join_group: JoinGroup, case: MeshCase, steps: int) -> list[Any]:

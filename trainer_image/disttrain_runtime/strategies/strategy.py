@@ -15,7 +15,6 @@ any rank has committed, a rank that was interrupted while waiting can do the sam
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -55,7 +54,7 @@ RANK_KEY_PREFIX = "rank_"
 """Prefix of the checkpoint keys, one per rank, that hold rank-local state."""
 _STEPS, _RANK_LOCAL = "steps", "local"
 """Optional keys of the shared state: the number of finished steps, and the rank-local state of the only replica."""
-_MOMENTS, _SHARD, _ORIGIN, _SYNC_STATE = "moments", "shard", "origin", "shared"
+_MOMENTS, _SHARD, _LAYOUT, _ORIGIN, _SYNC_STATE = "moments", "shard", "layout", "origin", "shared"
 """Keys that `Strategy` adds to the synchronizer's rank-local state."""
 _CLIP_EPSILON = 1e-6
 """The value that `torch.nn.utils.clip_grad_norm_` uses."""
@@ -535,7 +534,7 @@ class Strategy:
             state = {self._shard_key: self._to_checkpoint()} if self.is_sharded else self._shared_state()
         if self.has_rank_local_state:
             # The synchronizer's shared state has shapes that depend on the layout, so it cannot be resharded.
-            shared = {_SYNC_STATE: self.sync.state_dict()} if self.is_sharded else {}
+            shared = {_SYNC_STATE: self.sync.state_dict(), _LAYOUT: self.layout()} if self.is_sharded else {}
             state[f"{RANK_KEY_PREFIX}{self.group.rank}"] = {**self.rank_local_state(), **shared}
         return state
 
@@ -544,7 +543,10 @@ class Strategy:
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
-        if self.is_sharded:
+        if isinstance(self.plan, ShardedPlan):
+            if rank_local and _LAYOUT in rank_local[0]:
+                # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
+                self.plan.suggest_layout(rank_local[0][_LAYOUT])
             self._activate(self._reshard())
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
@@ -613,7 +615,7 @@ class Strategy:
             state |= {_MOMENTS: self.state.optimizer_state_dict()["state"], **self.precision.state_dict()}
         if self.is_sharded:
             shard = self.state.shard
-            state |= {_SHARD: _shard_id(shard), _ORIGIN: [shard.replica_index, self._finished]}
+            state |= {_SHARD: shard.identity, _ORIGIN: [shard.replica_index, self._finished]}
         return state
 
     @torch.no_grad()
@@ -629,7 +631,7 @@ class Strategy:
     @staticmethod
     def _select_for_shard(states: Sequence[Mapping[str, Any]], shard: ModelShard) -> list[Mapping[str, Any]]:
         """Return the rank-local states that were saved for the same shard under the same layout."""
-        return [state for state in states if state.get(_SHARD) == _shard_id(shard)]
+        return [state for state in states if state.get(_SHARD) == shard.identity]
 
     def _take_snapshot(self) -> None:
         if self.sync.uses_snapshot:
@@ -646,8 +648,3 @@ class Strategy:
 
 def _privacy_unit(config: StrategyConfig) -> str | None:
     return None if config.privacy is None else config.privacy.unit
-
-
-def _shard_id(shard: ModelShard) -> str | None:
-    """Return a string that is equal for shards with the same slices of the model, or None for an unsharded model."""
-    return json.dumps([shard.layout, shard.index]) if shard.is_sharded else None

@@ -544,6 +544,8 @@ FAILURES = {
     "pipeline-topK": with_residual("pipeline", "top10%"),
     # All ranks roll back to the last sync point, and exchanges that were in flight are discarded.
     **{f"{plan}-modelAveraging": from_sync_point(plan, "modelAveraging", exact=True) for plan in SHARDED},
+    # The only replica gets its moments back from the buddy copy.
+    "tensor-diLoCo-one-replica": from_buddy(buddy_job("tensor", "diLoCo"), 2, 1, 7),
     "tensor-gossip": from_sync_point("tensor", "gossip"),
     "hybrid-asyncRing": from_sync_point("hybrid", "asyncRing"),
     "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
@@ -612,6 +614,8 @@ def test_resumed_job_is_bitwise_equal(tmp_path: Path, resume: tuple[RunConfig, i
 CRASHES = {
     "tensor-diLoCo": (diloco_job(1), 4, 13, 12),
     "tensor-fragments": (diloco_job(2), 4, 13, 12),
+    # With AdamW, so each replica needs its own moments.
+    "tensor-roundRobin": (with_parallelism(local_sgd.config("roundRobin", save=4, every_steps=2), tensor=2), 4, 13, 12),
     "tensor-parameterServer-topK": (stale_server_job("tensor", "top20%"), 4, 20, SYNC_EVERY_STEPS),
     # With 3 ranks, one has an empty shard of the last layer.
     "hybrid-parameterServer-topK": (stale_server_job("hybrid", "top20%"), 3, 20, SYNC_EVERY_STEPS),

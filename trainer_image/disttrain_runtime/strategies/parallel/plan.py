@@ -301,6 +301,9 @@ class ShardedPlan(ParallelPlan):
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""
 
+    def suggest_layout(self, layout: Mapping[str, Any]) -> None:
+        """Call `adopt_layout` if the job's settings allow this layout, which may come from a run with other ones."""
+
     def apply(self) -> ModelShard:
         """Shard a new copy of the task's model for the current group, and train it from now on. Collective."""
         with self._stale_guard.suspended():

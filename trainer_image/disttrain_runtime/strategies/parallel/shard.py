@@ -8,6 +8,8 @@ that is written against this class works under every plan.
 
 from __future__ import annotations
 
+import json
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -99,6 +101,15 @@ class ModelShard:
         if TENSOR not in self.shard_groups:
             return self.params
         return {name: value for name, value in self.params.items() if is_sharded(self.trainable[name], TENSOR)}
+
+    @cached_property
+    def identity(self) -> str | None:
+        """A string that is equal for shards with the same slices of the model, or None for an unsharded model."""
+        if not self.is_sharded:
+            return None
+        # The layout alone does not tell plans apart: two tensor-parallel ranks have the same one as two FSDP ranks.
+        shapes = [(name, tuple(value.shape)) for name, value in self.params.items()]
+        return json.dumps([self.layout, self.index, zlib.crc32(repr(shapes).encode())])
 
     @property
     def buffers(self) -> list[Tensor]:

@@ -170,6 +170,14 @@ class Pipeline(ShardedPlan):
         self._adopted_ranges = [(first, end) for first, end in layout["bounds"]]
 
     @override
+    def suggest_layout(self, layout: Mapping[str, Any]) -> None:
+        bounds = layout.get("bounds", ())
+        if self._options.split or layout["parts"] != self.num_shards or len(bounds) != self._num_chunks:
+            return
+        if bounds[-1][1] == len(self._layer_names) and all(first in self._allowed_starts for first, _ in bounds):
+            self.adopt_layout(layout)
+
+    @override
     def _shard_model(self, model: nn.Module) -> ModelShard:
         # Not done in the constructor, where the parameters that the optimizer omits are not frozen yet.
         self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
