@@ -9,7 +9,6 @@ import typer
 
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
-from disttrain.sdk.client import uses_runtime_checkpoints
 
 if TYPE_CHECKING:
     from disttrain.sdk import Client, Job, Submitted
@@ -114,6 +113,8 @@ def _interrupted(job: Job | None, name: str) -> int:
 
 
 def _print_result(submitted: Submitted, dry_run: bool) -> None:
+    from disttrain.sdk.client import uses_runtime_checkpoints
+
     outcome = "created" if submitted.created else "changed" if submitted.changed else "unchanged"
     job, console = submitted.job, session.err()
     console.print(f"disttrainjob {job.name} {outcome}" + (" (dry run)" if dry_run else ""))

@@ -216,12 +216,11 @@ def test_total_gradient_is_clipped_after_noise(tmp_path: Path, fields: dict[str,
 
 
 def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
-    # Adam's first step is the sign of the gradient. With a secret whose noise nearly cancels a gradient, rounding
-    # would move that weight by twice the learning rate.
-    secret = b"t" * 32
-    run_private_job(tmp_path, with_strategy(JOB, precision="bf16"), 2, secret=secret)
+    # Plain SGD, because Adam's first step is the sign of the gradient, which rounding can flip.
+    config = replace(JOB, entrypoint="support.tasks.parallel:build", args=(*SIZE_ARGS, "--sgd=0.5"))
+    run_private_job(tmp_path, with_strategy(config, precision="bf16"), 2)
     (span,) = read_spans(tmp_path)
-    actual, expected = load_model(tmp_path, STEPS), train_reference(span, secret=secret)
+    actual, expected = load_model(tmp_path, STEPS), train_reference(span, get_parallel_builder())
     assert any(not torch.equal(actual[name], value) for name, value in expected.items())
     torch.testing.assert_close(actual, expected, rtol=1e-2, atol=2e-3)
 
