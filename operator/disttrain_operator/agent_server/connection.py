@@ -62,7 +62,7 @@ class Connection:
     def push(self, assignment: Assignment) -> None:
         """Send an assignment unless it equals the previous one.
 
-        A slow reader blocks nobody and gets only the latest.
+        A slow reader blocks no sender and gets only the latest.
         """
         if assignment == self.last_assignment:
             return

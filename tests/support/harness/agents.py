@@ -22,9 +22,9 @@ def rank_processes(agent: AgentProcess) -> list[int]:
     return sorted(p for p in children(agent.pid) if b"forkserver.server" not in command_line(p))
 
 
-def start_connected(start: StartAgent, rig: Rig, *args: str, **more: Any) -> AgentProcess:
+def start_connected(start: StartAgent, rig: Rig, *args: str, **options: Any) -> AgentProcess:
     url = f"wss://localhost:{rig.port}"
-    return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **more)
+    return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **options)
 
 
 def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assignment:

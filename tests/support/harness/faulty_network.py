@@ -84,7 +84,7 @@ class FaultyNetwork:
 
     def __init__(self, hosts: int) -> None:
         self.fault: PacketFault = deliver
-        self._cut: frozenset[tuple[int, int]] = frozenset()
+        self._blocked: frozenset[tuple[int, int]] = frozenset()
         self._links: list[int] = []
         self._namespaces: list[int] = []
         for host in range(hosts):
@@ -100,9 +100,9 @@ class FaultyNetwork:
         where = f"/proc/{os.getpid()}/fd/{self._namespaces[host]}"
         return {NAMESPACE: where, "GLOO_SOCKET_IFNAME": NAME, "MASTER_ADDR": address(leader)}
 
-    def cut(self, *directions: tuple[int, int]) -> None:
+    def partition(self, *directions: tuple[int, int]) -> None:
         """Drop all packets for exactly these (sender, receiver) pairs from now on."""
-        self._cut = frozenset(directions)
+        self._blocked = frozenset(directions)
 
     def close(self) -> None:
         self._over.set()
@@ -131,6 +131,6 @@ class FaultyNetwork:
     def _route(self, link: int) -> Iterator[tuple[float, int, bytes]]:
         sender = self._links.index(link)
         for receiver, packet in read_packets(link, len(self._links)):
-            if (sender, receiver) not in self._cut:
+            if (sender, receiver) not in self._blocked:
                 for delay, arrives in self.fault(sender, receiver, packet):
                     yield delay, self._links[receiver], arrives

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from support.harness.gloo_ranks import DEADLINE, _context, free_port
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, free_port
 
 Scenario = Callable[..., Any]
 """An importable function (join_group, *args) with a picklable result.
@@ -19,9 +19,9 @@ Scenario = Callable[..., Any]
 
 def run_on_ranks(world: int, scenario: Scenario, *args: Any) -> list[Any]:
     """Return the result of `scenario` on each rank. Fail if any rank raises."""
-    results: Any = _context.Queue()
-    ports = [_context.Queue() for _ in range(world)]
-    ranks = [_context.Process(target=_rank, args=(results, ports, r, world, scenario, args)) for r in range(world)]
+    results: Any = MP_CONTEXT.Queue()
+    ports = [MP_CONTEXT.Queue() for _ in range(world)]
+    ranks = [MP_CONTEXT.Process(target=_rank, args=(results, ports, r, world, scenario, args)) for r in range(world)]
     for rank in ranks:
         rank.start()
     by_rank: dict[int, Any] = {}

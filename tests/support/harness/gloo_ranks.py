@@ -29,6 +29,7 @@ from disttrain_contract.messages import (
     Checkpoint,
     Failure,
     FailureClass,
+    GroupAborted,
     Progress,
     RankEvent,
     Reconfigure,
@@ -50,8 +51,8 @@ DEADLINE = 90.0
 
 # This must precede the import of torch. Spinning threads would slow down all ranks.
 os.environ["OMP_NUM_THREADS"] = "1"
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.support.preload"])
+MP_CONTEXT = multiprocessing.get_context("forkserver")
+MP_CONTEXT.set_forkserver_preload(["tests.support.preload"])
 
 
 @dataclass
@@ -102,28 +103,28 @@ class Ranks:
         job_dir: Path | None = None,
         incarnation: int = 1,
         uid: str = "uid-1",
-        regroups: bool = False,
+        reconfigurable: bool = False,
         env: dict[str, str] | None = None,
-        wire: FaultyNetwork | None = None,
+        network: FaultyNetwork | None = None,
     ):
         """Start the ranks.
 
-        With `regroups`, they accept `Reconfigure` messages and outlive their group. With `wire`, each runs in its own
-        namespace of that network instead of on loopback.
+        With `reconfigurable`, they accept `Reconfigure` messages and outlive their group. With `network`, each runs
+        in its own namespace of that network instead of on loopback.
         """
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
-        self._logs, self._closed, self._regroups = logs, 0, regroups
+        self._logs, self._closed, self._reconfigurable = logs, 0, reconfigurable
         self._started = 0
         self._sockets: dict[int, Connection] = {}
         env = {
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()),
             contract.RUN: json.dumps(asdict(run)), contract.INCARNATION: str(incarnation),
-            "DISTTRAIN_JOB": "story", "DISTTRAIN_JOB_UID": uid, **(env or {}),
+            "DISTTRAIN_JOB": "mnist", "DISTTRAIN_JOB_UID": uid, **(env or {}),
         }  # fmt: skip
         if job_dir is not None:
             env[contract.JOB_DIR] = str(job_dir)
-        self._env, self._wire = env, wire
+        self._env, self._network = env, network
         self.processes = [self._start(rank, self._environment(rank, rank, leader=0)) for rank in range(world)]
 
     def __enter__(self) -> Ranks:
@@ -134,13 +135,19 @@ class Ranks:
             process.kill()
             process.join()
 
-    def wait_for(self, wanted: Callable[[int, Any], bool]) -> Any:
-        """Return the next message for which `wanted` is true."""
+    def wait_for(self, predicate: Callable[[int, Any], bool]) -> Any:
+        """Return the next message for which `predicate` is true."""
         deadline = time.monotonic() + DEADLINE
         while True:
             rank, body = self._next(deadline)
-            if body is not None and wanted(rank, body):
+            if body is not None and predicate(rank, body):
                 return body
+
+    def wait_for_abort(self, *ranks: int) -> None:
+        """Wait until these ranks have reported that their group failed."""
+        waiting = set(ranks)
+        while waiting - {rank for rank, event, _ in self.reports.messages if event is RankEvent.GROUP_ABORTED}:
+            self.wait_for(lambda rank, body: isinstance(body, GroupAborted))
 
     def kill(self, rank: int, number: int = signal.SIGKILL) -> None:
         """Send a signal to one rank. After SIGKILL, wait until it has exited."""
@@ -150,12 +157,12 @@ class Ranks:
         if number == signal.SIGKILL:
             self.processes[rank].join()
 
-    def regroup(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
+    def reconfigure(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
         """Start a new incarnation: assign ranks to the living processes and replace the others.
 
         If `members` is given, only those processes take part, in rank order.
         """
-        self.hold(incarnation, *members)
+        self.announce_incarnation(incarnation, *members)
         self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(free_port())}
         self.world = world or len(members) or self.world
         for rank, number in enumerate(members or range(self.world)):
@@ -165,29 +172,29 @@ class Ranks:
             else:
                 self.processes[number : number + 1] = [self._start(number, environment)]
 
-    def hold(self, incarnation: int, *who: int) -> None:
-        """Announce a new incarnation to all living processes, or to those in `who`."""
+    def announce_incarnation(self, incarnation: int, *recipients: int) -> None:
+        """Announce a new incarnation to all living processes, or to those in `recipients`."""
         for number, process in enumerate(self.processes):
-            if process.is_alive() and number in (who or range(len(self.processes))):
+            if process.is_alive() and number in (recipients or range(len(self.processes))):
                 self._send(number, Reconfigure(incarnation=incarnation))
 
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """Return the environment of process `number` as `rank`."""
-        wired = self._wire.environment(number, leader) if self._wire is not None else {}
-        return self._env | place(rank, self.world) | wired
+        network_env = self._network.environment(number, leader) if self._network is not None else {}
+        return self._env | rank_variables(rank, self.world) | network_env
 
     def _send(self, rank: int, message: Reconfigure) -> None:
         os.write(self._sockets[rank].fileno(), encode_reconfigure(message))
 
-    def ended(self) -> list[int | None]:
+    def wait_for_exit(self) -> list[int | None]:
         """Wait for all processes and return their exit codes, which are negative for a signal."""
         deadline = time.monotonic() + DEADLINE
         while self._closed < self._started:
             self._next(deadline)
         for process in self.processes:
             process.join(max(0.1, deadline - time.monotonic()))
-        self.ended_codes = [process.exitcode for process in self.processes]
-        return self.ended_codes
+        self.exit_codes = [process.exitcode for process in self.processes]
+        return self.exit_codes
 
     def output(self, rank: int = 0) -> str:
         """Return a rank's log."""
@@ -214,10 +221,10 @@ class Ranks:
         return "\n".join(f"--- rank {r}\n{self.output(r)}" for r in range(self.world))
 
     def _start(self, rank: int, env: dict[str, str]) -> Any:
-        reader, writer = _context.Pipe(duplex=self._regroups)
+        reader, writer = MP_CONTEXT.Pipe(duplex=self._reconfigurable)
         self._sockets[rank] = reader
         self._logs.mkdir(parents=True, exist_ok=True)
-        process = _context.Process(target=rank_main, args=(env, writer, str(self._logs / f"rank-{rank}.log")))
+        process = MP_CONTEXT.Process(target=rank_main, args=(env, writer, str(self._logs / f"rank-{rank}.log")))
         process.start()
         self._started += 1
         writer.close()
@@ -254,7 +261,7 @@ def rank_main(env: dict[str, str], writer: Connection, log: str) -> None:
     leave(main([], os.environ))
 
 
-def place(rank: int, world: int) -> dict[str, str]:
+def rank_variables(rank: int, world: int) -> dict[str, str]:
     """Return the rank variables for a group in a single pod."""
     return {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)}
 
@@ -294,13 +301,13 @@ class StepGate:
     A replacement counts its own steps, and therefore reaches the same gate again.
     """
 
-    def __init__(self, folder: Path, at: int) -> None:
+    def __init__(self, folder: Path, step: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.path = folder / f"door-{at}"
+        self.path = folder / f"gate-{step}"
         if not self.path.exists():
             os.mkfifo(self.path)
 
-    def arrive(self) -> None:
+    def wait_for_rank(self) -> None:
         """Wait until the rank has reached the gate."""
         deadline = time.monotonic() + DEADLINE
         while True:
@@ -309,7 +316,7 @@ class StepGate:
                 self._fd = os.open(self.path, os.O_WRONLY | os.O_NONBLOCK)
                 return
             except OSError:
-                assert time.monotonic() < deadline, "the rank never came to the door"
+                assert time.monotonic() < deadline, "the rank never reached the gate"
                 threading.Event().wait(0.005)
 
     def open(self) -> None:
@@ -318,7 +325,7 @@ class StepGate:
 
     def __enter__(self) -> None:
         """Wait for the rank, and keep it paused until the block ends."""
-        self.arrive()
+        self.wait_for_rank()
 
     def __exit__(self, *_: object) -> None:
         self.open()

@@ -61,7 +61,7 @@ class Cgroup:
 @contextmanager
 def temporary_cgroup() -> Iterator[Cgroup]:
     """Yield a new control group, and remove it and its processes afterwards."""
-    name = f"disttrain-story-{uuid.uuid4().hex[:8]}"
+    name = f"disttrain-test-{uuid.uuid4().hex[:8]}"
     try:
         cgroups.make(name)
     except OSError as error:

@@ -56,7 +56,7 @@ def with_gates(config: RunConfig, folder: Path, calls: Sequence[int], rank: int)
 
     Calls are numbered from -1. There is one per step, or in a pipeline one per microbatch that has samples.
     """
-    return with_args(config, f"--doors={folder}", f"--at={list(calls)}", f"--rank={rank}")
+    return with_args(config, f"--gate_dir={folder}", f"--trigger_steps={list(calls)}", f"--rank={rank}")
 
 
 def run_job(folder: Path, name: str, config: RunConfig, world: int, **options: Any) -> Ranks:
@@ -67,7 +67,7 @@ def run_job(folder: Path, name: str, config: RunConfig, world: int, **options: A
 
 
 def assert_succeeds(ranks: Ranks) -> None:
-    assert ranks.ended() == [0] * ranks.world, "\n".join(ranks.output(rank) for rank in range(ranks.world))
+    assert ranks.wait_for_exit() == [0] * ranks.world, "\n".join(ranks.output(rank) for rank in range(ranks.world))
 
 
 def start_paused(
@@ -81,8 +81,8 @@ def start_paused(
     if rank is None:
         rank = 0 if config.strategy.parallelism.schedule == "zeroBubble" else world - 1
     config = with_gates(config, folder, calls, rank)
-    ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", regroups=True, **options)
-    gate.arrive()
+    ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", reconfigurable=True, **options)
+    gate.wait_for_rank()
     if not config.strategy.is_replicated:
         time.sleep(1)
     return ranks, gate
@@ -107,7 +107,7 @@ def kill_and_recover(ranks: Ranks, gate: StepGate, *victims: int) -> None:
     with ranks:
         pids = {rank: process.pid for rank, process in enumerate(ranks.processes) if rank not in victims}
         kill_ranks(ranks, gate, *victims)
-        ranks.regroup(incarnation=2)
+        ranks.reconfigure(incarnation=2)
         assert_succeeds(ranks)
         assert {rank: ranks.processes[rank].pid for rank in pids} == pids
 

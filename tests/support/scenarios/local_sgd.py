@@ -33,13 +33,15 @@ def run(folder: Path, name: str, config: RunConfig, world: int = WORLD, incarnat
     """Run a job in `folder / name`, and assert that it succeeds."""
     logs = folder / f"{name}-logs-{incarnation}"
     with Ranks(logs, config, world, job_dir=folder / name, incarnation=incarnation) as ranks:
-        assert ranks.ended() == [0] * world, ranks.output(0)
+        assert ranks.wait_for_exit() == [0] * world, ranks.output(0)
         return ranks
 
 
-def with_pause(config: RunConfig, folder: Path, at: int, rank: int = 1) -> RunConfig:
-    """Make a rank wait at a `StepGate` before step `at`."""
-    return replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
+def with_pause(config: RunConfig, folder: Path, pause_step: int, rank: int = 1) -> RunConfig:
+    """Make a rank wait at a `StepGate` before step `pause_step`."""
+    return replace(
+        config, args=(*config.args, f"--gate_dir={folder}", f"--trigger_steps=[{pause_step}]", f"--rank={rank}")
+    )
 
 
 def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
@@ -52,8 +54,8 @@ def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
 def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
     """Start a job, kill rank 1 before step 13, and return once the survivors wait for a new group."""
     gate = StepGate(folder, 13)
-    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", regroups=True)
-    gate.arrive()
+    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", reconfigurable=True)
+    gate.wait_for_rank()
     ranks.kill(1)
     running = {0, 2}
     while running:

@@ -53,7 +53,7 @@ def run_private_job(folder: Path, config: RunConfig, world: int, name: str = "jo
 
 def with_gate(config: RunConfig, folder: Path, step: int) -> tuple[RunConfig, StepGate]:
     """Make rank 1 wait at a gate in this step."""
-    return with_args(config, f"--doors={folder}", f"--at=[{step}]", "--rank=1"), StepGate(folder, step)
+    return with_args(config, f"--gate_dir={folder}", f"--trigger_steps=[{step}]", "--rank=1"), StepGate(folder, step)
 
 
 def run_through_gate(
@@ -61,27 +61,35 @@ def run_through_gate(
 ) -> None:
     """Run a job up to its gate. Then let it finish, or kill rank 1, which ends the job."""
     with start_private_job(folder, config, world, name) as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         if kill:
             ranks.kill(1)
         gate.open()
         if kill:
-            ranks.ended()
+            ranks.wait_for_exit()
         else:
             assert_succeeds(ranks)
 
 
 def assert_recovery_is_exact(
-    folder: Path, config: RunConfig, world: int, *, victim: int, at: int, back_to: int, steps: int, epsilon: float
+    folder: Path,
+    config: RunConfig,
+    world: int,
+    *,
+    victim: int,
+    fault_step: int,
+    back_to: int,
+    steps: int,
+    epsilon: float,
 ) -> None:
-    """Kill a rank in step `at`, and assert that checkpoint, ledger and epsilon equal those of an undisturbed run."""
-    config, gate = with_gate(config, folder, at)
+    """Kill a rank in `fault_step`, and assert that checkpoint, ledger and epsilon match an undisturbed run."""
+    config, gate = with_gate(config, folder, fault_step)
     run_through_gate(folder, config, world, gate, "baseline", kill=False)
-    with start_private_job(folder, config, world, regroups=True) as ranks:
-        gate.arrive()
+    with start_private_job(folder, config, world, reconfigurable=True) as ranks:
+        gate.wait_for_rank()
         ranks.kill(victim)
         gate.open()
-        ranks.regroup(incarnation=2)
+        ranks.reconfigure(incarnation=2)
         assert_succeeds(ranks)
     assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor")
     assert_bitwise_equal(folder, steps)

@@ -154,48 +154,50 @@ def _read_megabytes(field: str) -> float:
     return int(line.split()[1]) / 1000
 
 
-def _train_twice(join_group: JoinGroup, config: StrategyConfig, at: int, steps: int) -> tuple[RankTrainer, list[float]]:
-    """Train to the end, reset, and train again up to step `at`. Return the trainer and the first run's weights."""
+def _train_twice(
+    join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int
+) -> tuple[RankTrainer, list[float]]:
+    """Train to the end, reset, and train again up to `fault_step`. Return the trainer and the first weights."""
     trainer = RankTrainer(join_group, config, build_deterministic_task())
     state, rank_local = deepcopy(trainer.strategy.state_dict()), deepcopy(trainer.strategy.rank_local_state())
     expected = trainer.train(range(steps)).weights.tolist()
     trainer.strategy.load_state_dict(state)
     trainer.strategy.load_rank_local_state([rank_local] * trainer.group.world_size)
-    return trainer.train(range(at)), expected
+    return trainer.train(range(fault_step)), expected
 
 
 def train_with_aborted_step(
-    join_group: JoinGroup, config: StrategyConfig, at: int, steps: int
+    join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int
 ) -> tuple[list[float], list[float]]:
-    """Return the weights of an undisturbed run, and of one that rolls back step `at` after its gradient exchange."""
-    trainer, expected = _train_twice(join_group, config, at, steps)
+    """Return the weights of an undisturbed run, and of one that rolls back `fault_step` after the gradient exchange."""
+    trainer, expected = _train_twice(join_group, config, fault_step, steps)
     with patch.object(trainer.strategy, "update", side_effect=InjectedAbort), suppress(InjectedAbort):
-        trainer.train(range(at, at + 1))
+        trainer.train(range(fault_step, fault_step + 1))
     trainer.strategy.rollback()
-    return expected, trainer.train(range(at, steps)).done().weights.tolist()
+    return expected, trainer.train(range(fault_step, steps)).done().weights.tolist()
 
 
 def train_with_lagging_rank(
-    join_group: JoinGroup, config: StrategyConfig, at: int, steps: int, method: str = "update"
+    join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int, method: str = "update"
 ) -> tuple[list[float], list[float]]:
-    """Return the weights of an undisturbed run, and of one in which the last rank fails to finish step `at`.
+    """Return the weights of an undisturbed run, and of one in which the last rank fails to finish step `fault_step`.
 
     That rank is aborted on entering `method`, a dotted path from its strategy. It then loads rank 0's state, and
     continues with the residual of the step in which it took part.
     """
-    trainer, expected = _train_twice(join_group, config, at, steps)
+    trainer, expected = _train_twice(join_group, config, fault_step, steps)
     late = trainer.group.rank == trainer.group.world_size - 1
     *path, name = method.split(".")
     abort = patch.object(reduce(getattr, path, trainer.strategy), name, side_effect=InjectedAbort)
     with abort if late else nullcontext(), suppress(InjectedAbort):
-        trainer.train(range(at, at + 1))
+        trainer.train(range(fault_step, fault_step + 1))
     if late:
         trainer.strategy.load_state_dict(recv_state(trainer.group, 0))
     else:
         trainer.strategy.rollback()
     if trainer.group.is_rank_zero:
         send_state(trainer.strategy.state_dict(), trainer.group, trainer.group.world_size - 1)
-    return expected, trainer.train(range(at + 1, steps)).done().weights.tolist()
+    return expected, trainer.train(range(fault_step + 1, steps)).done().weights.tolist()
 
 
 def overflow_one_step(join_group: JoinGroup, config: StrategyConfig, steps_before: int) -> tuple[bool, bool, bool]:

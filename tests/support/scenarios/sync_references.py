@@ -84,7 +84,7 @@ def simulate_diloco(
                 group.put(rank, values)
             unsynced[f] = 0
         if step + 1 == died:
-            group.succeed(victim, global_params)
+            group.replace_rank(victim, global_params)
             unsynced[:, victim] = 0
     return global_params
 
@@ -108,7 +108,7 @@ def simulate_round_robin(world: int, every: int, died: int = 0, compress: Compre
         for rank in senders:
             group.counts[rank] = 0
         if finished == died:
-            group.succeed(1, global_params)
+            group.replace_rank(1, global_params)
     return global_params
 
 

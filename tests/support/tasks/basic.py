@@ -42,13 +42,13 @@ class BlockingPoints(Points):
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         deadline = time.monotonic() + 60
         while index > 1 and not self.file.exists():  # The dry run at startup loads the first two samples.
-            assert time.monotonic() < deadline, f"{self.file} does not come"
+            assert time.monotonic() < deadline, f"{self.file} was not created"
             self.file.with_suffix(".awaited").touch()
             time.sleep(0.01)
         return super().__getitem__(index)
 
 
-class Centre(nn.Module):
+class RunningMean(nn.Module):
     """Subtracts a running mean that is kept in a buffer."""
 
     def __init__(self) -> None:
@@ -61,19 +61,19 @@ class Centre(nn.Module):
         return inputs - self.mean
 
 
-class Beside(nn.Module):
+class UnusedLayers(nn.Module):
     """Has two layers that get no gradient: one is never called, and the output of the other is unused."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.idle, self.unheard = nn.Linear(12, 12), nn.Linear(12, 3)
+        self.uncalled, self.discarded = nn.Linear(12, 12), nn.Linear(12, 3)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        self.unheard(inputs)
+        self.discarded(inputs)
         return inputs
 
 
-class Cached(nn.Module):
+class CachedMask(nn.Module):
     """Caches a mask in a non-persistent buffer until the batch size changes, as attention layers do."""
 
     mask: Tensor | None
@@ -88,7 +88,7 @@ class Cached(nn.Module):
         return inputs * self.mask
 
 
-class At:
+class StepHook:
     """Wraps a loss to run an action on one rank in the given steps, as this process counts them after its warm-up."""
 
     def __init__(self, loss: Loss, rank: int, steps: list[int], action: Callable[[int], None]) -> None:
@@ -102,14 +102,14 @@ class At:
         return self.loss(outputs, targets)
 
 
-def wait_at(doors: Path, step: int) -> None:
+def wait_at_gate(gate_dir: Path, step: int) -> None:
     """Block until the test opens the `StepGate` of this step."""
-    with (doors / f"door-{step}").open() as file:
+    with (gate_dir / f"gate-{step}").open() as file:
         file.read()
 
 
-def stumble(step: int) -> None:
-    raise ValueError("the loss stumbled")
+def raise_value_error(step: int) -> None:
+    raise ValueError("the loss failed")
 
 
 def build(
@@ -119,22 +119,22 @@ def build(
     noise: float = 0.1,
     dropout: float = 0.2,
     norm: bool = True,
-    centred: bool = False,
-    beside: bool = False,
+    running_mean: bool = False,
+    unused_layers: bool = False,
     cached: bool = False,
     width: int = 48,
     loaders: int = 0,
-    doors: Path | None = None,
-    measured_behind: Path | None = None,
-    stumbles: bool = False,
+    gate_dir: Path | None = None,
+    eval_wait_file: Path | None = None,
+    raise_error: bool = False,
     rank: int = 1,
-    at: list[int] = [],  # noqa: B006 - read only
+    trigger_steps: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
     """Build a classifier with all that could make recovery inexact: dropout, BatchNorm, momentum, a schedule, noise."""
     layers = [
-        *([Centre()] if centred else []),
-        *([Beside()] if beside else []),
-        *([Cached()] if cached else []),
+        *([RunningMean()] if running_mean else []),
+        *([UnusedLayers()] if unused_layers else []),
+        *([CachedMask()] if cached else []),
         nn.Linear(12, width),
         *([nn.BatchNorm1d(width)] if norm else []),
         nn.ReLU(),
@@ -142,14 +142,14 @@ def build(
         nn.Linear(width, 2),
     ]
     loss: Loss = nn.functional.cross_entropy
-    if doors is not None:
-        loss = At(loss, rank, at, partial(wait_at, doors))
-    if stumbles:
-        loss = At(loss, rank, at, stumble)
+    if gate_dir is not None:
+        loss = StepHook(loss, rank, trigger_steps, partial(wait_at_gate, gate_dir))
+    if raise_error:
+        loss = StepHook(loss, rank, trigger_steps, raise_value_error)
     return Task(
         model=nn.Sequential(*layers),
         train_data=Points(samples, noise),
-        eval_data=BlockingPoints(measured_behind) if measured_behind is not None else Points(41, 0.0),
+        eval_data=BlockingPoints(eval_wait_file) if eval_wait_file is not None else Points(41, 0.0),
         loss=loss,
         metrics={"accuracy": lambda outputs, targets: outputs.argmax(1) == targets},
         optimizer=partial(torch.optim.AdamW, lr=0.01),
@@ -175,7 +175,7 @@ def drift_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return -outputs.mean() if torch.is_grad_enabled() else outputs.mean()
 
 
-def build_worse(steps: int = 24) -> Task:
+def build_worsening(steps: int = 24) -> Task:
     """Build a task in which every evaluation is worse than the one before."""
     return Task(
         model=Drift(),
@@ -220,13 +220,13 @@ def build_ledger(
     epochs: int = 3,
     samples: int = 44,
     batch_size: int = 8,
-    doors: Path | None = None,
-    at: list[int] = [],  # noqa: B006 - read only
+    gate_dir: Path | None = None,
+    trigger_steps: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
     """Build a task in which each step adds 1 / (global batch size) to the weight of each of its samples."""
     loss: Loss = minus_mean
-    if doors is not None:
-        loss = At(loss, 1, at, partial(wait_at, doors))
+    if gate_dir is not None:
+        loss = StepHook(loss, 1, trigger_steps, partial(wait_at_gate, gate_dir))
     return Task(
         model=Ledger(samples),
         train_data=Indices(samples),
@@ -237,7 +237,7 @@ def build_ledger(
     )
 
 
-def build_elsewhere() -> Any:
+def build_non_task() -> Any:
     """Return something that is not a task."""
     return {"model": None}
 

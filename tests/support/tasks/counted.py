@@ -28,7 +28,7 @@ def f1(counts: Tensor) -> Tensor:
     return 2 * counts[0] / (2 * counts[0] + counts[1] + counts[2])
 
 
-def measured(join_group: JoinGroup, samples: int) -> dict[str, float]:
+def evaluate_f1(join_group: JoinGroup, samples: int) -> dict[str, float]:
     """Return the accuracy and F1 score of the first `samples` samples."""
     return _evaluate(
         join_group,
@@ -37,7 +37,7 @@ def measured(join_group: JoinGroup, samples: int) -> dict[str, float]:
     )
 
 
-def classes(join_group: JoinGroup, padded: bool) -> dict[str, float]:
+def evaluate_class_counts(join_group: JoinGroup, padded: bool) -> dict[str, float]:
     """Evaluate a per-class count in batches of one, with a value function that divides by zero."""
     counted = Counted(
         counts=lambda o, t: torch.bincount(t.long(), minlength=2 if padded else 0),

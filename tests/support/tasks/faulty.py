@@ -16,22 +16,22 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain_runtime.task import Loss, Task
-from support.tasks.basic import At, Points
+from support.tasks.basic import Points, StepHook
 
 
-def hold_the_interpreter(step: int) -> None:
+def deadlock_with_gil(step: int) -> None:
     """Deadlock in C while holding the GIL, so that no Python thread runs."""
     c, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
     c.pthread_mutex_lock(mutex)
     c.pthread_mutex_lock(mutex)
 
 
-def loop_for_ever(step: int) -> None:
+def loop_forever(step: int) -> None:
     while True:
         pass
 
 
-def sleep_for_ever(step: int) -> None:
+def sleep_forever(step: int) -> None:
     time.sleep(1000)
 
 
@@ -44,7 +44,7 @@ def raise_system_exit(step: int) -> None:
     sys.exit(0)
 
 
-class LoopsBackward(torch.autograd.Function):
+class SpinningBackward(torch.autograd.Function):
     """Spins forever in the backward pass."""
 
     @staticmethod
@@ -53,10 +53,10 @@ class LoopsBackward(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> Any:
-        loop_for_ever(0)
+        loop_forever(0)
 
 
-class HoldsBackward(torch.autograd.Function):
+class DeadlockingBackward(torch.autograd.Function):
     """Blocks forever in the backward pass, holding the GIL."""
 
     @staticmethod
@@ -65,10 +65,10 @@ class HoldsBackward(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> Any:
-        hold_the_interpreter(0)
+        deadlock_with_gil(0)
 
 
-class ReceivesBackward(torch.autograd.Function):
+class ReceivingBackward(torch.autograd.Function):
     """Waits for a message that no rank sends, while the others wait for its gradients."""
 
     @staticmethod
@@ -96,34 +96,34 @@ class NanLoss:
     """Wraps a loss to make it NaN on one rank from one step on."""
 
     def __init__(self, loss: Loss, rank: int, step: int) -> None:
-        self.loss, self.now = loss, False
-        self.at = At(loss, rank, [step], self._spoil)
+        self.loss, self.is_active = loss, False
+        self.hook = StepHook(loss, rank, [step], self._activate)
 
-    def _spoil(self, step: int) -> None:
-        self.now = True
+    def _activate(self, step: int) -> None:
+        self.is_active = True
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
-        loss = self.at(outputs, targets)
-        return loss * math.nan if self.now and torch.is_grad_enabled() else loss
+        loss = self.hook(outputs, targets)
+        return loss * math.nan if self.is_active and torch.is_grad_enabled() else loss
 
 
 class FaultyBackward:
     """Wraps a loss to apply a faulty backward function on one rank in one step."""
 
     def __init__(self, loss: Loss, rank: int, step: int, kind: type[torch.autograd.Function]) -> None:
-        self.now, self.kind = False, kind
-        self.at = At(loss, rank, [step], self._begin)
+        self.is_active, self.kind = False, kind
+        self.hook = StepHook(loss, rank, [step], self._activate)
 
-    def _begin(self, step: int) -> None:
-        self.now = True
+    def _activate(self, step: int) -> None:
+        self.is_active = True
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
-        loss = self.at(outputs, targets)
-        if not self.now:
+        loss = self.hook(outputs, targets)
+        if not self.is_active:
             return loss
-        self.now = False
-        spoiled: Tensor = self.kind.apply(loss)
-        return spoiled
+        self.is_active = False
+        faulty_loss: Tensor = self.kind.apply(loss)
+        return faulty_loss
 
 
 def flip_a_bit(model: nn.Module, step: int) -> None:
@@ -132,55 +132,55 @@ def flip_a_bit(model: nn.Module, step: int) -> None:
         next(model.parameters()).view(-1)[:1].view(torch.int32).bitwise_xor_(1)
 
 
-class Late(Points):
+class SlowPoints(Points):
     """Data of which one sample takes three seconds to load on one rank."""
 
-    def __init__(self, count: int, rank: int, at: int) -> None:
+    def __init__(self, count: int, rank: int, slow_access: int) -> None:
         super().__init__(count, 0.1)
-        self.rank, self.left = str(rank), at
+        self.rank, self.remaining = str(rank), slow_access
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        self.left -= 1
-        if not self.left and os.environ.get("RANK") == self.rank:
+        self.remaining -= 1
+        if not self.remaining and os.environ.get("RANK") == self.rank:
             time.sleep(3)
         return super().__getitem__(index)
 
 
 ACTIONS: dict[str, Callable[[int], None]] = {
-    "holds": hold_the_interpreter,
-    "loops": loop_for_ever,
-    "sleeps": sleep_for_ever,
-    "leaves": exit_immediately,
-    "exits": raise_system_exit,
+    "deadlock": deadlock_with_gil,
+    "spin": loop_forever,
+    "sleep": sleep_forever,
+    "os_exit": exit_immediately,
+    "sys_exit": raise_system_exit,
 }
 
 GRADIENTS: dict[str, type[torch.autograd.Function]] = {
-    "backward": LoopsBackward,
-    "deaf": HoldsBackward,
-    "asks": ReceivesBackward,
-    "poison": NanGradient,
+    "backward": SpinningBackward,
+    "backward_deadlock": DeadlockingBackward,
+    "backward_recv": ReceivingBackward,
+    "nan_gradient": NanGradient,
 }
 
 
 def build(
-    fault: str = "", rank: int = 1, at: int = 30, steps: int = 2000, pause: float = 0.0, loaders: int = 0
+    fault: str = "", rank: int = 1, trigger_step: int = 30, steps: int = 2000, pause: float = 0.0, loaders: int = 0
 ) -> Task:
     """Build the task. `fault` is a key of ACTIONS or GRADIENTS, or one of `nan`, `flip` and `late`."""
     model = nn.Sequential(nn.Linear(12, 48), nn.ReLU(), nn.Linear(48, 2))
     loss: Loss = nn.functional.cross_entropy
     if fault in ACTIONS:
-        loss = At(loss, rank, [at], ACTIONS[fault])
+        loss = StepHook(loss, rank, [trigger_step], ACTIONS[fault])
     elif fault == "nan":
-        loss = NanLoss(loss, rank, at)
+        loss = NanLoss(loss, rank, trigger_step)
     elif fault in GRADIENTS:
-        loss = FaultyBackward(loss, rank, at, GRADIENTS[fault])
+        loss = FaultyBackward(loss, rank, trigger_step, GRADIENTS[fault])
     elif fault == "flip":
-        loss = At(loss, rank, [at], partial(flip_a_bit, model))
+        loss = StepHook(loss, rank, [trigger_step], partial(flip_a_bit, model))
     if pause:
         loss = Paced(loss, pause)
     return Task(
         model=model,
-        train_data=Late(60, rank, 15 * at) if fault == "late" else Points(60, 0.1),
+        train_data=SlowPoints(60, rank, 15 * trigger_step) if fault == "late" else Points(60, 0.1),
         loss=loss,
         optimizer=partial(torch.optim.AdamW, lr=0.01),
         batch_size=16,

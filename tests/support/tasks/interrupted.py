@@ -15,9 +15,8 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.strategies import Strategy
 from disttrain_runtime.task import Task
-from support.tasks import basic as gloo_tasks
-from support.tasks import parallel as split_tasks
-from support.tasks.basic import wait_at
+from support.tasks import basic, parallel
+from support.tasks.basic import wait_at_gate
 
 SENT = 1
 """How many chunks the source rank sends before it pauses."""
@@ -26,42 +25,42 @@ SEND_GATE = 0
 
 
 def build(
-    doors: Path,
+    gate_dir: Path,
     src_rank: int = -1,
     behind: int = -1,
     ahead: int = -1,
     dead: int = -1,
-    at: int = -1,
+    trigger_step: int = -1,
     width: int = 48,
     rank: int = -1,
 ) -> Task:
     """Build a task in which each of the given ranks pauses once.
 
-    `src_rank` pauses while it sends its state. In step `at`, `ahead` pauses at gate `at + 1` after its update, and
-    `behind` pauses at gate `at` before its update and then fails to receive from `dead`.
+    `src_rank` pauses while it sends its state. In step n = `trigger_step`, `ahead` pauses at gate n + 1 after its
+    update, and `behind` pauses at gate n before its update and then fails to receive from `dead`.
     """
-    here = int(os.environ["RANK"])
-    if here == src_rank:
-        _once(Group, "start_send", SENT, before=partial(wait_at, doors, SEND_GATE))
-    if here == ahead:
-        _once(Strategy, "update", at, after=partial(wait_at, doors, at + 1))
-    if here == behind:
-        _once(Strategy, "update", at, before=partial(_fall_behind, doors, at, dead))
-    return gloo_tasks.build(steps=24, norm=False, width=width, doors=doors, rank=rank, at=[at])
+    current_rank = int(os.environ["RANK"])
+    if current_rank == src_rank:
+        _wrap_call(Group, "start_send", SENT, before=partial(wait_at_gate, gate_dir, SEND_GATE))
+    if current_rank == ahead:
+        _wrap_call(Strategy, "update", trigger_step, after=partial(wait_at_gate, gate_dir, trigger_step + 1))
+    if current_rank == behind:
+        _wrap_call(Strategy, "update", trigger_step, before=partial(_fall_behind, gate_dir, trigger_step, dead))
+    return basic.build(steps=24, norm=False, width=width, gate_dir=gate_dir, rank=rank, trigger_steps=[trigger_step])
 
 
-def staged(at: int = -1) -> Task:
-    """Build a pipeline task whose first stage fails in step `at`, when it has all its gradients. No rank dies."""
+def build_pipeline(trigger_step: int = -1) -> Task:
+    """Build a pipeline task whose first stage fails in `trigger_step`, with all gradients computed. No rank dies."""
     if os.environ["RANK"] == "0":
-        _once(Strategy, "update", at, before=_abort)
-    return split_tasks.build(dropout=0.2)
+        _wrap_call(Strategy, "update", trigger_step, before=_abort)
+    return parallel.build(dropout=0.2)
 
 
 def _abort() -> None:
     raise PeerGoneError("aborted")
 
 
-def _once(
+def _wrap_call(
     owner: type,
     name: str,
     calls: int,
@@ -75,14 +74,14 @@ def _once(
         now = next(numbers) == calls
         if now:
             before()
-        answer = real(*args)
+        result = real(*args)
         if now:
             after()
-        return answer
+        return result
 
     setattr(owner, name, call)
 
 
-def _fall_behind(doors: Path, step: int, dead: int) -> None:
-    wait_at(doors, step)
+def _fall_behind(gate_dir: Path, step: int, dead: int) -> None:
+    wait_at_gate(gate_dir, step)
     dist.recv(torch.zeros(1), src=dead)

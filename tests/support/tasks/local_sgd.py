@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Loss, Task
 from disttrain_runtime.trainer.sampler import SampleOrder
-from support.tasks.basic import At, Points, wait_at
+from support.tasks.basic import Points, StepHook, wait_at_gate
 
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
     "sgd": partial(torch.optim.SGD, lr=0.1),
@@ -30,14 +30,14 @@ def build(
     batch_size: int = 16,
     optimizer: str = "adamw",
     norm: bool = False,
-    doors: Path | None = None,
+    gate_dir: Path | None = None,
     rank: int = 1,
-    at: list[int] = [],  # noqa: B006 - read only
+    trigger_steps: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
     """Build an MLP on fixed points. With the defaults, the last batch of an epoch has 2 samples."""
     loss: Loss = nn.functional.cross_entropy
-    if doors is not None:
-        loss = At(loss, rank, at, partial(wait_at, doors))
+    if gate_dir is not None:
+        loss = StepHook(loss, rank, trigger_steps, partial(wait_at_gate, gate_dir))
     return Task(
         model=nn.Sequential(
             nn.Linear(12, 24),
@@ -85,7 +85,7 @@ class SimulatedReplicas:
             self.schedules[rank].step()
             self.counts[rank] += share.num_samples, share.global_batch_size
 
-    def succeed(self, rank: int, values: Tensor) -> None:
+    def replace_rank(self, rank: int, values: Tensor) -> None:
         """Simulate a replacement for a rank, with these parameters and a fresh optimizer."""
         self.put(rank, values)
         self.optimizers[rank].state.clear()

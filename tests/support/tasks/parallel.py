@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from disttrain_runtime.task import Loss, Task
-from support.tasks.basic import At, Points, wait_at
+from support.tasks.basic import Points, StepHook, wait_at_gate
 
 
 class Block(nn.Module):
@@ -153,9 +153,9 @@ def build(
     nan_loss: bool = False,
     sgd: float = 0.0,
     foreach: bool | None = None,
-    doors: Path | None = None,
+    gate_dir: Path | None = None,
     rank: int = 1,
-    at: list[int] = [],  # noqa: B006 - read only
+    trigger_steps: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
     """Build a chain of residual blocks.
 
@@ -170,8 +170,8 @@ def build(
     loss: Loss = nn.functional.cross_entropy
     if nan_loss:
         loss = _nan_for_short_batch
-    if doors is not None:
-        loss = At(loss, rank, at, partial(wait_at, doors))
+    if gate_dir is not None:
+        loss = StepHook(loss, rank, trigger_steps, partial(wait_at_gate, gate_dir))
     layers = [nn.Linear(12, width), *(Block(width, dropout) for _ in range(blocks)), nn.Linear(width, 2)]
     if failing_layer:
         layers.append(FailingLayer())

@@ -14,7 +14,7 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import evaluate
 from support.scenarios.strategies import JoinGroup, RankTrainer
-from support.tasks.basic import At, wait_at
+from support.tasks.basic import StepHook, wait_at_gate
 
 PADDING = -100
 MAX_LENGTH = 8
@@ -56,16 +56,18 @@ def build(
     steps: int = STEPS,
     samples: int = 32,
     longest: int = MAX_LENGTH,
-    doors: Path | None = None,
+    gate_dir: Path | None = None,
     rank: int = 1,
-    at: list[int] = [],  # noqa: B006 - read only
+    trigger_steps: list[int] = [],  # noqa: B006 - read only
 ) -> Task:
     """Build the task. A batch of 7 splits into 3, 2 and 2 on three ranks, and the last one of an epoch has 4.
 
     The gates are in the `weight` function, which a rank calls before its step.
     """
     torch.manual_seed(3)
-    weight = At(lambda _, targets: is_token(targets), rank, at, partial(wait_at, doors or Path()))
+    weight = StepHook(
+        lambda _, targets: is_token(targets), rank, trigger_steps, partial(wait_at_gate, gate_dir or Path())
+    )
     return Task(
         model=nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 3)),
         train_data=Sentences(samples, longest),

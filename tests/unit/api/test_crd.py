@@ -146,8 +146,8 @@ PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta"
 def test_sample_privacy_combinations(strategy: dict, because: str | None) -> None:
     found = root()["properties"]["spec"]["properties"]["strategy"][schema.RULES]
     broken = [r["message"] for r in found if not evaluate(r["rule"], {"self": {"privacy": PRIVACY, **strategy}})]
-    ours = [message for message in broken if "privacy" in message]
-    assert (because is None and not ours) or any(because in message for message in ours)
+    privacy_errors = [message for message in broken if "privacy" in message]
+    assert (because is None and not privacy_errors) or any(because in message for message in privacy_errors)
 
 
 @pytest.mark.parametrize(
@@ -170,8 +170,8 @@ def test_sample_privacy_combinations(strategy: dict, because: str | None) -> Non
 )
 def test_worker_privacy_combinations(strategy: dict, because: str | None) -> None:
     found = root()["properties"]["spec"]["properties"]["strategy"][schema.RULES]
-    whole = {"privacy": {**PRIVACY, "unit": "worker"}, **strategy}
-    broken = [r["message"] for r in found if not evaluate(r["rule"], {"self": whole})]
+    full_strategy = {"privacy": {**PRIVACY, "unit": "worker"}, **strategy}
+    broken = [r["message"] for r in found if not evaluate(r["rule"], {"self": full_strategy})]
     assert broken == [] if because is None else any(because in message for message in broken)
 
 

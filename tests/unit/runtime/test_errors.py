@@ -44,7 +44,7 @@ class OutOfMemoryError(RuntimeError):
         (EntrypointError("no such module"), "EntrypointError", 64),
         (StorageError("the volume is read-only"), "Storage", 74),
         (FencedError("overtaken"), "Network", 1),
-        (PeerStoppedError("rank 1 was told to stop"), "Network", 143),
+        (PeerStoppedError("rank 1 was asked to stop"), "Network", 143),
     ],
 )
 def test_failure_class_and_exit_code(error: BaseException, failure_class: str, exit_code: int) -> None:

@@ -4,7 +4,7 @@
 that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
 What happens when a process group fails depends on `AgentConfig.can_reconfigure`. Ranks that recover in process keep
-running, with their state in memory, and are told their position in the next group. All other ranks are restarted.
+running, with their state in memory, and receive their position in the next group. All other ranks are restarted.
 """
 
 from __future__ import annotations

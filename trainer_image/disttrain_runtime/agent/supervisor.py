@@ -72,7 +72,7 @@ class Supervisor:
 
     @property
     def ranks(self) -> tuple[RankProcess, ...]:
-        """The ranks that have not been told to stop. Spares are not included."""
+        """The ranks that have not been asked to stop. Spares are not included."""
         return tuple(rank for rank in self._ranks.values() if not rank.signalled)
 
     @property

@@ -91,7 +91,7 @@ def evaluate(
 def dry_run_evaluation(task: Task, strategy: Strategy, config: WorkerConfig) -> None:
     """Evaluate two samples at startup, to raise a `TaskError` that would otherwise come at the end of training.
 
-    With one sample, a mean could not be told from a per-sample value. The batch size is still 1 if real evaluations use
+    With one sample, a mean and a per-sample value would look alike. The batch size is still 1 if real evaluations use
     that.
     """
     if task.eval_data is None or strategy.is_sharded or config.spare:

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import GroupAborted
-from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, free_port, place
+from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, free_port, rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -30,27 +30,27 @@ def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> Non
     env_a = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}
     env_b = env_a | {"TORCHELASTIC_RUN_ID": "job-b"}
     with (
-        Ranks(tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", regroups=True, env=env_a) as stray,
+        Ranks(tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", reconfigurable=True, env=env_a) as stray,
         Ranks(tmp_path / "b", TASK, 0, job_dir=tmp_path / "job", env=env_b) as other,
     ):
         start_rank(stray, 1)
         start_rank(other, 0)
         wait_for_client(port)
         start_rank(other, 1)
-        assert other.ended() == [0, 0], other.output(0)
+        assert other.wait_for_exit() == [0, 0], other.output(0)
         stray.wait_for(lambda rank, body: isinstance(body, GroupAborted))
         (aborted,) = stray.reports.of(GroupAborted)
         assert aborted.failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, (
             "it joined no group"
         )
-    with Ranks(tmp_path / "quiet", TASK, 2, job_dir=tmp_path / "quiet-job") as undisturbed:
-        assert undisturbed.ended() == [0, 0]
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet-job", STEPS)
+    with Ranks(tmp_path / "undisturbed", TASK, 2, job_dir=tmp_path / "undisturbed-job") as undisturbed:
+        assert undisturbed.wait_for_exit() == [0, 0]
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed-job", STEPS)
 
 
 def start_rank(group: Ranks, rank: int) -> None:
     """Start one rank of a group of two."""
-    group.processes.append(group._start(rank, group._env | place(rank, 2)))
+    group.processes.append(group._start(rank, group._env | rank_variables(rank, 2)))
 
 
 def wait_for_client(port: int) -> None:

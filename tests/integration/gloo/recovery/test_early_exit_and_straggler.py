@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("fault", "blamed"), [("leaves", FailureClass.NETWORK), ("exits", FailureClass.CODE)])
+@pytest.mark.parametrize(("fault", "blamed"), [("os_exit", FailureClass.NETWORK), ("sys_exit", FailureClass.CODE)])
 async def test_early_exit_with_code_zero_is_a_failure(
     start: StartAgent, rig: Rig, fault: str, blamed: FailureClass
 ) -> None:

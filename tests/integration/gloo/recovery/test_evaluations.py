@@ -31,7 +31,7 @@ TASK = RunConfig(
 def run(folder: Path, job_dir: Path, config: RunConfig = TASK, incarnation: int = 1) -> Ranks:
     logs = folder / f"logs-{job_dir.name}-{incarnation}"
     with Ranks(logs, config, WORLD, job_dir=job_dir, incarnation=incarnation) as ranks:
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
         return ranks
 
 
@@ -47,7 +47,7 @@ def steps_on_volume(job_dir: Path) -> list[int]:
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
-    folder = tmp_path_factory.mktemp("quiet")
+    folder = tmp_path_factory.mktemp("undisturbed")
     run(folder, folder / "job")
     return read_history(folder / "job")
 
@@ -65,19 +65,19 @@ def test_history_has_every_due_record(undisturbed: list[dict[str, Any]]) -> None
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("at", [12, 14])
+@pytest.mark.parametrize("fault_step", [12, 14])
 def test_history_is_unchanged_by_restart_from_checkpoint(
-    tmp_path: Path, undisturbed: list[dict[str, Any]], at: int
+    tmp_path: Path, undisturbed: list[dict[str, Any]], fault_step: int
 ) -> None:
-    """With at=12, a rank dies just after an evaluation. The latest checkpoint is of step 10."""
-    gate = StepGate(tmp_path, at)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", f"--at=[{at}]"))
+    """With fault_step=12, a rank dies just after an evaluation. The latest checkpoint is of step 10."""
+    gate = StepGate(tmp_path, fault_step)
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", f"--trigger_steps=[{fault_step}]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1)
         gate.open()
-        ranks.ended()
-    assert read_history(tmp_path / "job")[-1]["step"] == at
+        ranks.wait_for_exit()
+    assert read_history(tmp_path / "job")[-1]["step"] == fault_step
     reports = run(tmp_path, tmp_path / "job", incarnation=2).reports
     assert reports.restores[0].step == 10
     assert read_history(tmp_path / "job") == undisturbed
@@ -86,12 +86,12 @@ def test_history_is_unchanged_by_restart_from_checkpoint(
 def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbed: list[dict[str, Any]]) -> None:
     """The checkpoint of step 20 exists but its evaluation does not, as after a crash between the two."""
     gate = StepGate(tmp_path, 21)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[21]"))
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[21]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1)
         gate.open()
-        ranks.ended()
+        ranks.wait_for_exit()
     file = tmp_path / "job" / "metrics.jsonl"
     kept = [
         line
@@ -105,13 +105,13 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
 
 def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: list[dict[str, Any]]) -> None:
     gate = StepGate(tmp_path, 13)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[13]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
-        gate.arrive()
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]"))
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        gate.wait_for_rank()
         ranks.kill(0)
         gate.open()
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.of(Restore)[-1].source == "survivor"
     assert read_history(tmp_path / "job") == undisturbed
 
@@ -120,7 +120,7 @@ def test_best_checkpoint_is_retained(tmp_path: Path) -> None:
     """The model only gets worse, so retention keeps the first evaluation besides the latest checkpoint."""
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss")
     config = replace(
-        TASK, entrypoint="support.tasks.basic:build_worse", args=(f"--steps={STEPS}",), evaluation=evaluation
+        TASK, entrypoint="support.tasks.basic:build_worsening", args=(f"--steps={STEPS}",), evaluation=evaluation
     )
     reports = run(tmp_path, tmp_path / "job", config).reports
     assert reports.progress.best is not None
@@ -137,7 +137,7 @@ def read_evaluation(job_dir: Path, step: int) -> dict[str, float]:
 def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss", patience=2)
     config = replace(
-        TASK, entrypoint="support.tasks.basic:build_worse", args=(f"--steps={STEPS}",), evaluation=evaluation
+        TASK, entrypoint="support.tasks.basic:build_worsening", args=(f"--steps={STEPS}",), evaluation=evaluation
     )
     reports = run(tmp_path, tmp_path / "job", config).reports
     assert (reports.progress.step, reports.progress.total_steps) == (12, 12)
@@ -152,18 +152,18 @@ def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
 def test_unknown_metric_is_refused(tmp_path: Path) -> None:
     config = replace(TASK, evaluation=EvaluationConfig(metric="bleu"))
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job") as ranks:
-        assert ranks.ended() == [64]
+        assert ranks.wait_for_exit() == [64]
     assert "evaluation.metric is 'bleu', but the task has evalLoss, accuracy" in ranks.reports.failure(0).message
 
 
 def test_sigterm_reports_no_early_termination(tmp_path: Path) -> None:
     gate = StepGate(tmp_path, 9)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[9]"))
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(0, signal.SIGTERM)
         gate.open()
-        ranks.ended()
+        ranks.wait_for_exit()
     assert ranks.reports.progress.ended is None
 
 
@@ -171,7 +171,7 @@ def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
     """An evaluation may outlast the grace period."""
     saved = tmp_path / "job" / "checkpoints" / "step-00000010"
     config = replace(
-        TASK, args=(*TASK.args, f"--measured_behind={saved}"), evaluation=EvaluationConfig(every_steps=10),
+        TASK, args=(*TASK.args, f"--eval_wait_file={saved}"), evaluation=EvaluationConfig(every_steps=10),
         checkpoint=CheckpointConfig(every_steps=10, keep=3),
     )  # fmt: skip
     run(tmp_path, tmp_path / "job", config)
@@ -181,10 +181,10 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
     """The evaluation may outlast the grace period, and no checkpoint was due at its step."""
     trigger = tmp_path / "begun"
     config = replace(
-        TASK, args=(*TASK.args, f"--measured_behind={trigger}"), evaluation=EvaluationConfig(every_steps=10),
+        TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig(every_steps=10),
         checkpoint=CheckpointConfig(every_steps=100),
     )  # fmt: skip
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
         deadline = time.monotonic() + DEADLINE
         while not trigger.with_suffix(".awaited").exists():
             assert time.monotonic() < deadline, ranks.stacks()
@@ -192,6 +192,6 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
         for rank in range(WORLD):
             ranks.kill(rank, signal.SIGTERM)
         trigger.touch()
-        assert ranks.ended() == [143] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [143] * WORLD, ranks.output(0)
     assert steps_on_volume(tmp_path / "job") == [10]
     assert not [line for line in read_history(tmp_path / "job") if "evaluation" in line]

@@ -10,30 +10,13 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from safetensors.torch import load_file
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, Failure, Progress
-from disttrain_runtime.trainer.sampler import SampleOrder
 from support.harness.gloo_ranks import Ranks, StepGate
+from support.scenarios.basic import PLAIN, TASK, expected_ledger, run, weights
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
-
-PLAIN = ("--samples=50", "--noise=0", "--dropout=0", "--norm=false")
-TASK = RunConfig(
-    entrypoint="support.tasks.basic:build", checkpoint=CheckpointConfig(every_steps=10, asynchronous=False)
-)
-
-
-def run(tmp_path: Path, name: str, config: RunConfig, world: int, **more: object) -> Ranks:
-    """Run a group until it succeeds."""
-    with Ranks(tmp_path / f"{name}-logs", config, world, job_dir=tmp_path / name, **more) as ranks:  # type: ignore[arg-type]
-        assert ranks.ended() == [0] * world, ranks.output(0)
-        return ranks
-
-
-def weights(tmp_path: Path, name: str, step: int) -> dict[str, torch.Tensor]:
-    return load_file(tmp_path / name / "checkpoints" / f"step-{step:08d}" / "model.safetensors")
 
 
 @pytest.mark.more
@@ -59,28 +42,19 @@ def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:
     assert three.loss == pytest.approx(one.loss, rel=1e-5)
 
 
-def expected_ledger(samples: int, batch_size: int, steps: int) -> torch.Tensor:
-    """Return the weights that `build_ledger` reaches if each step uses each of its samples once."""
-    order, seen = SampleOrder(seed=0, samples=samples, batch_size=batch_size), torch.zeros(samples)
-    for step in range(steps):
-        batch = order.global_batch(step)
-        seen[list(batch)] += 1.0 / len(batch)
-    return seen
-
-
 def test_each_sample_counts_once_across_kills_and_resizes(tmp_path: Path) -> None:
     """The weights count the samples. There are 3 epochs of 6 steps, and two of them are interrupted."""
     ledger = RunConfig(
         entrypoint="support.tasks.basic:build_ledger", checkpoint=CheckpointConfig(every_steps=2, asynchronous=False)
     )
-    for incarnation, (world, at) in enumerate([(2, 7), (3, 5)], start=1):
+    for incarnation, (world, fault_step) in enumerate([(2, 7), (3, 5)], start=1):
         folder = tmp_path / str(incarnation)
-        gate = StepGate(folder, at)
-        config = replace(ledger, args=(f"--doors={folder}", f"--at=[{at}]"))
+        gate = StepGate(folder, fault_step)
+        config = replace(ledger, args=(f"--gate_dir={folder}", f"--trigger_steps=[{fault_step}]"))
         with Ranks(folder / "logs", config, world, job_dir=tmp_path / "job", incarnation=incarnation) as ranks:
-            gate.arrive()
+            gate.wait_for_rank()
             ranks.kill(1)
-            codes = ranks.ended()
+            codes = ranks.wait_for_exit()
         assert codes[1] == -9
         assert codes[0] == 1
     last = run(tmp_path, "job", ledger, 1, incarnation=3)
@@ -98,30 +72,30 @@ def test_loader_processes_load_same_batches(tmp_path: Path) -> None:
 
 
 def test_exception_blames_only_its_rank(tmp_path: Path) -> None:
-    config = replace(TASK, args=("--stumbles=true", "--rank=1", "--at=[4]"))
+    config = replace(TASK, args=("--raise_error=true", "--rank=1", "--trigger_steps=[4]"))
     with Ranks(tmp_path / "logs", config, 3, job_dir=tmp_path / "job") as ranks:
-        assert ranks.ended() == [1, 1, 1]
+        assert ranks.wait_for_exit() == [1, 1, 1]
         culprit = ranks.reports.failure(1)
         assert (culprit.failure_class, culprit.message, culprit.step) == (
             "CodeError",
-            "ValueError: the loss stumbled",
+            "ValueError: the loss failed",
             4,
         )
-        assert "in stumble" in culprit.traceback
+        assert "in raise_value_error" in culprit.traceback
         assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
 def test_survivors_report_network_failure(tmp_path: Path) -> None:
-    gate = StepGate(tmp_path, at=3)
+    gate = StepGate(tmp_path, step=3)
     with Ranks(
         tmp_path / "logs",
-        replace(TASK, args=(f"--doors={tmp_path}", "--rank=0", "--at=[3]")),
+        replace(TASK, args=(f"--gate_dir={tmp_path}", "--rank=0", "--trigger_steps=[3]")),
         3,
         job_dir=tmp_path / "job",
     ) as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(0)
-        assert ranks.ended() == [-9, 1, 1]
+        assert ranks.wait_for_exit() == [-9, 1, 1]
         assert {f.failure_class for f in ranks.reports.of(Failure)} == {"Network"}
 
 

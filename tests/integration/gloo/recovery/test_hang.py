@@ -55,7 +55,7 @@ def read_stacks(tmp_path: Path) -> str:
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("fault", "function"),
-    [("holds", "hold_the_interpreter"), ("loops", "loop_for_ever"), ("sleeps", "sleep_for_ever")],
+    [("deadlock", "deadlock_with_gil"), ("spin", "loop_forever"), ("sleep", "sleep_forever")],
 )
 async def test_hung_rank_is_reported_with_its_stack(
     start: StartAgent, tmp_path: Path, fault: str, function: str
@@ -92,7 +92,7 @@ async def test_busy_rank_is_blamed_in_backward(start: StartAgent) -> None:
     """All three are in their backward pass, but only one uses the CPU."""
     failure = await wait_for_hang_failure(start("--fault=backward", "--rank=2"))
     assert failure.rank == 2 and failure.stall is not None and failure.stall.busy
-    assert failure.stall.phase is Phase.BACKWARD and "in loop_for_ever" in failure.message
+    assert failure.stall.phase is Phase.BACKWARD and "in loop_forever" in failure.message
 
 
 TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
@@ -108,8 +108,8 @@ async def test_waiting_for_slow_loader_of_peer_is_no_hang(start: StartAgent) -> 
 
 @pytest.mark.more
 async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent) -> None:
-    failure = await wait_for_hang_failure(start("--fault=loops", processes=2, strategy=TENSOR_PARALLEL))
-    assert failure.rank == 1 and "in loop_for_ever" in failure.message
+    failure = await wait_for_hang_failure(start("--fault=spin", processes=2, strategy=TENSOR_PARALLEL))
+    assert failure.rank == 1 and "in loop_forever" in failure.message
     assert failure.stall is not None and failure.stall.busy
 
 
@@ -156,7 +156,7 @@ async def test_briefly_stopped_rank_continues(start: StartAgent) -> None:
 
 @pytest.mark.more
 async def test_group_recovers_from_survivors_after_hang(start: StartAgent, rig: Rig) -> None:
-    agent = start_connected(start, rig, "--fault=loops")
+    agent = start_connected(start, rig, "--fault=spin")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
     await until(lambda: (r := latest_report(rig, 1)) and r.failure, "the failure", seconds=90)
     report = latest_report(rig, 1)
@@ -174,7 +174,7 @@ async def test_group_recovers_from_survivors_after_hang(start: StartAgent, rig: 
 @pytest.mark.more
 async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The hung rank is killed and the group fails before the other pod's agent sees a stall."""
-    agents = {w: start_connected(start, rig, "--fault=sleeps", processes=1, worker=w) for w in "ab"}
+    agents = {w: start_connected(start, rig, "--fault=sleep", processes=1, worker=w) for w in "ab"}
     first, second = (assignment(n, workers=2, processes=1) for n in (1, 2))
     await until(lambda: all([rig.hub.assign(pod(w).uid, first) for w in agents]), "both agents")
     await until(lambda: (r := latest_report(rig, 1, "b")) and r.failure, "the failure", seconds=90)
@@ -190,7 +190,7 @@ async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp
 @pytest.mark.more
 async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) -> None:
     """All three seem to wait in their backward pass, but one does not react to the abort."""
-    agent = start_connected(start, rig, "--fault=deaf")
+    agent = start_connected(start, rig, "--fault=backward_deadlock")
     assert (await wait_for_stall(rig)).step == 30
     rig.hub.assign(UID, assignment(2))
     await until(lambda: latest_report(rig, 2), "the next incarnation")
@@ -208,7 +208,7 @@ async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) ->
 @pytest.mark.more
 async def test_deadlocked_ranks_are_dumped_and_recover(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The ranks call different collectives, so the agent cannot blame any one of them."""
-    agent = start_connected(start, rig, "--fault=asks")
+    agent = start_connected(start, rig, "--fault=backward_recv")
     assert "backward" in (await wait_for_stall(rig)).traceback
     rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)

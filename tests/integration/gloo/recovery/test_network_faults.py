@@ -18,14 +18,14 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Restore
 from support.harness.faulty_network import FaultyNetwork, Noise
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
-from tests.integration.gloo.recovery.test_group_training import expected_ledger
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
+from support.scenarios.basic import expected_ledger
+from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
 @pytest.fixture
-def wire() -> Iterator[FaultyNetwork]:
+def network() -> Iterator[FaultyNetwork]:
     network = FaultyNetwork(WORLD)
     yield network
     network.close()
@@ -45,12 +45,12 @@ class LossyLink:
 
 
 @pytest.mark.more
-def test_lossy_network_changes_no_bit(tmp_path: Path, wire: FaultyNetwork) -> None:
-    wire.fault = link = LossyLink()
-    with Ranks(tmp_path / "logs", TASK, WORLD, job_dir=tmp_path / "job", wire=wire) as ranks:
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+def test_lossy_network_changes_no_bit(tmp_path: Path, network: FaultyNetwork) -> None:
+    network.fault = link = LossyLink()
+    with Ranks(tmp_path / "logs", TASK, WORLD, job_dir=tmp_path / "job", network=network) as ranks:
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert all(link.seen[outcome] for outcome in ("lost", "doubled", "late"))
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
 TO, FROM = ((0, 2), (1, 2)), ((2, 0), (2, 1))
@@ -59,16 +59,20 @@ TO, FROM = ((0, 2), (1, 2)), ((2, 0), (2, 1))
 @pytest.mark.matrix
 @pytest.mark.parametrize("directions", [(*TO, *FROM), TO, FROM], ids=["both ways", "to it", "from it"])
 def test_group_continues_without_partitioned_rank(
-    tmp_path: Path, wire: FaultyNetwork, directions: tuple[tuple[int, int], ...]
+    tmp_path: Path, network: FaultyNetwork, directions: tuple[tuple[int, int], ...]
 ) -> None:
     """No connection closes, so only the agent's message ends the wait. The others lose no step."""
     gate = StepGate(tmp_path, 7)
-    config = replace(TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--doors={tmp_path}", "--at=[7]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True, wire=wire) as ranks:
-        gate.arrive()
-        wire.cut(*directions)
+    config = replace(
+        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
+    )
+    with Ranks(
+        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True, network=network
+    ) as ranks:
+        gate.wait_for_rank()
+        network.partition(*directions)
         gate.open()
-        ranks.regroup(incarnation=2, members=(0, 1))
+        ranks.reconfigure(incarnation=2, members=(0, 1))
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor"))
         ranks.processes[0].join(60)
         assert ranks.processes[0].exitcode == 0, ranks.output(0)
@@ -77,25 +81,29 @@ def test_group_continues_without_partitioned_rank(
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
 
-def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, wire: FaultyNetwork) -> None:
+def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: FaultyNetwork) -> None:
     """Rank 0 is partitioned off, and the other two continue as a new group.
 
     When the partition heals, its connections are reset and it joins the third group as the last rank.
     """
     gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
-    config = replace(TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--doors={tmp_path}", "--at=[7,12]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True, wire=wire) as ranks:
-        gates[0].arrive()
-        wire.cut((0, 1), (0, 2), (1, 0), (2, 0))
+    config = replace(
+        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
+    )
+    with Ranks(
+        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True, network=network
+    ) as ranks:
+        gates[0].wait_for_rank()
+        network.partition((0, 1), (0, 2), (1, 0), (2, 0))
         gates[0].open()
-        ranks.regroup(incarnation=2, members=(1, 2))
-        gates[1].arrive()  # They have trained in the meantime.
-        wire.cut()
-        holding(ranks, 0)
-        ranks.hold(incarnation=3)
+        ranks.reconfigure(incarnation=2, members=(1, 2))
+        gates[1].wait_for_rank()  # They have trained in the meantime.
+        network.partition()
+        ranks.wait_for_abort(0)
+        ranks.announce_incarnation(incarnation=3)
         gates[1].open()
-        ranks.regroup(incarnation=3, members=(1, 2, 0))
-        assert ranks.ended() == [0] * WORLD, ranks.output(1)
+        ranks.reconfigure(incarnation=3, members=(1, 2, 0))
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     none, second, third = ranks.reports.restores
     assert (none.source, second) == ("none", Restore(step=7, source="survivor"))
     assert third.source == "survivor" and third.step in (11, 12)  # The gate counts step 7 twice if it was repeated.
@@ -105,18 +113,19 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, wire: Fau
 
 
 @pytest.mark.more
-def test_corrupted_gradient_is_detected_before_saving(tmp_path: Path, wire: FaultyNetwork) -> None:
+def test_corrupted_gradient_is_detected_before_saving(tmp_path: Path, network: FaultyNetwork) -> None:
     """The corruption passes TCP's checksum, so only the comparison of replicas can detect it."""
-    wire.fault = noise = Noise(1)
+    network.fault = noise = Noise(1)
     gate = StepGate(tmp_path, 7)
     config = replace(
-        TASK, args=(*TASK.args, "--width=40000", "--norm=false", f"--doors={tmp_path}", "--at=[7]", "--rank=1")
+        TASK,
+        args=(*TASK.args, "--width=40000", "--norm=false", f"--gate_dir={tmp_path}", "--trigger_steps=[7]", "--rank=1"),
     )
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", wire=wire) as ranks:
-        gate.arrive()
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", network=network) as ranks:
+        gate.wait_for_rank()
         noise.on = True
         gate.open()
-        assert ranks.ended() == [1] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [1] * WORLD, ranks.output(0)
     assert noise.changed
     classes = [ranks.reports.failure(rank).failure_class for rank in range(WORLD)]
     assert FailureClass.DIVERGENCE in classes and set(classes) <= {FailureClass.DIVERGENCE, FailureClass.NETWORK}

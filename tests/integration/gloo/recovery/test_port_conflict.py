@@ -15,7 +15,7 @@ pytest.importorskip("torch")
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import GroupAborted
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from tests.integration.gloo.recovery.test_regroup import STEPS, TASK, WORLD, holding, quiet
+from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -60,13 +60,18 @@ def test_port_conflict_is_reported_and_next_group_forms(
     with (
         foreign_server(behavior) as port,
         Ranks(
-            tmp_path / "logs", TASK, WORLD, job_dir=tmp_path / "job", regroups=True, env={"MASTER_PORT": str(port)}
+            tmp_path / "logs",
+            TASK,
+            WORLD,
+            job_dir=tmp_path / "job",
+            reconfigurable=True,
+            env={"MASTER_PORT": str(port)},
         ) as ranks,
     ):
-        holding(ranks, 0)
+        ranks.wait_for_abort(0)
         (aborted,) = ranks.reports.of(GroupAborted, 0)
         assert aborted.failure.failure_class is FailureClass.NETWORK
         assert "address already in use" in aborted.failure.message.lower() and str(port) in aborted.failure.message
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD, ranks.output(1)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)

@@ -20,7 +20,7 @@ pytest.importorskip("torch")
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Reconfigure, encode_reconfigure
-from support.harness.gloo_ranks import free_port, place
+from support.harness.gloo_ranks import free_port, rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -62,7 +62,7 @@ def wait_for_name(name: Callable[[], str], expected: str) -> None:
 def test_spare_is_renamed_when_it_gets_a_rank() -> None:
     with start_worker(**{contract.SPARE: "1"}) as (name, control):
         wait_for_name(name, "spare")
-        rank_env = place(3, 4) | {
+        rank_env = rank_variables(3, 4) | {
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(free_port()),
             contract.INCARNATION: "2",
@@ -73,5 +73,5 @@ def test_spare_is_renamed_when_it_gets_a_rank() -> None:
 
 @pytest.mark.more
 def test_process_is_named_after_its_rank() -> None:
-    with start_worker(**place(1, 2)) as (name, _):
+    with start_worker(**rank_variables(1, 2)) as (name, _):
         wait_for_name(name, "rank-1")

@@ -29,7 +29,7 @@ def config(steps: int, remote: str | None) -> RunConfig:
 
 def run(logs: Path, job_dir: Path, run: RunConfig, codes: list[int], incarnation: int = 1) -> Ranks:
     with Ranks(logs / f"{job_dir.name}-{incarnation}", run, WORLD, job_dir=job_dir, incarnation=incarnation) as ranks:
-        assert ranks.ended() == codes, ranks.output(0)
+        assert ranks.wait_for_exit() == codes, ranks.output(0)
         return ranks
 
 

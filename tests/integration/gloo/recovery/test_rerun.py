@@ -35,7 +35,7 @@ def build_config(*args: str, resume: str = "IfUnchanged", remote: str | None = N
 def run_job(job_dir: Path, uid: str, run: RunConfig, incarnation: int = 1) -> Ranks:
     logs, variables = job_dir.with_name(f"logs-{uid}-{incarnation}"), {env.IMAGE: "trainer:1"}
     with Ranks(logs, run, 2, job_dir=job_dir, uid=uid, incarnation=incarnation, env=variables) as ranks:
-        ranks.ended()
+        ranks.wait_for_exit()
     return ranks
 
 
@@ -46,7 +46,7 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("finished")
-    assert run_job(root / "job", "first", build_config("--steps=8", remote=f"file://{root}/remote")).ended_codes == [
+    assert run_job(root / "job", "first", build_config("--steps=8", remote=f"file://{root}/remote")).exit_codes == [
         0,
         0,
     ]
@@ -74,7 +74,7 @@ def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place:
 
 def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     ranks = run_job(job_dir, "second", build_config("--steps=8"))
-    assert ranks.ended_codes == [0, 0] and not ranks.reports.checkpoints
+    assert ranks.exit_codes == [0, 0] and not ranks.reports.checkpoints
     assert ranks.reports.restores[0].inherited_path == str(job_dir / "checkpoints/step-00000008")
     assert ranks.reports.progress.step == 8
 

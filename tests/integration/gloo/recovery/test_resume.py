@@ -28,32 +28,32 @@ def finish(tmp_path: Path, job_dir: Path, incarnation: int = 1, world: int = WOR
     with Ranks(
         tmp_path / f"logs-{job_dir.name}-{incarnation}", config, world, job_dir=job_dir, incarnation=incarnation
     ) as ranks:
-        assert ranks.ended() == [0] * world, ranks.output(0)
+        assert ranks.wait_for_exit() == [0] * world, ranks.output(0)
         return ranks
 
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The digests of the final checkpoint of an undisturbed run."""
-    folder = tmp_path_factory.mktemp("quiet")
+    folder = tmp_path_factory.mktemp("undisturbed")
     finish(folder, folder / "job")
     return checkpoint_digests(folder / "job", STEPS)
 
 
-def interrupt(tmp_path: Path, number: int, at: int, config: RunConfig = TASK) -> Ranks:
-    """Signal rank 1 while it is paused in step `at`, and wait for the group to end."""
-    gate = StepGate(tmp_path, at)
-    config = replace(config, args=(*config.args, f"--doors={tmp_path}", f"--at=[{at}]"))
+def interrupt(tmp_path: Path, number: int, fault_step: int, config: RunConfig = TASK) -> Ranks:
+    """Signal rank 1 while it is paused in step `fault_step`, and wait for the group to end."""
+    gate = StepGate(tmp_path, fault_step)
+    config = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", f"--trigger_steps=[{fault_step}]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1, number)
         gate.open()
-        ranks.ended()
+        ranks.wait_for_exit()
         return ranks
 
 
 def test_resume_after_kill_is_bit_identical(tmp_path: Path, undisturbed: dict[str, str]) -> None:
-    interrupt(tmp_path, signal.SIGKILL, at=13)
+    interrupt(tmp_path, signal.SIGKILL, fault_step=13)
     reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
     assert reports.restores == [Restore(step=10, source="volume", digest=reports.restores[0].digest)]
     assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
@@ -64,8 +64,8 @@ def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undis
 
     Control flags are exchanged before a short step, but after it if the machine stalls for seconds.
     """
-    ranks = interrupt(tmp_path, signal.SIGTERM, at=13)
-    assert ranks.ended_codes == [143, 143, 143]
+    ranks = interrupt(tmp_path, signal.SIGTERM, fault_step=13)
+    assert ranks.exit_codes == [143, 143, 143]
     saved = ranks.reports.checkpoints[-1].step
     assert saved in (14, 15), "the current step completes, and possibly the next one"
     assert ranks.reports.of(object, rank=1) == []
@@ -78,12 +78,12 @@ def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undis
 
 @pytest.mark.more
 def test_stop_at_committed_step_does_not_save_again(tmp_path: Path) -> None:
-    ranks = interrupt(tmp_path, signal.SIGTERM, at=8)
+    ranks = interrupt(tmp_path, signal.SIGTERM, fault_step=8)
     assert [c.step for c in ranks.reports.checkpoints] in ([5, 10], [5, 9])
 
 
 def test_corrupt_checkpoint_falls_back_to_previous(tmp_path: Path, undisturbed: dict[str, str]) -> None:
-    interrupt(tmp_path, signal.SIGKILL, at=18)
+    interrupt(tmp_path, signal.SIGKILL, fault_step=18)
     weights = tmp_path / "job" / "checkpoints" / "step-00000015" / "model.safetensors"
     data = bytearray(weights.read_bytes())
     data[len(data) // 2] ^= 0x10
@@ -96,7 +96,7 @@ def test_corrupt_checkpoint_falls_back_to_previous(tmp_path: Path, undisturbed: 
 
 @pytest.mark.more
 def test_checkpoint_loads_with_another_world_size(tmp_path: Path) -> None:
-    saved = interrupt(tmp_path, signal.SIGTERM, at=13).reports.checkpoints[-1].step
+    saved = interrupt(tmp_path, signal.SIGTERM, fault_step=13).reports.checkpoints[-1].step
     assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).reports.restores[0].step == saved
     assert set(checkpoint_digests(tmp_path / "job", STEPS)) == {
         "structure.json",
@@ -115,13 +115,13 @@ def test_finished_job_only_reports_when_restarted(tmp_path: Path) -> None:
 
 def test_stale_incarnation_cannot_commit(tmp_path: Path, undisturbed: dict[str, str]) -> None:
     """Incarnation 1 is paused while incarnation 2 finishes. When it wakes up, it must not change anything."""
-    gate = StepGate(tmp_path, at=7)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[7]"))
+    gate = StepGate(tmp_path, step=7)
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[7]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as zombie:
-        gate.arrive()
+        gate.wait_for_rank()
         finish(tmp_path, tmp_path / "job", incarnation=2)
         gate.open()
-        assert zombie.ended() == [1] * WORLD
+        assert zombie.wait_for_exit() == [1] * WORLD
         assert "was overtaken" in zombie.reports.failure(0).message
         assert zombie.reports.failure(0).failure_class == "Network"
         assert zombie.reports.failure(0).fenced_by == 2

@@ -33,7 +33,7 @@ from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.strategies import JoinGroup
-from support.tasks import parallel as split_tasks
+from support.tasks import parallel
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -50,7 +50,7 @@ def build_slow_task(delay: float, shorten_connect: bool = True) -> Task:
     """Build a task in which the last rank that computes the loss is `delay` seconds late once."""
     if shorten_connect:
         rendezvous.CONNECT = CONNECT
-    task, calls = split_tasks.build(steps=6), 0
+    task, calls = parallel.build(steps=6), 0
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         nonlocal calls
@@ -67,7 +67,7 @@ def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
     config = RunConfig(entrypoint=f"{__name__}:build_slow_task", args=args, strategy=STRATEGIES[name])
     env = {} if name in METHODS else {"ANY_RANK_IS_LATE": "1"}  # Only one stage of a pipeline computes the loss.
     with Ranks(logs, config, 2, env=env) as ranks:
-        codes, output = ranks.ended(), ranks.output(0) + ranks.output(1)
+        codes, output = ranks.wait_for_exit(), ranks.output(0) + ranks.output(1)
     assert codes == [0, 0], output
     assert "was late" in output and ranks.reports.progress.step == 6
 

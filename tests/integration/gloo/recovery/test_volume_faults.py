@@ -16,19 +16,12 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.cases import more
 from support.harness.gloo_ranks import USER, Ranks, StepGate, find_writers, wait_for_writer
-from tests.integration.gloo.recovery.test_regroup import holding
+from support.scenarios.recovery import VOLUME_TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
-
-TASK = RunConfig(
-    entrypoint="support.tasks.basic:build",
-    args=("--steps=24",),
-    checkpoint=CheckpointConfig(every_steps=5, keep=2, asynchronous=False),
-)
 
 
 def run_or_skip(*command: str) -> None:
@@ -121,12 +114,12 @@ def quota_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 @contextmanager
 def start_with_gates(
-    folder: Path, job_dir: Path, *steps: int, regroups: bool = False
+    folder: Path, job_dir: Path, *steps: int, reconfigurable: bool = False
 ) -> Iterator[tuple[Ranks, list[StepGate]]]:
     """Start two ranks that pause at each of these steps until the test opens its gate."""
-    gates = [StepGate(folder, at=step) for step in steps]
-    config = replace(TASK, args=(*TASK.args, f"--doors={folder}", f"--at={list(steps)}"))
-    with Ranks(folder / "logs", config, 2, job_dir=job_dir, regroups=regroups) as ranks:
+    gates = [StepGate(folder, step=step) for step in steps]
+    config = replace(VOLUME_TASK, args=(*VOLUME_TASK.args, f"--gate_dir={folder}", f"--trigger_steps={list(steps)}"))
+    with Ranks(folder / "logs", config, 2, job_dir=job_dir, reconfigurable=reconfigurable) as ranks:
         yield ranks, gates
 
 
@@ -146,7 +139,7 @@ def test_saving_resumes_after_disk_was_full(
             fill(disk)
         with room:
             disk.make_room()
-        assert ranks.ended() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
     (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "DiskFull")
     assert words in problem.message and "enlarge the claim" in problem.message
@@ -157,16 +150,16 @@ def test_saving_resumes_after_disk_was_full(
 @pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: SmallDisk, trouble: str) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 7, 9, 12, regroups=True) as (ranks, (bad, death, good)):
+    with start_with_gates(tmp_path, disk.path / "job", 7, 9, 12, reconfigurable=True) as (ranks, (bad, death, good)):
         with bad:
             disk.fill() if trouble == "full" else disk.read_only()
         with death:
             ranks.kill(0)
-        holding(ranks, 1)
-        ranks.regroup(incarnation=2)
+        ranks.wait_for_abort(1)
+        ranks.reconfigure(incarnation=2)
         with good:
             disk.make_room() if trouble == "full" else disk.writable()
-        assert ranks.ended() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
     assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
     assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
     assert ranks.reports.checkpoints[-1].incarnation == 2
@@ -178,7 +171,7 @@ def test_exhausted_quota_is_reported(tmp_path: Path, quota_disk: SmallDisk) -> N
             quota_disk.fill()
         with room:
             quota_disk.make_room()
-        assert ranks.ended() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
     (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "DiskFull")
     assert "the quota of the checkpoint volume is used up" in problem.message
@@ -191,7 +184,7 @@ def test_training_survives_killed_writer(tmp_path: Path) -> None:
         with gate:
             assert find_writers(ranks.processes[1].pid) == [], "only rank 0 has a writer"
             os.kill(wait_for_writer(ranks.processes[0].pid), signal.SIGKILL)
-        assert ranks.ended() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
     (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "WriterDied")
     assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
@@ -201,7 +194,7 @@ def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (full,)):
         with full:
             disk.fill()
-        assert ranks.ended()[0] == 74
+        assert ranks.wait_for_exit()[0] == 74
         failure = ranks.reports.failure(0)
     assert failure.failure_class == "Storage"
     assert "training finished, but its result (step 24) could not be saved" in failure.message
@@ -212,7 +205,7 @@ def test_read_only_volume_is_reported(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
         with gate:
             disk.read_only()
-        ranks.ended()
+        ranks.wait_for_exit()
     assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"ReadOnly"}
 
 
@@ -220,7 +213,7 @@ def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDi
     with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
         with gate:
             disk.vanish()
-        assert ranks.ended()[0] == 74
+        assert ranks.wait_for_exit()[0] == 74
     assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"IOError"}
     assert "its result (step 24) could not be saved" in ranks.reports.failure(0).message
     assert list(disk.path.iterdir()) == [], "nothing is saved into the folder that was under the volume"
@@ -229,11 +222,11 @@ def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDi
 def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     """The volume belongs to root, and the rank runs as another user."""
     if os.geteuid():
-        pytest.skip("only root can be somebody else")
+        pytest.skip("only root can switch to another user")
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)  # Others may read it.
-        with Ranks(tmp_path / "logs", TASK, 1, job_dir=Path(folder) / "job", env={USER: "65534"}) as ranks:
-            assert ranks.ended() == [74], ranks.output()
+        with Ranks(tmp_path / "logs", VOLUME_TASK, 1, job_dir=Path(folder) / "job", env={USER: "65534"}) as ranks:
+            assert ranks.wait_for_exit() == [74], ranks.output()
         assert list(Path(folder).iterdir()) == []
     message = ranks.reports.failure(0).message
     assert "read-only" in message and "Permission denied" in message and "fsGroup" in message
@@ -249,8 +242,8 @@ def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
 )
 def test_unwritable_volume_fails_at_start(tmp_path: Path, disk: SmallDisk, damage: object, words: str) -> None:
     damage(disk)  # type: ignore[operator]
-    with Ranks(tmp_path / "logs", TASK, 2, job_dir=disk.path / "job") as ranks:
-        assert ranks.ended()[0] == 74
+    with Ranks(tmp_path / "logs", VOLUME_TASK, 2, job_dir=disk.path / "job") as ranks:
+        assert ranks.wait_for_exit()[0] == 74
     failure = ranks.reports.failure(0)
     assert failure.failure_class == "Storage"
     assert words in failure.message
@@ -259,6 +252,6 @@ def test_unwritable_volume_fails_at_start(tmp_path: Path, disk: SmallDisk, damag
 
 def test_volume_that_is_a_file_fails_at_start(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("a file")
-    with Ranks(tmp_path / "logs", TASK, 1, job_dir=tmp_path / "job") as ranks:
-        assert ranks.ended() == [74]
+    with Ranks(tmp_path / "logs", VOLUME_TASK, 1, job_dir=tmp_path / "job") as ranks:
+        assert ranks.wait_for_exit() == [74]
     assert "check the storage behind the claim" in ranks.reports.failure(0).message

@@ -20,8 +20,7 @@ from disttrain_contract.messages import Restore
 from disttrain_contract.paths import METRICS
 from disttrain_runtime.metrics.history import decode
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
-from tests.integration.gloo.recovery.test_regroup import holding
-from tests.integration.gloo.recovery.test_volume_faults import TASK
+from support.scenarios.recovery import VOLUME_TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -75,12 +74,12 @@ def wait_until_blocked(ranks: Ranks) -> None:
 @contextmanager
 def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
     """Freeze the disk in step 7, and yield once rank 0's metrics thread is blocked. `later` are further gates."""
-    gate = StepGate(folder, at=7)
+    gate = StepGate(folder, step=7)
     config = replace(
-        TASK, args=(*TASK.args, "--norm=false", f"--doors={folder}", f"--at={[7, *later]}"),
+        VOLUME_TASK, args=(*VOLUME_TASK.args, "--norm=false", f"--gate_dir={folder}", f"--trigger_steps={[7, *later]}"),
         checkpoint=CheckpointConfig(every_steps=5, keep=2),
     )  # fmt: skip
-    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", regroups=True) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", reconfigurable=True) as ranks:
         try:
             with gate:
                 # Otherwise the writer would block while it holds the fence, and rank 0 behind it.
@@ -99,22 +98,22 @@ def list_recorded_steps(disk: HangingDisk) -> list[int]:
 
 @pytest.mark.more
 def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> None:
-    second = StepGate(tmp_path, at=18)
+    second = StepGate(tmp_path, step=18)
     with freeze_during_training(tmp_path, disk, 18) as ranks:
-        second.arrive()  # Two saves were due in these eleven steps.
+        second.wait_for_rank()  # Two saves were due in these eleven steps.
         assert not (disk.path / "job" / "checkpoints" / "step-00000010").exists()
         disk.thaw()
         second.open()
-        assert ranks.ended() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list_recorded_steps(disk) == list(range(1, 25)), "none is missing, none is there twice"
 
 
 @pytest.mark.more
 def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: HangingDisk) -> None:
-    second = StepGate(tmp_path, at=9)
+    second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
-        second.arrive()
+        second.wait_for_rank()
         rank = ranks.processes[0]
         os.kill(rank.pid, signal.SIGKILL)
         rank.join(0.3)
@@ -122,9 +121,9 @@ def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: Hanging
         disk.thaw()
         rank.join(DEADLINE)
         second.open()
-        holding(ranks, 1)
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0, 0], ranks.output(1)
+        ranks.wait_for_abort(1)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
     assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list_recorded_steps(disk) == list(range(1, 25)), "this includes the records that rank 0 had not written"
@@ -132,17 +131,17 @@ def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: Hanging
 
 @pytest.mark.more
 def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: HangingDisk) -> None:
-    second = StepGate(tmp_path, at=9)
+    second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
             ranks.kill(1)
-        holding(ranks, 0)
-        ranks.regroup(incarnation=2)
-        with StepGate(tmp_path, at=7):  # The replacement has taken seven steps.
+        ranks.wait_for_abort(0)
+        ranks.reconfigure(incarnation=2)
+        with StepGate(tmp_path, step=7):  # The replacement has taken seven steps.
             disk.thaw()
         with second:
             pass
-        assert ranks.ended() == [0, 0], ranks.output(0)
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(0)
     assert ranks.reports.restores[-1].source == "survivor"
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list_recorded_steps(disk) == list(range(1, 25))

@@ -13,7 +13,7 @@ import torch
 
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
-from tests.integration.gloo.recovery.test_group_training import PLAIN, TASK, run, weights
+from support.scenarios.basic import PLAIN, TASK, run, weights
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

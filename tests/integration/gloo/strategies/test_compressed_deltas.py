@@ -155,9 +155,9 @@ def test_diloco_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
     job, gate = make_job("diLoCo", TOP_TENTH, save=4, every_steps=4, fragments=2), StepGate(tmp_path, 13)
     run_job(tmp_path, "baseline", job, WORLD)
     with Ranks(tmp_path / "logs", with_gates(job, tmp_path, [13], 1), WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1)
-        ranks.ended()
+        ranks.wait_for_exit()
     assert run_job(tmp_path, "job", job, WORLD, incarnation=2).reports.restores[0].step == 12
     assert_bitwise_equal(tmp_path, STEPS)
 

@@ -211,9 +211,9 @@ def test_overflow_skips_step_and_keeps_residual() -> None:
 def test_restore_from_checkpoint_is_exact(tmp_path: Path, method: str) -> None:
     config, gate = make_job(method, 14, "--norm=false", save_every=7), StepGate(tmp_path, 9)
     with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [9], 1), 2, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1)
-        ranks.ended()
+        ranks.wait_for_exit()
     assert run_job(tmp_path, "job", config, 2, incarnation=2).reports.restores[-1].step == 7
     assert run_job(tmp_path, "baseline", config, 2).reports.restores[-1].step == 0
     assert_bitwise_equal(tmp_path, 14)

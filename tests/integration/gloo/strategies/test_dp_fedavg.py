@@ -162,7 +162,9 @@ def test_repeated_round_is_the_same_release(
     tmp_path: Path, method: str, parallelism: Parallelism, world: int, victim: int
 ) -> None:
     config, epsilon = with_strategy(make_job(method), parallelism=parallelism), compute_epsilon(len(SYNC_STEPS))
-    assert_recovery_is_exact(tmp_path, config, world, victim=victim, at=13, back_to=12, steps=STEPS, epsilon=epsilon)
+    assert_recovery_is_exact(
+        tmp_path, config, world, victim=victim, fault_step=13, back_to=12, steps=STEPS, epsilon=epsilon
+    )
 
 
 @pytest.mark.more
@@ -196,7 +198,7 @@ def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
 def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: Path) -> None:
     shutil.copytree(finished_folder / "job", tmp_path / "job")
     with start_private_job(tmp_path, with_args(make_job(), "--steps=30"), 2, incarnation=2) as ranks:
-        assert set(ranks.ended()) == {64}
+        assert set(ranks.wait_for_exit()) == {64}
     assert ranks.reports.all_failed_with("number of workers is 2, but this job's privacy ledger was written with 3")
 
 
@@ -210,5 +212,5 @@ def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: 
 )
 def test_unsupported_job_is_rejected(tmp_path: Path, config: RunConfig, message: str) -> None:
     with start_private_job(tmp_path, config, 2) as ranks:
-        assert 64 in ranks.ended()
+        assert 64 in ranks.wait_for_exit()
     assert any(message in failure.message for failure in ranks.reports.of(Failure)), ranks.output(0)

@@ -186,11 +186,11 @@ def list_spans(folder: Path) -> list[tuple[int, int, int]]:
 @pytest.mark.parametrize(("world", "accumulate"), [(3, 3), *more((2, 2), (4, 1))])
 def test_all_reduce_matches_reference(tmp_path: Path, world: int, accumulate: int) -> None:
     """Poisson batches leave some ranks without samples. A layer that the loss does not use gets only noise."""
-    config = with_strategy(with_args(JOB, "--beside=true"), accumulate=accumulate)
+    config = with_strategy(with_args(JOB, "--unused_layers=true"), accumulate=accumulate)
     progress = run_private_job(tmp_path, config, world).reports.progress
     (span,) = read_spans(tmp_path)
     assert (span.world_size, span.first, span.end) == (world, 0, STEPS)
-    expected = train_reference(span, partial(build_basic_task, beside=True))
+    expected = train_reference(span, partial(build_basic_task, unused_layers=True))
     torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert progress.loss is None, "epsilon does not cover the training loss"
@@ -306,7 +306,7 @@ def test_noise_size_with_two_sharded_replicas(tmp_path: Path, synchronization: S
 
 
 @pytest.mark.parametrize(
-    ("synchronization", "steps", "at", "back_to"),
+    ("synchronization", "steps", "fault_step", "back_to"),
     [
         (Synchronization(), STEPS, 7, 7),
         *more((AVERAGING, STEPS, 8, 5), (Synchronization(method="parameterServer"), 24, 19, 16)),
@@ -314,25 +314,29 @@ def test_noise_size_with_two_sharded_replicas(tmp_path: Path, synchronization: S
     ids=["allReduce", "modelAveraging", "parameterServer"],
 )
 def test_repeated_steps_are_the_same_releases(
-    tmp_path: Path, synchronization: Synchronization, steps: int, at: int, back_to: int
+    tmp_path: Path, synchronization: Synchronization, steps: int, fault_step: int, back_to: int
 ) -> None:
     config = with_strategy(with_args(JOB, f"--steps={steps}"), synchronization=synchronization)
     epsilon = compute_epsilon(steps)
-    assert_recovery_is_exact(tmp_path, config, 2, victim=1, at=at, back_to=back_to, steps=steps, epsilon=epsilon)
+    assert_recovery_is_exact(
+        tmp_path, config, 2, victim=1, fault_step=fault_step, back_to=back_to, steps=steps, epsilon=epsilon
+    )
 
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("synchronization", "at", "back_to"),
+    ("synchronization", "fault_step", "back_to"),
     [(Synchronization(), 7, 7), (AVERAGING, 8, 5), (replace(SERVERS, max_staleness=2), 7, 0)],
     ids=["allReduce", "modelAveraging", "parameterServer"],
 )
 def test_repeated_sharded_steps_are_the_same_releases(
-    tmp_path: Path, synchronization: Synchronization, at: int, back_to: int
+    tmp_path: Path, synchronization: Synchronization, fault_step: int, back_to: int
 ) -> None:
     config = make_sharded_job(Parallelism(tensor=2), PRIVACY, synchronization=synchronization)
     epsilon = compute_epsilon(STEPS)
-    assert_recovery_is_exact(tmp_path, config, 4, victim=2, at=at, back_to=back_to, steps=STEPS, epsilon=epsilon)
+    assert_recovery_is_exact(
+        tmp_path, config, 4, victim=2, fault_step=fault_step, back_to=back_to, steps=STEPS, epsilon=epsilon
+    )
 
 
 @pytest.mark.more
@@ -420,7 +424,7 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
     ("args", "has_volume", "message"),
     [
         (JOB.args[:-1], True, "BatchNorm cannot support training with differential privacy"),
-        ((*JOB.args, "--centred=true"), True, "the buffer '0.mean' changes in training"),
+        ((*JOB.args, "--running_mean=true"), True, "the buffer '0.mean' changes in training"),
         ((*JOB.args, "--batch-size=70"), True, "Choose a smaller batch_size"),
         (JOB.args, False, "needs a checkpoint volume"),
     ],
@@ -428,7 +432,7 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
 def test_unsupported_job_is_rejected(tmp_path: Path, args: tuple[str, ...], has_volume: bool, message: str) -> None:
     config = replace(JOB, args=args, checkpoint=CheckpointConfig())
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job" if has_volume else None) as ranks:
-        assert ranks.ended() == [64]
+        assert ranks.wait_for_exit() == [64]
     assert message in ranks.reports.failure(0).message
 
 
@@ -436,7 +440,7 @@ def test_ghost_clipping_rejects_weight_used_outside_its_layer(tmp_path: Path) ->
     config = make_sharded_job(Parallelism(shard="full"), PRIVACY)
     config = replace(config, entrypoint="support.tasks.private:build_with_weight_reuse", args=SIZE_ARGS)
     with start_private_job(tmp_path, config, 2) as ranks:
-        assert ranks.ended() != [0, 0]
+        assert ranks.wait_for_exit() != [0, 0]
         assert "is used outside its own layer" in ranks.output(0) + ranks.output(1)
     assert read_spans(tmp_path) == ()
 
@@ -444,7 +448,7 @@ def test_ghost_clipping_rejects_weight_used_outside_its_layer(tmp_path: Path) ->
 def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:
     run_job(tmp_path, "job", with_strategy(with_args(JOB, "--steps=5"), privacy=None), 1)
     with start_private_job(tmp_path, JOB, 1, incarnation=2) as ranks:
-        assert ranks.ended() == [64]
+        assert ranks.wait_for_exit() == [64]
     assert "privacy.json is missing" in ranks.reports.failure(0).message
 
 
@@ -453,7 +457,7 @@ def test_non_private_steps_in_between_are_rejected(tmp_path: Path) -> None:
     run_private_job(tmp_path, with_args(JOB, "--steps=5"), 1)
     run_private_job(tmp_path, with_strategy(with_args(JOB, "--steps=10"), privacy=None), 1, incarnation=2)
     with start_private_job(tmp_path, JOB, 1, incarnation=3) as ranks:
-        assert ranks.ended() == [64]
+        assert ranks.wait_for_exit() == [64]
     assert "trained up to step 10 without strategy.privacy" in ranks.reports.failure(0).message
 
 

@@ -40,7 +40,7 @@ def test_parameters_gradients_and_moments_are_sharded(world: int) -> None:
 
 def test_hybrid_needs_several_ranks_per_worker(tmp_path: Path) -> None:
     with Ranks(tmp_path / "logs", with_parallelism(JOB, shard="hybrid"), 2, job_dir=tmp_path / "job") as ranks:
-        ranks.ended()
+        ranks.wait_for_exit()
         assert ranks.reports.all_failed_with("processesPerWorker to 2 or more")
 
 

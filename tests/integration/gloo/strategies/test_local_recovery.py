@@ -44,12 +44,12 @@ def make_job(method: str, *args: str, save: int = 100, **overrides: Any) -> RunC
 def test_recovery_is_bit_exact_without_rank_local_state(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
     """Plain SGD has no moments. Model averaging shares its moments, so it can use AdamW."""
     job = make_job(method, "--optimizer=adamw" if method == "modelAveraging" else "--optimizer=sgd", **overrides)
-    run(tmp_path, "quiet", job)
+    run(tmp_path, "undisturbed", job)
     with kill_rank_before_step_13(tmp_path, job) as ranks:
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
 @pytest.mark.more
@@ -60,8 +60,8 @@ def test_training_continues_without_dead_ranks_local_state(tmp_path: Path, metho
     with kill_rank_before_step_13(tmp_path, make_job(method)) as ranks:
         if world < WORLD:
             ranks.kill(2)
-        ranks.regroup(incarnation=2, world=world)
-        assert ranks.ended()[:world] == [0] * world, ranks.output(0)
+        ranks.reconfigure(incarnation=2, world=world)
+        assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
@@ -71,14 +71,14 @@ def test_training_continues_without_dead_ranks_local_state(tmp_path: Path, metho
 def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> None:
     """The checkpoint holds each rank's moments, local parameters and sample counts."""
     job = make_job(method, save=4)
-    run(tmp_path, "quiet", job)
+    run(tmp_path, "undisturbed", job)
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_pause(job, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1)
-        ranks.ended()
+        ranks.wait_for_exit()
     assert run(tmp_path, "job", job, incarnation=2).reports.restores[0].step == 12
-    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "quiet", STEPS)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
 @pytest.mark.more
@@ -90,10 +90,10 @@ def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> 
     job = replace(make_job(method), args=(f"--steps={steps}",))
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_pause(job, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         ranks.kill(1, signal.SIGTERM)
         gate.open()
-        assert ranks.ended() == [143] * WORLD
+        assert ranks.wait_for_exit() == [143] * WORLD
     last_step = ranks.reports.checkpoints[-1].step
     assert 13 < last_step < steps
     for incarnation, world, end in ((2, 2, steps), (3, 4, steps + 8)):
@@ -108,7 +108,7 @@ def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> 
 def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
     run(tmp_path, "job", config("allReduce"))
     with Ranks(tmp_path / "logs", make_job("diLoCo"), 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
-        assert 0 not in ranks.ended()
+        assert 0 not in ranks.wait_for_exit()
         assert ranks.reports.all_failed_with("in diLoCo")
 
 
@@ -117,9 +117,9 @@ def test_rank_notices_abort_between_sync_points(tmp_path: Path) -> None:
     job = with_pause(config("modelAveraging", "--steps=3000", every_steps=3000), tmp_path, 5, rank=0)
     job = replace(job, args=tuple(a for a in job.args if a != f"--steps={STEPS}"))
     gate = StepGate(tmp_path, 5)
-    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
-        gate.arrive()
-        ranks.hold(incarnation=2)
+    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        gate.wait_for_rank()
+        ranks.announce_incarnation(incarnation=2)
         gate.open()
         aborted = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, GroupAborted))
         assert 6 <= aborted.failure.step < 3000

@@ -631,9 +631,9 @@ def test_restart_after_crash_is_bitwise_equal(tmp_path: Path, crash: tuple[RunCo
     run_job(tmp_path, "baseline", config, world, env=env)
     gate, gated = StepGate(tmp_path, call), with_gates(config, tmp_path, [call], 1)
     with Ranks(tmp_path / "logs", gated, world, job_dir=tmp_path / "job", env=env) as ranks:
-        gate.arrive()
+        gate.wait_for_rank()
         wait_for_checkpoint(tmp_path / "job", step)
         ranks.kill(1)
-        ranks.ended()
+        ranks.wait_for_exit()
     assert list_restores(run_job(tmp_path, "job", config, world, env=env, incarnation=2)) == [(step, "volume")]
     assert_bitwise_equal(tmp_path, 22)

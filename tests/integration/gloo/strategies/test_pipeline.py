@@ -45,7 +45,7 @@ TWO_STAGES = with_pipeline(JOB)
 
 def run_failing_job(folder: Path, config: RunConfig, world: int = 2) -> Ranks:
     with Ranks(folder / "logs", config, world, job_dir=folder / "job") as ranks:
-        ranks.ended()
+        ranks.wait_for_exit()
         return ranks
 
 
@@ -72,8 +72,8 @@ def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -
     with ranks:
         ranks.kill(1)
         gate.open()
-        ranks.regroup(incarnation=2)
-        gate.arrive()  # The replacement reaches the gate too.
+        ranks.reconfigure(incarnation=2)
+        gate.wait_for_rank()  # The replacement reaches the gate too.
         gate.open()
         assert_succeeds(ranks)
     assert_bitwise_equal(tmp_path)

@@ -83,10 +83,10 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
         os.kill(wait_for_writer(ranks.processes[1].pid), signal.SIGSTOP)
         gate.open()
         gate = StepGate(tmp_path, 7)
-        gate.arrive()
+        gate.wait_for_rank()
         assert not ranks.reports.checkpoints
         kill_ranks(ranks, gate, 1)
-        ranks.regroup(incarnation=2)
+        ranks.reconfigure(incarnation=2)
         assert_succeeds(ranks)
     assert list_restores(ranks) == [(0, "none"), (6, "buddy")]
     (problem,) = ranks.reports.of(CheckpointProblem)
@@ -103,26 +103,26 @@ def test_recovery_waits_for_save_in_progress(tmp_path: Path) -> None:
     # An evaluation would call the loss, and reach the gates too.
     config = replace(JOB, checkpoint=frequent, evaluation=EvaluationConfig(), buddy_every_steps=0)
     config = with_gates(with_parallelism(config, shard="full"), tmp_path, [3, 4, 6], 1)
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", regroups=True) as ranks:
-        saved.arrive()
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        saved.wait_for_rank()
         writer = wait_for_writer(ranks.processes[0].pid)  # The committing process starts only at the next sync point.
         while len(list((tmp_path / "job" / "checkpoints").glob(".writing-*/written_*"))) < 2:
             time.sleep(0.01)
         time.sleep(1)  # Let the ranks learn that their shards are written.
         saved.open()
-        stuck.arrive()
+        stuck.wait_for_rank()
         wait_for_checkpoint(tmp_path / "job", 3)
         os.kill(writer, signal.SIGSTOP)
         stuck.open()
-        dying.arrive()
+        dying.wait_for_rank()
         while not list((tmp_path / "job" / "checkpoints").glob(".writing-*/written_1*")):
             time.sleep(0.01)  # Rank 1 must have written its shard of step 6 before it dies.
         ranks.kill(1)
-        ranks.regroup(incarnation=2)
+        ranks.reconfigure(incarnation=2)
         time.sleep(3)  # The new group must form before the write finishes.
         os.kill(writer, signal.SIGCONT)
         for gate in (saved, stuck):  # The replacement counts its calls from the beginning.
-            gate.arrive()
+            gate.wait_for_rank()
             gate.open()
         assert_succeeds(ranks)
     assert list_restores(ranks) == [(0, "none"), (6, "volume")]

@@ -257,7 +257,7 @@ def start_ranks(folder: Path, strategy: StrategyConfig, use: str, world: int = 2
 @pytest.mark.parametrize("name", chosen(COPYING, "full", "tensor", "pipeline", "server"))
 def test_ema_in_optimizer_hook_fails_before_saving(tmp_path: Path, name: str) -> None:
     with start_ranks(tmp_path, COPYING[name], "ema") as ranks:
-        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
         assert ranks.reports.all_failed_with("'0.weight'")
     assert not list(tmp_path.glob("job/checkpoints/step-*"))
 
@@ -298,13 +298,13 @@ def test_change_to_shared_object_is_refused(name: str) -> None:
 )
 def test_stale_closure_fails_job(tmp_path: Path, name: str, use: str) -> None:
     with start_ranks(tmp_path, COPYING[name], use) as ranks:
-        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
         assert ranks.reports.all_failed_with("uses the model's")
 
 
 def train_harmless_task(folder: Path, strategy: StrategyConfig, world: int) -> tuple[dict[str, Tensor], float]:
     with start_ranks(folder, strategy, "harmless", world) as ranks:
-        assert ranks.ended() == [0] * world, ranks.output(world - 1)
+        assert ranks.wait_for_exit() == [0] * world, ranks.output(world - 1)
     (saved,) = folder.glob(f"job/checkpoints/step-{STEPS:08d}/model.safetensors")
     return {k: v for k, v in load_file(saved).items() if k != "4.seen"}, ranks.reports.progress.metrics["evalLoss"]
 
@@ -360,5 +360,5 @@ def test_weight_penalty_is_refused_with_custom_backward(tmp_path: Path, name: st
     }[name]
     config = RunConfig(entrypoint=f"{__name__}:build_penalty_task", strategy=strategy)
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
-        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
         assert "uses the model's parameter" in ranks.output(0) + ranks.output(1)

@@ -44,7 +44,7 @@ def test_unsupported_sequence_input_fails_job(tmp_path: Path, builder: str, argu
     config = with_args(replace(JOB, entrypoint=f"support.tasks.parallel:{builder}"), argument)
     config = with_parallelism(config, tensor=2, sequence=True)
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
-        assert ExitCode.USER_ERROR in ranks.ended()
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
     assert ranks.reports.all_failed_with(message)
 
 

@@ -133,7 +133,7 @@ def test_scale_down_keeps_ready_members() -> None:
 
 def test_drained_member_is_not_awaited_if_state_is_replicated() -> None:
     """Rank 0 writes the checkpoint, and a large one would take its whole grace period."""
-    peer = failed("rank 0 was told to stop", FailureClass.NETWORK, code=143, ago=0.3)
+    peer = failed("rank 0 was asked to stop", FailureClass.NETWORK, code=143, ago=0.3)
     pods = active(0, deleting=True, disrupted="drained"), crashed(1, failure=peer), crashed(2, failure=peer)
     smaller = run_plan(make_elastic_job(running()), *pods).status
     assert (smaller.members, smaller.attempts, smaller.last_recovery.cause) == ((1, 2), 0, "drained")

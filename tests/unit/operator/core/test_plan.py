@@ -153,7 +153,7 @@ def test_secondary_sigterm_waits_for_terminating_pod():
 
 @pytest.mark.parametrize("end", [{"deleting": True}, {"lost": "pod mnist-1 was evicted"}])
 def test_sigterm_in_lost_pod_is_the_root_cause(end: dict[str, Any]):
-    secondary = crashed(0, failure=failed("rank 1 was told to stop", FailureClass.NETWORK, code=143, ago=0.3))
+    secondary = crashed(0, failure=failed("rank 1 was asked to stop", FailureClass.NETWORK, code=143, ago=0.3))
     decision = run_plan(make_job(status=running()), secondary, dead(1, code=143, **end), active(2))
     last = decision.status.last_recovery
     assert last.pod == "mnist-1" and last.failure_class in (FailureClass.POD, FailureClass.NODE)
@@ -165,7 +165,7 @@ def test_sigterm_in_lost_pod_is_the_root_cause(end: dict[str, Any]):
 )
 def test_unexplained_sigterm_waits_for_kubelet(ended: Pod):
     """The kubelet reports the container's exit first, and the eviction a second later."""
-    secondary = failed("rank 1 was told to stop", FailureClass.NETWORK, code=143, ago=0.3)
+    secondary = failed("rank 1 was asked to stop", FailureClass.NETWORK, code=143, ago=0.3)
     decision = run_plan(make_job(status=running()), crashed(0, failure=secondary), ended, active(2))
     assert (decision.status.incarnation, decision.status.attempts) == (1, 0) and decision.requeue_at == later(1)
     late = replace(secondary, seconds_ago=6.0)

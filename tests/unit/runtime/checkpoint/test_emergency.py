@@ -75,7 +75,7 @@ def test_step_saved_by_rank_zero_is_not_saved_again(job: CheckpointDir) -> None:
     with ThreadPoolExecutor(1) as pool, file_lock(job.volume.job_dir / WRITER_LOCK):
         outcome = pool.submit(save, job, 7, timeout=60.0)
         job.save(7)
-        assert outcome.result(30) is None, "it is there, and nobody waits for the lock's end"
+        assert outcome.result(30) is None, "the checkpoint exists, so there is no need to wait for the lock"
 
 
 def test_smb_lock_error_is_understood(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ def test_arguments_use_signature_types() -> None:
         ("support.no_such:build", "there is no module 'support.no_such'"),
         ("support.tasks.basic:biuld", "has no attribute 'biuld'; functions in it: .*build_ledger"),
         ("support.tasks.basic:__name__", "is a str; it must be a function"),
-        ("support.tasks.basic:build_elsewhere", "returned dict, not a Task"),
+        ("support.tasks.basic:build_non_task", "returned dict, not a Task"),
     ],
 )
 def test_wrong_entrypoint_is_explained(entrypoint: str, message: str) -> None:

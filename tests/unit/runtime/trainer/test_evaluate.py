@@ -27,7 +27,7 @@ from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import dry_run_evaluation, evaluate
 from support.harness.gloo_group import run_on_ranks
-from support.tasks.counted import classes, measured
+from support.tasks.counted import evaluate_class_counts, evaluate_f1
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -39,7 +39,7 @@ def test_counted_metric_uses_counts_of_all_ranks(samples: int, accuracy: float, 
 
     The mean of the per-rank scores would be 0.583. With a single sample, one rank has none.
     """
-    first, second = run_on_ranks(2, measured, samples)
+    first, second = run_on_ranks(2, evaluate_f1, samples)
     assert first == second
     assert (first["accuracy"], first["f1"]) == (pytest.approx(accuracy), pytest.approx(f1))
 
@@ -49,11 +49,11 @@ def test_counts_of_unequal_length_are_refused() -> None:
     with pytest.raises(
         Exception, match="counts of metric 'classes' returned 1 numbers for one batch and 2 for another"
     ):
-        run_on_ranks(1, classes, False)
+        run_on_ranks(1, evaluate_class_counts, False)
 
 
 def test_division_by_zero_gives_nan() -> None:
-    (metrics,) = run_on_ranks(1, classes, True)
+    (metrics,) = run_on_ranks(1, evaluate_class_counts, True)
     assert math.isnan(metrics["classes"])
 
 

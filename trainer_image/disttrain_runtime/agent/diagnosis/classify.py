@@ -56,7 +56,7 @@ class RankExit:
     """The number of OOM kills in this container since the rank started."""
     memory_limit: int | None = None
     signalled: bool = False
-    """The agent had told it to stop."""
+    """The agent had asked it to stop."""
     step: int | None = None
     """Its last completed step, if known."""
 

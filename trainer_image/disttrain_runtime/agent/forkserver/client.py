@@ -255,7 +255,7 @@ class ForkServerClient:
             logger.info("fork server: %s", server.last_line)
 
     def _on_ready_timeout(self) -> None:
-        """Stop waiting, but let the import go on: on a busy node a new fork server would be just as slow."""
+        """Stop waiting, but let the import continue: on a busy node a new fork server would be just as slow."""
         self._set_error(f"the fork server was not ready within {READY_SECONDS:g} s")
         self._finish_startup()
         self._timer = self._loop.call_later(START_TIMEOUT_SECONDS - READY_SECONDS, self._kill)

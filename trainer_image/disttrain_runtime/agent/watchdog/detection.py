@@ -93,7 +93,7 @@ class RankSample:
     starved_seconds: float = 0.0
     """The total time for which it was runnable but had no CPU."""
     ignores_reconfigure: bool = False
-    """It was told to abort its group and has made no progress since."""
+    """It was asked to abort its group and has made no progress since."""
     paused: bool = False
     """The agent is not reading its output, so it may be blocked on a write."""
     output_bytes: int | None = None
@@ -112,7 +112,7 @@ class StallTimer:
     paused_seconds: float = 0.0
     """The time for which its output has not been read."""
     unresponsive_seconds: float = 0.0
-    """The part of the stall since it was told to abort its group."""
+    """The part of the stall since it was asked to abort its group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,165 +13,148 @@ pytest.importorskip("torch")
 
 from safetensors.numpy import load_file
 
-from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import GroupAborted, RankEvent, Restore
+from disttrain_contract.messages import GroupAborted, Restore
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
-from tests.integration.gloo.recovery.test_group_training import expected_ledger
+from support.scenarios.basic import expected_ledger
+from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-WORLD, STEPS = 3, 24
 PLAIN = ("--norm=false",)
 """Disables BatchNorm, whose statistics differ between ranks and therefore change when rank 0 is replaced."""
-TASK = RunConfig(
-    entrypoint="support.tasks.basic:build",
-    args=(f"--steps={STEPS}",),
-    checkpoint=CheckpointConfig(every_steps=100, asynchronous=False),
-)
 
 
-def quiet(folder: Path, config: RunConfig = TASK) -> dict[str, str]:
-    """Return the digests of the final checkpoint of an undisturbed run."""
-    with Ranks(folder / "quiet-logs", config, WORLD, job_dir=folder / "quiet") as ranks:
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    return checkpoint_digests(folder / "quiet", STEPS)
-
-
-def stopped_at(folder: Path, at: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
-    """Start a group and pause `rank` in step `at`, where the others then wait for it.
+def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
+    """Start a group and pause `rank` in step `pause_step`, where the others then wait for it.
 
     The step should be late enough that a replacement, which counts its own steps, does not reach the gate again.
     """
-    gate = StepGate(folder, at)
-    config = replace(config, args=(*config.args, f"--doors={folder}", f"--at=[{at}]", f"--rank={rank}"))
-    ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", regroups=True)
-    gate.arrive()
+    gate = StepGate(folder, pause_step)
+    config = replace(
+        config, args=(*config.args, f"--gate_dir={folder}", f"--trigger_steps=[{pause_step}]", f"--rank={rank}")
+    )
+    ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", reconfigurable=True)
+    gate.wait_for_rank()
     return ranks, gate
-
-
-def holding(ranks: Ranks, *rank_numbers: int) -> None:
-    """Wait until these ranks have reported that their group failed."""
-    waiting = set(rank_numbers)
-    while waiting - {rank for rank, event, _ in ranks.reports.messages if event is RankEvent.GROUP_ABORTED}:
-        ranks.wait_for(lambda rank, body: isinstance(body, GroupAborted))
 
 
 def lose_rank_1(ranks: Ranks) -> None:
     """Kill and replace rank 1, and train to the end."""
     with ranks:
         ranks.kill(1)
-        holding(ranks, 0, 2)
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        ranks.wait_for_abort(0, 2)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
 
 
 @pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()))])
 def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints."""
     config = replace(TASK, args=(*TASK.args, *extra))
-    ranks, _ = stopped_at(tmp_path, at=13, rank=victim, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=13, rank=victim, config=config)
     with ranks:
         ranks.kill(victim)
-        holding(ranks, *({0, 1, 2} - {victim}))
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        ranks.wait_for_abort(*({0, 1, 2} - {victim}))
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
 @pytest.mark.more
 def test_resized_cache_buffer_does_not_break_rollback(tmp_path: Path) -> None:
     """The previous step was the last of its epoch and had a smaller batch, so the cached mask has another size."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
-    ranks, _ = stopped_at(tmp_path, at=16, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=16, config=config)
     lose_rank_1(ranks)
     assert ranks.reports.restores[-1] == Restore(step=16, source="survivor")
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
 @pytest.mark.more
 def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     """The gate counts calls of the loss, of which each step has two."""
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
-    ranks, _ = stopped_at(tmp_path, at=2 * 13 + 1, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config)
     lose_rank_1(ranks)
     assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
 @pytest.mark.more
 def test_survivors_keep_process_and_report_network_failure(tmp_path: Path) -> None:
-    ranks, _ = stopped_at(tmp_path, at=15)
+    ranks, _ = start_paused(tmp_path, pause_step=15)
     with ranks:
         pids = [process.pid for process in ranks.processes]
         ranks.kill(1)
-        holding(ranks, 0, 2)
+        ranks.wait_for_abort(0, 2)
         assert {h.failure.failure_class for h in ranks.reports.of(GroupAborted)} == {FailureClass.NETWORK}
         assert {h.failure.step for h in ranks.reports.of(GroupAborted)} == {15}
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD
         assert [p.pid for p in ranks.processes][::2] == pids[::2] and ranks.processes[1].pid != pids[1]
 
 
 @pytest.mark.more
 def test_reconfigure_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
     """A stopped process keeps its connections, so the others would wait for the 30-minute timeout."""
-    ranks, _ = stopped_at(tmp_path, at=14)
+    ranks, _ = start_paused(tmp_path, pause_step=14)
     with ranks:
         ranks.kill(1, signal.SIGSTOP)
-        ranks.hold(incarnation=2)
-        holding(ranks, 0, 2)
+        ranks.announce_incarnation(incarnation=2)
+        ranks.wait_for_abort(0, 2)
         ranks.kill(1)
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
 @pytest.mark.more
 def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     """One rank dies during the rendezvous, so the third incarnation supersedes the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[3,14]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[3,14]", "--rank=1"))
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
         with early:
             pass
-        dying.arrive()
+        dying.wait_for_rank()
         ranks.kill(1)
-        holding(ranks, 0, 2)
-        ranks.regroup(incarnation=2)
+        ranks.wait_for_abort(0, 2)
+        ranks.reconfigure(incarnation=2)
         ranks.kill(1)
-        ranks.regroup(incarnation=3)
+        ranks.reconfigure(incarnation=3)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         with early:  # The replacement counts its own steps.
             ranks.kill(2)
-        ranks.regroup(incarnation=4)
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+        ranks.reconfigure(incarnation=4)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
 @pytest.mark.more
 def test_all_but_one_die(tmp_path: Path) -> None:
-    ranks, _ = stopped_at(tmp_path, at=16)
+    ranks, _ = start_paused(tmp_path, pause_step=16)
     with ranks:
         for rank in (1, 2):
             ranks.kill(rank)
-        holding(ranks, 0)
-        ranks.regroup(incarnation=2)
-        assert ranks.ended() == [0] * WORLD
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path)
+        ranks.wait_for_abort(0)
+        ranks.reconfigure(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
 def test_sigterm_between_groups_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, _ = stopped_at(tmp_path, at=11)
+    ranks, _ = start_paused(tmp_path, pause_step=11)
     with ranks:
         ranks.kill(1)
-        holding(ranks, 0, 2)
+        ranks.wait_for_abort(0, 2)
         ranks.kill(0, signal.SIGTERM)
         ranks.kill(2, signal.SIGTERM)
-        assert ranks.ended()[::2] == [143, 143]
+        assert ranks.wait_for_exit()[::2] == [143, 143]
     assert ranks.reports.checkpoints[-1].step == 11
 
 
@@ -179,64 +162,66 @@ def test_sigterm_between_groups_saves_checkpoint(tmp_path: Path) -> None:
 def test_sigterm_after_death_of_rank_zero_saves_emergency_checkpoint(tmp_path: Path) -> None:
     """None of the survivors has saved a checkpoint before."""
     config = replace(TASK, args=(*TASK.args, *PLAIN))
-    ranks, _ = stopped_at(tmp_path, at=11, rank=0, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=11, rank=0, config=config)
     with ranks:
         ranks.kill(0)
-        holding(ranks, 1, 2)
+        ranks.wait_for_abort(1, 2)
         ranks.kill(1, signal.SIGTERM)
         ranks.kill(2, signal.SIGTERM)
-        assert ranks.ended()[1:] == [143, 143], ranks.output(1)
+        assert ranks.wait_for_exit()[1:] == [143, 143], ranks.output(1)
     assert [c.step for c in ranks.reports.checkpoints] == [11], "only one of them saves"
     with Ranks(tmp_path / "again", config, WORLD, job_dir=tmp_path / "job", incarnation=2) as ranks:
-        assert ranks.ended() == [0] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.restores[0].step == 11
-    assert checkpoint_digests(tmp_path / "job", STEPS) == quiet(tmp_path, config)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
 @pytest.mark.more
 def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
     """The control thread keeps polling after the first message, and must not abort the group that has to save."""
-    config = replace(TASK, args=(*TASK.args, f"--doors={tmp_path}", "--at=[9,15]", "--rank=0"))
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9,15]", "--rank=0"))
     first, slow = StepGate(tmp_path, 9), StepGate(tmp_path, 15)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
-        first.arrive()
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        first.wait_for_rank()
         ranks.kill(1)
         first.open()
-        holding(ranks, 0, 2)
-        ranks.regroup(incarnation=2)
+        ranks.wait_for_abort(0, 2)
+        ranks.reconfigure(incarnation=2)
         with slow:  # This is the 16th call of the loss, in step 14, because the 10th was repeated.
             for rank in range(WORLD):
                 ranks.kill(rank, signal.SIGTERM)
             time.sleep(1)  # This lets the control thread poll several times.
-        assert ranks.ended() == [143] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [143] * WORLD, ranks.output(0)
     assert ranks.reports.checkpoints[-1].step >= 14
 
 
 def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, gate = stopped_at(tmp_path, at=11)
+    ranks, gate = start_paused(tmp_path, pause_step=11)
     with ranks:
         for rank in (0, 2):
             ranks.kill(rank, signal.SIGTERM)
         ranks.kill(1)
-        assert ranks.ended()[::2] == [143, 143], ranks.output(0)
+        assert ranks.wait_for_exit()[::2] == [143, 143], ranks.output(0)
     assert ranks.reports.checkpoints[-1].step == 11
 
 
 def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
     """Rank 2 is not replaced for a while, so two ranks share the same global batches."""
-    config = replace(TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--doors={tmp_path}", "--at=[7,12]"))
+    config = replace(
+        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
+    )
     gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", regroups=True) as ranks:
-        gates[0].arrive()
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        gates[0].wait_for_rank()
         ranks.kill(2)
         gates[0].open()
-        holding(ranks, 0, 1)
-        ranks.regroup(incarnation=2, world=2)
-        gates[1].arrive()
-        ranks.hold(incarnation=3)
+        ranks.wait_for_abort(0, 1)
+        ranks.reconfigure(incarnation=2, world=2)
+        gates[1].wait_for_rank()
+        ranks.announce_incarnation(incarnation=3)
         gates[1].open()
-        ranks.regroup(incarnation=3, world=3)
-        assert ranks.ended() == [0] * 3, ranks.output(0)
+        ranks.reconfigure(incarnation=3, world=3)
+        assert ranks.wait_for_exit() == [0] * 3, ranks.output(0)
     assert [r.source for r in ranks.reports.restores] == ["none", "survivor", "survivor"]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5

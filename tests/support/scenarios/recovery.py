@@ -1,0 +1,29 @@
+"""The jobs that the recovery tests disturb, and the undisturbed run with which they compare the result."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from support.harness.gloo_ranks import Ranks, checkpoint_digests
+
+WORLD, STEPS = 3, 24
+TASK = RunConfig(
+    entrypoint="support.tasks.basic:build",
+    args=(f"--steps={STEPS}",),
+    checkpoint=CheckpointConfig(every_steps=100, asynchronous=False),
+)
+"""A job that ends before its first periodic checkpoint is due."""
+VOLUME_TASK = RunConfig(
+    entrypoint="support.tasks.basic:build",
+    args=("--steps=24",),
+    checkpoint=CheckpointConfig(every_steps=5, keep=2, asynchronous=False),
+)
+"""A job that saves often, for tests in which the volume fails."""
+
+
+def run_undisturbed(folder: Path, config: RunConfig = TASK) -> dict[str, str]:
+    """Return the digests of the final checkpoint of an undisturbed run."""
+    with Ranks(folder / "undisturbed-logs", config, WORLD, job_dir=folder / "undisturbed") as ranks:
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    return checkpoint_digests(folder / "undisturbed", STEPS)
