@@ -22,11 +22,11 @@ def memory_store() -> Store:
     return Store(fsspec.filesystem("memory"), root, f"memory:/{root}")
 
 
-def commit_fake_checkpoint(job: CheckpointDir, step: int) -> Path:
+def commit_fake_checkpoint(job: CheckpointDir, step: int, header: bytes = b"header") -> Path:
     """Commit a checkpoint with valid digests but fake tensor data."""
     memory = SharedMemory.create(100_000)
     memory.map[:] = bytes([step % 256]) * 100_000
-    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(b"header", memory)}
+    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(header, memory)}
     return write_checkpoint(job.volume, job.fence, Snapshot(files), job.metadata(step)).path
 
 

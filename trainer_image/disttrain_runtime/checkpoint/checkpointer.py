@@ -57,6 +57,7 @@ class Checkpointer:
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._last_save = StepTime(0, 0.0)
         self._saved_step = 0
+        self._num_commits = 0
         self._save_seconds = 0.0
         """How long training waited for the last save."""
         self._sampling, self._fingerprint = state.sampling(), state.fingerprint()
@@ -302,17 +303,23 @@ class Checkpointer:
         if self._saver is not None:
             self._report_events(self._saver.wait_for_copy())
 
-    def save_and_wait(self, step: int, now: float) -> bool:
-        """Save `step` unless it is already committed, and return whether it now is. Collective if `is_collective`."""
+    def save_and_wait(self, step: int, now: float, *, overwrite: bool = False) -> bool:
+        """Save `step` unless it is already committed, and return whether it now is. Collective if `is_collective`.
+
+        With `overwrite`, an earlier commit of `step` does not count. It stays on the volume until the new one is there.
+        """
         self._finish_save()
-        is_missing = self._saver is not None and self._saver.committed_step != step
+        num_commits = self._num_commits
+        is_missing = self._saver is not None and (overwrite or self._saver.committed_step != step)
         if self.is_collective:
             is_missing = bool(self._group.all_reduce_max([is_missing])[0])
         if is_missing:
             self._heartbeat.enter(Phase.SAVING)  # The previous save may have used up the time limit of this phase.
             self.save(step, now)
             self._finish_save()
-        return self._saver is None or self._saver.committed_step == step
+        if self._saver is None:
+            return True
+        return self._saver.committed_step == step and (not overwrite or self._num_commits > num_commits)
 
     def save_before_reconfigure(self, step: int, now: float) -> None:
         """Start saving `step` on a rank that keeps its state for the next group, which should not wait for the disk.
@@ -325,13 +332,15 @@ class Checkpointer:
             self.save(step, now)
             self.wait_for_copy()  # No optimizer step follows that would do this.
 
-    def save_final(self, step: int, now: float) -> None:
+    def save_final(self, step: int, now: float, *, overwrite: bool = False) -> None:
         """Save the result of training, and wait for its copy to remote storage. Collective if `is_collective`.
+
+        With `overwrite`, the result replaces an existing checkpoint of `step`.
 
         Raises:
             StorageError: The result could not be saved, so the job must not succeed.
         """
-        if not self.save_and_wait(step, now):
+        if not self.save_and_wait(step, now, overwrite=overwrite):
             committed = self._saver.committed_step if self._saver else None
             raise StorageError(
                 f"training finished, but its result (step {step}) could not be saved. Make room on the volume and "
@@ -459,5 +468,6 @@ class Checkpointer:
         for event in events:
             self._reporter.report_checkpoint(event)
             if isinstance(event, Checkpoint) and self._saver is not None:
+                self._num_commits += 1
                 self._known_steps = self._known_steps | {event.step} if self._known_steps is not None else None
-                self._uploader.offer(self._saver.fence, event.step)
+                self._uploader.offer(self._saver.fence, event.step, is_new=True)

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 _UNSHARDED_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 """Samplers that draw from the whole dataset, and would give all ranks the same batches if they had the same seed."""
-_SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size")
+_SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size", "final_step")
 _MIN_RECOGNIZABLE_SPLIT = 8
 """Fewer indices could match a random permutation by chance."""
 
@@ -49,6 +49,7 @@ class DataPosition:
         batches: How many batches of this epoch each rank has consumed.
         batch_size: The size of those batches on one rank, or 0 if it is not known.
         world_size: The number of ranks that consumed them.
+        final_step: The step after which the train function last returned, or -1. It marks a final checkpoint.
         is_observed: Whether the current call of the train function has used the restored position. Not saved.
         awaits_batches: Whether `epochs` has started an epoch for which `batches` was not called yet. Not saved.
         last_batch_epoch: The epoch of the latest batch, for progress reports. Not saved.
@@ -59,6 +60,7 @@ class DataPosition:
     batches: int = 0
     batch_size: int = 0
     world_size: int = 0
+    final_step: int = -1
     is_observed: bool = False
     awaits_batches: bool = False
     last_batch_epoch: int | None = None

@@ -93,7 +93,7 @@ class RecoveryEngine:
 
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
-            Exception: A failure of this rank, or of a peer if no agent can replace it. The agent has been told.
+            Exception: A failure of this rank, or of a peer if no agent can replace it. The agent was notified.
         """
         try:
             while True:
@@ -360,7 +360,7 @@ class RecoveryEngine:
             self._heartbeat.enter(Phase.SAVING)
             self._hooks.before_save(self)
             self._consistency.check(self.step)
-            self.checkpointer.save_final(self.step, now)
+            self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             self.group.barrier()
         self._hooks.evaluate(self, is_final=True)

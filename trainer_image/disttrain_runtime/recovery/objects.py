@@ -247,6 +247,13 @@ class ObjectState(TrainingState):
         reseed(self._position.seed, RngStream.BETWEEN_STEPS, step, self._group.rank)
 
     @override
+    def end_training(self, step: int) -> bool:
+        # The code after the last step may have changed the state. But if this call started from a final checkpoint
+        # and took no step, that code has now run twice, and the checkpoint already holds the result.
+        was_final, self._position.final_step = self._position.final_step == step, step
+        return not was_final
+
+    @override
     def begin_step(self, step: int) -> None:
         self._check_unchanged()
         heartbeat = self._runtime.heartbeat

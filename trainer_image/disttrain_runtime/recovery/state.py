@@ -47,6 +47,14 @@ class TrainingState(CheckpointableState):
     def begin_training(self, step: int) -> None:
         """Prepare for a call of the train function, with the state after `step` steps in place on all ranks."""
 
+    def end_training(self, step: int) -> bool:
+        """Record that the train function has returned after `step` steps.
+
+        Returns:
+            Whether the result must replace an existing checkpoint of `step`. All ranks must give the same answer.
+        """
+        return False
+
     def begin_step(self, step: int) -> None:
         """Prepare for the step with this zero-based index."""
 

@@ -94,6 +94,19 @@ def test_restore_from_s3_after_volume_loss(job: CheckpointDir, s3: str, mirrors:
     assert list_remote_steps(connect(s3)) == [30, 20]
 
 
+@pytest.mark.more
+def test_step_replaced_during_upload_is_uploaded_again(
+    job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
+) -> None:
+    mirror = make_mirror(job, f"file://{tmp_path}/remote", mirrors)
+    commit_fake_checkpoint(job, 10)
+    mirror.offer(job.fence, 10, is_new=True)
+    assert mirror._process.has_response(60)
+    commit_fake_checkpoint(job, 10, header=b"second")
+    first, second = mirror.offer(job.fence, 10, is_new=True) + mirror.flush(60)
+    assert first.digest != second.digest and not second.reason
+
+
 def test_corrupted_copy_falls_back_to_previous(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
     mirror = make_mirror(job, s3, mirrors)
     for step in (10, 20):

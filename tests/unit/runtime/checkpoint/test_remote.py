@@ -78,6 +78,22 @@ def test_existing_copy_is_not_uploaded_again(job: CheckpointDir, store: Store, m
     RemoteCheckpoints(store, fence_of(job, FenceHolder("uid", 2))).copy(job.volume, 10, KEEP)
 
 
+def test_replaced_step_stays_valid_until_upload_ends(
+    job: CheckpointDir, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remote = upload_steps(job, store, 10, keep=1)
+    commit_fake_checkpoint(job, 10, header=b"second")
+    with monkeypatch.context() as patch, pytest.raises(StoreError):
+        fail_nth_write(patch, store, 1)
+        remote.copy(job.volume, 10, 1)
+    assert remote.fetch(job.volume, job.expected, ()).step == 10
+    assert (job.volume.path(10) / "model.safetensors").read_bytes().startswith(b"header")
+    commit_fake_checkpoint(job, 10, header=b"second")
+    digest = remote.copy(job.volume, 10, 1)
+    assert list_remote_steps(store) == [10]
+    assert download_as(job, store, FenceHolder("uid", 2))[1].digest == digest
+
+
 def test_remote_retention(job: CheckpointDir, store: Store) -> None:
     remote = upload_steps(job, store, 10, 20, 30, 40, keep=2)
     assert list_remote_steps(store) == [40, 30]

@@ -18,6 +18,7 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import distribute_module
@@ -27,8 +28,16 @@ from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import TrainingContext
+from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.errors import DivergedError, ForeignCheckpointError, PeerGoneError, RunChangedError, UsageError
+from disttrain_runtime.errors import (
+    DivergedError,
+    ForeignCheckpointError,
+    PeerGoneError,
+    RunChangedError,
+    StorageError,
+    UsageError,
+)
 from disttrain_runtime.recovery import context
 from disttrain_runtime.recovery.consistency import ConsistencyCheck
 from disttrain_runtime.recovery.runtime import RankRuntime
@@ -201,6 +210,52 @@ def test_checkpoints_of_another_run_are_refused(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(sys, "argv", [*sys.argv, "--lr=1"])
     with pytest.raises(RunChangedError, match='resume="Always"'):
         Script().train(LOADERS["list"](), checkpoint_dir=tmp_path)
+
+
+def train_and_halve(directory: Path, every_steps: int, at_end: Callable[[], object] = lambda: None) -> Tensor:
+    """Train two steps as a new process would, then halve a weight and return it."""
+    context._used_directories.clear()
+    script = Script()
+    weight = script.model.state_dict()["0.weight"]
+
+    def train(ctx: TrainingContext) -> None:
+        for _ in range(ctx.completed_steps, 2):
+            with ctx.step():
+                script.update()
+        weight.mul_(0.5)
+        ctx.engine.checkpointer.wait_for_writes()
+        at_end()
+
+    TrainingContext(script.state, checkpoint_dir=directory, checkpoint_every_steps=every_steps).run(train)
+    return weight
+
+
+def read_final_weight(directory: Path) -> Tensor:
+    (path,) = directory.rglob("step-00000002/model.safetensors")
+    return load_file(path)["0.weight"].clone()
+
+
+@pytest.mark.parametrize("every_steps", [2, *more(3)])
+def test_final_checkpoint_has_changes_after_last_step(tmp_path: Path, every_steps: int) -> None:
+    result = train_and_halve(tmp_path, every_steps)
+    assert_identical(read_final_weight(tmp_path), result)
+    train_and_halve(tmp_path, every_steps)
+    assert_identical(read_final_weight(tmp_path), result)  # A rerun does not halve it again.
+
+
+@pytest.mark.more
+def test_crash_before_final_save_repeats_changes_after_last_step(tmp_path: Path) -> None:
+    with pytest.raises(ZeroDivisionError):
+        train_and_halve(tmp_path, 2, lambda: 1 / 0)
+    periodic = read_final_weight(tmp_path)
+    train_and_halve(tmp_path, 2)
+    assert_identical(read_final_weight(tmp_path), periodic * 0.5)
+
+
+@pytest.mark.more
+def test_failure_to_replace_periodic_checkpoint_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(StorageError, match="could not be saved"):
+        train_and_halve(tmp_path, 2, lambda: monkeypatch.setattr(Saver, "save", lambda *_: []))
 
 
 def test_total_steps_ends_the_iterators() -> None:

@@ -2,6 +2,7 @@
 
     <url>/fence.json                            the current claim (see `claim`)
     <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
+    <url>/checkpoints/step-00000040-1f2e3d4c-1/ a revision, which replaces that step once it is committed
     <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
 
 Object stores cannot rename directories. A job that must not resume from existing checkpoints therefore leaves them in
@@ -40,6 +41,7 @@ from disttrain_runtime.checkpoint.remote.claim import (
     decode_claim,
     encode_claim,
     make_directory_name,
+    parse_revision,
     parse_step,
     select_trusted,
 )
@@ -105,12 +107,22 @@ class RemoteCheckpoints:
             manifest, digest = decode(manifest_bytes)
             if manifest.step != step:
                 raise RejectedError(f"its manifest is for step {manifest.step}")
-            if not any(
-                self._is_uploaded(name, manifest_bytes) for name in select_trusted(self._list_complete(), claim)
-            ):
-                self._upload(reader, manifest.files, manifest_bytes, make_directory_name(step, claim.claimant))
+            existing = [name for name in select_trusted(self._list_complete(), claim) if parse_step(name) == step]
+            if not any(self._is_uploaded(name, manifest_bytes) for name in existing):
+                revision = self._choose_revision(existing[0], manifest.files) if existing else 0
+                self._upload(
+                    reader, manifest.files, manifest_bytes, make_directory_name(step, claim.claimant, revision)
+                )
         self._apply_retention(claim, step, keep)
         return digest
+
+    def _choose_revision(self, existing: str, files: tuple[FileEntry, ...]) -> int:
+        """Return a higher revision if `existing` has other files, so that it stays valid until the upload is done."""
+        data = self._store.get(f"{self._directory}/{existing}/{MANIFEST}", MAX_BYTES)
+        with suppress(RejectedError):
+            if data is not None and decode(data)[0].files != files:
+                return parse_revision(existing) + 1
+        return parse_revision(existing)
 
     def fetch(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
         """Download the newest valid checkpoint whose name is not in `avoid`, and commit it on the volume.
@@ -228,7 +240,7 @@ class RemoteCheckpoints:
             yield chunk
 
     def _apply_retention(self, claim: Claim, latest: int, keep: int) -> None:
-        """Delete expired, incomplete and untrusted directories. Errors are ignored, because the upload succeeded.
+        """Delete expired, replaced, incomplete and untrusted directories. Errors are ignored: the upload succeeded.
 
         The store has no lock, so the claim is checked after the listing and before each deletion. Whatever is deleted
         therefore existed before a newer holder could have written it.
@@ -236,7 +248,10 @@ class RemoteCheckpoints:
         with suppress(Exception):
             trusted = select_trusted(self._list_complete(), claim)
             expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep)
-            retained = {n for n in trusted if parse_step(n) not in expired}
+            revisions = {parse_step(n): parse_revision(n) for n in reversed(trusted)}  # The highest of each step.
+            retained = {
+                n for n in trusted if parse_step(n) not in expired and parse_revision(n) == revisions[parse_step(n)]
+            }
             for name in self._store.list_directories(self._directory):
                 if parse_step(name) is not None and name not in retained:
                     self._check_claim()

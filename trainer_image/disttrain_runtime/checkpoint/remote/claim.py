@@ -1,7 +1,7 @@
 """Fencing for remote storage: decides which remote checkpoints are trusted. Does no I/O.
 
 An object store has no locks or renames, so a process of an old incarnation cannot be prevented from writing. Its late
-writes are ignored instead. Every directory name ends with the token of the claimant that wrote it, and the current
+writes are ignored instead. Every directory name includes the token of the claimant that wrote it, and the current
 claim lists the directories that were complete when it was made. A directory is trusted if it is in that list or has the
 current claimant's token.
 """
@@ -22,7 +22,7 @@ MAX_CLAIM_BYTES = 1024 * 1024
 """The largest accepted claim. A directory name takes 30 bytes, and `keep` is at most 1000."""
 _TOKEN_LENGTH = 8
 """Hex digits of the token in a directory name. Two claimants collide with a probability of 1 in 4 billion."""
-_NAME_PATTERN = re.compile(r"step-(\d{8,18})-([0-9a-f]{8})")
+_NAME_PATTERN = re.compile(r"step-(\d{8,18})-([0-9a-f]{8})(?:-([1-9]\d{0,8}))?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +34,23 @@ class Claim:
     accepted: tuple[str, ...]
 
 
-def make_directory_name(step: int, claimant: str) -> str:
-    """Return the name of the directory to which a claimant uploads a step."""
-    return f"{step_dir_name(step)}-{claimant[:_TOKEN_LENGTH]}"
+def make_directory_name(step: int, claimant: str, revision: int = 0) -> str:
+    """Return the name of the directory to which a claimant uploads a step. A higher revision replaces a lower one."""
+    return f"{step_dir_name(step)}-{claimant[:_TOKEN_LENGTH]}" + (f"-{revision}" if revision else "")
+
+
+def parse_revision(name: str) -> int:
+    """Return the revision in a directory name, which is 0 unless the step was uploaded again with other contents."""
+    match = _NAME_PATTERN.fullmatch(name)
+    return int(match[3] or 0) if match else 0
 
 
 def parse_step(name: str) -> int | None:
     """Return the step in a directory name, or None if the name is not that of a checkpoint."""
     match = _NAME_PATTERN.fullmatch(name)
-    return int(match[1]) if match and name == make_directory_name(int(match[1]), match[2]) else None
+    if match is None or name != make_directory_name(int(match[1]), match[2], parse_revision(name)):
+        return None
+    return int(match[1])
 
 
 def select_trusted(names: Iterable[str], claim: Claim | None) -> tuple[str, ...]:
@@ -51,9 +59,9 @@ def select_trusted(names: Iterable[str], claim: Claim | None) -> tuple[str, ...]
     Without a readable claim, all are trusted, because a doubtful checkpoint is better than none.
     """
     steps = {name: step for name in names if (step := parse_step(name)) is not None}
-    suffix = f"-{claim.claimant[:_TOKEN_LENGTH]}" if claim is not None else ""
-    trusted = [n for n in steps if claim is None or n in claim.accepted or n.endswith(suffix)]
-    return tuple(sorted(trusted, key=lambda n: (steps[n], n), reverse=True))
+    token = claim.claimant[:_TOKEN_LENGTH] if claim is not None else ""
+    trusted = [n for n in steps if claim is None or n in claim.accepted or n.split("-")[2] == token]
+    return tuple(sorted(trusted, key=lambda n: (steps[n], parse_revision(n), n), reverse=True))
 
 
 def encode_claim(claim: Claim) -> bytes:

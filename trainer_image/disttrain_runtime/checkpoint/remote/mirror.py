@@ -61,6 +61,8 @@ class Mirror:
         self._target_step: int | None = None
         """The step to upload. It stays set until the upload succeeds."""
         self._not_before = 0.0
+        self._is_upload_outdated = False
+        """Whether the checkpoint that is being uploaded has since been replaced on the volume."""
 
     @property
     def pid(self) -> int | None:
@@ -88,8 +90,12 @@ class Mirror:
         except (HelperDiedError, OSError) as error:
             return _make_died_response(0, error)
 
-    def offer(self, fence: Fence, step: int) -> list[RemoteCopy]:
-        """Schedule the upload of a committed step, and return the results of finished uploads."""
+    def offer(self, fence: Fence, step: int, *, is_new: bool = False) -> list[RemoteCopy]:
+        """Schedule the upload of a committed step, and return the results of finished uploads.
+
+        `is_new` means that the step was just committed, so an upload of it that is in progress has older contents.
+        """
+        self._is_upload_outdated |= is_new and self._uploading_step == step
         self._fence, self._target_step, self._not_before = fence, step, 0.0
         return self.poll()
 
@@ -125,6 +131,7 @@ class Mirror:
 
     def _start_upload(self, step: int) -> list[RemoteCopy]:
         assert self._fence is not None
+        self._is_upload_outdated = False
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
             keep=self._keep, step=step, run=self._run, resume=self._resume,
@@ -146,7 +153,8 @@ class Mirror:
         return [self._record_result(response)]
 
     def _record_result(self, response: MirrorResponse) -> RemoteCopy:
-        if self._target_step == response.step:  # A newer step is not delayed by the failure of an older one.
+        # A newer checkpoint is not delayed by the failure of an older one.
+        if self._target_step == response.step and not self._is_upload_outdated:
             if response.reason:
                 self._not_before = self._clock() + RETRY_SECONDS
             else:

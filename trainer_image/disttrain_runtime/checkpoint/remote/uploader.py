@@ -30,10 +30,10 @@ class RemoteUploader:
         mirror = self._mirror
         return (lambda rejected_names: mirror.fetch(fence, expected, rejected_names)) if mirror is not None else None
 
-    def offer(self, fence: Fence, step: int | None) -> None:
+    def offer(self, fence: Fence, step: int | None, *, is_new: bool = False) -> None:
         """Upload the committed checkpoint of `step` if it is not there yet. This also retries an interrupted upload."""
         if self._mirror is not None and step is not None:
-            self._report(self._mirror.offer(fence, step))
+            self._report(self._mirror.offer(fence, step, is_new=is_new))
 
     def poll(self) -> None:
         """Report the uploads that have ended."""
