@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from benchmarks.recovery import commits as on_volume
+from benchmarks.recovery import commits as fencing
 from dev.access import REPOSITORY
 from dev.cluster import cgroups, local, network
 from dev.cluster.addresses import NodeNet, node_number
@@ -95,7 +95,7 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
     lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == node_network.name}
     assert len(lost) == 1, "the scheduler has put one worker on each node"
     survivor = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
-    stale_owner = json.loads(run_python(train, survivor, on_volume.OWNER))
+    stale_owner = json.loads(run_python(train, survivor, fencing.READ_FENCE_SCRIPT))
     commits: dict[int, set[tuple[int, str]]] = {}
 
     def until(what: str, condition: Callable[[dict], bool]) -> None:  # type: ignore[type-arg]
@@ -122,10 +122,10 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
         "training continues",
         lambda s: time.monotonic() > end and s["checkpoint"]["lastCommitted"]["step"] > healed_step,
     )
-    refused = run_python(train, survivor, on_volume.LATE, json.dumps(stale_owner))
+    refused = run_python(train, survivor, fencing.STALE_COMMIT_SCRIPT, json.dumps(stale_owner))
     assert refused.startswith("refused: ") and "was overtaken" in refused, "the partitioned rank 0 must be fenced"
-    on_disk = on_volume.read(run_python(train, survivor, on_volume.READ))
-    assert len(on_disk) > 1 and not list(on_volume.late(on_disk))
+    on_disk = fencing.parse_commits(run_python(train, survivor, fencing.LIST_COMMITS_SCRIPT))
+    assert len(on_disk) > 1 and not list(fencing.find_late_commits(on_disk))
     for commit in on_disk:
         commits.setdefault(commit.step, set()).add((commit.incarnation, commit.digest))
     duplicates = {step: writers for step, writers in commits.items() if len(writers) > 1}
