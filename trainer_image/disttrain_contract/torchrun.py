@@ -1,6 +1,7 @@
 """Support for jobs whose `spec.command` is torchrun itself.
 
 torchrun starts the ranks of its pod, so the agent runs it once per pod and passes it the rendezvous options.
+`agent.launch` builds that command line and environment with this module, and `sdk.client` calls `is_torchrun`.
 """
 
 from __future__ import annotations

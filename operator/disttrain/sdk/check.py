@@ -1,8 +1,8 @@
 """Validate a job offline, with the same result that the API server would give.
 
 Validation has two stages. The pydantic models check types, ranges and unknown fields. If they find no error, the CRD's
-CEL rules are evaluated on the object with its defaults applied. `disttrain explain` and `disttrain tune` use this
-module.
+CEL rules are evaluated on the object with its defaults applied. `cli.explain` and `sdk.tune.search` call `check`,
+and `cli.main` calls `add_suggestion` to add spelling suggestions to the API server's errors.
 """
 
 from __future__ import annotations

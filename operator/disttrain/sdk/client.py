@@ -321,7 +321,13 @@ def _omits_resume(manifest: Mapping[str, Any]) -> bool:
 
 
 def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Return the manifest with `resume: Never`. A task without checkpoints always starts from step 0."""
+    """Return a manifest that starts from step 0, as `--fresh` asks, by setting `spec.checkpoint.resume` to Never.
+
+    A manifest without `spec.checkpoint` is returned unchanged, because it has nothing to resume from.
+
+    Raises:
+        BadInput: The job's command loads its own checkpoints, which disttrain cannot prevent.
+    """
     spec = manifest.get("spec")
     if not isinstance(spec, Mapping):
         return manifest  # The API server will report the error.

@@ -96,7 +96,11 @@ def may_reconnect(pod: Pod) -> bool:
 def extend_replacing(
     snapshot: JobSnapshot, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
 ) -> tuple[str, ...]:
-    """Return `status.replacing` plus `pods_to_replace` and the former members that cannot become standbys."""
+    """Return the new `status.replacing`: the UIDs of the pods to delete and create again.
+
+    A pod in that list is not used as a member, and its failure is not counted again. This adds `pods_to_replace` and
+    the pods that leave the group but cannot become standbys, because they have exited or are unreachable.
+    """
     removed = (pod for pod in group.all_member_pods(snapshot) if pod.index not in members)
     unusable = (pod.uid for pod in removed if pod.exit is not None or group.is_unreachable(pod))
     return tuple(dict.fromkeys((*snapshot.job.status.replacing, *pods_to_replace, *unusable)))

@@ -132,9 +132,10 @@ def _get_commit_order(checkpoint: Checkpoint) -> tuple[int, int]:
 
 
 def _get_inherited_step(status: Status, restores: tuple[Restore, ...]) -> int | None:
-    """Return the step of an earlier job's checkpoint, which is any that is restored before this job's first commit.
+    """Return the step at which this job resumed from an earlier job's checkpoint, or None.
 
-    A restore from memory keeps the known step.
+    Until this job has committed a checkpoint, one that it restores from storage must be an earlier job's. After its
+    first commit, or a start from step 0, the result is None. A restore from memory keeps the known step.
     """
     if status.checkpoint is not None:
         return None

@@ -1,6 +1,7 @@
-"""Adds durations to a job's pods: how long each has been running, has been exited, or has been terminating.
+"""Adds durations to a job's pods: how long each has been running, and how long ago it exited.
 
-The reconciler measures them on its own clock from the first observation, because a node's clock may differ.
+It also marks a pod as lost if it is *overdue*: still terminating `DELETION_TIMEOUT` after the end of its grace period.
+The reconciler measures these times on its own clock from the first observation, because a node's clock may differ.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ class PodTimers:
     _deleting_since: dict[str, datetime] = field(default_factory=dict)
     _running_since: dict[str, datetime] = field(default_factory=dict)
     next_deadline: datetime | None = None
-    """When the next terminating pod becomes overdue, for the requeue."""
+    """When the next terminating pod becomes overdue. The job must be reconciled again then."""
 
     def update(self, pods: Sequence[Pod], now: datetime) -> tuple[Pod, ...]:
-        """Advance the timers and return the pods with their durations set. An overdue pod is marked as lost."""
+        """Return the pods with `running_seconds` and `exited_seconds` set, and with overdue pods marked as lost."""
         self._exited_since = {p.uid: self._exited_since.get(p.uid, now) for p in pods if p.exit is not None}
         self._running_since = {
             p.uid: self._running_since.get(p.uid, now) for p in pods if p.running_seconds is not None

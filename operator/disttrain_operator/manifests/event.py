@@ -1,4 +1,7 @@
-"""Builds the events.k8s.io/v1 Events that `kubectl describe` shows for a job."""
+"""Builds the events.k8s.io/v1 Events that `kubectl describe` shows for a job.
+
+`kube.recorder` calls `build_event` for the events that the planner returns, and sends them to the API server.
+"""
 
 from __future__ import annotations
 

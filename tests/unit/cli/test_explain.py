@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from disttrain.cli.render import explanation
+from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig, Synchronization
 from support.api_objects import job
 from support.cli import Cli
 
@@ -203,6 +205,25 @@ def test_task_recovers_from_survivors(explained: Callable[..., str]) -> None:
     assert f"a pod or its node is lost: {STATE_TRANSFER}; does not count against the budget" in output
     assert f"the program fails: {STATE_TRANSFER}; counts against the budget" in output
     assert "all ranks are lost: training resumes from the newest checkpoint" in output
+
+
+@pytest.mark.parametrize("method", sorted(set(METHODS) - {ALL_REDUCE}))
+def test_other_methods_repeat_steps_since_sync_point(explained: Callable[..., str], method: str) -> None:
+    for parallelism in ({}, {"tensor": 3}):
+        output = explained(**TASK, strategy={"synchronization": {"method": method}, "parallelism": parallelism})
+        assert "any steps since the last sync point are repeated" in output
+        assert "no completed step is lost" not in output
+
+
+def test_new_method_is_only_named() -> None:
+    strategy = StrategyConfig(synchronization=Synchronization(method="oneMessage"))
+    assert explanation._describe_strategy(strategy) == "data parallel, synchronized with oneMessage"
+
+
+def test_in_process_command_may_lose_steps(explained: Callable[..., str]) -> None:
+    output = explained(**VOLUME, recovery={"inProcess": True})
+    assert "transfer their state; training can go back to the newest checkpoint if the script has rank_local" in output
+    assert "no completed step is lost" not in output
 
 
 def test_single_worker_recovers_from_checkpoint(explained: Callable[..., str]) -> None:

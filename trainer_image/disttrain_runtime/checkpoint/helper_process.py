@@ -12,13 +12,15 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import ClassVar
 
 import disttrain_contract
 
+_RANK_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+"""Signals that reach the whole process group but are meant for the rank, which needs its helpers to save and stop."""
 _ROOT = Path(disttrain_contract.__file__).parents[1]
 _RECEIVE_BYTES = 64 * 1024
 _EXIT_TIMEOUT_SECONDS = 1.0
@@ -57,7 +59,8 @@ class HelperProcess:
         if self._process is not None:
             return
         parent_end, child_end = socket.socketpair()
-        with child_end:
+        # The child inherits the mask, which protects it until its `main` ignores these signals.
+        with child_end, _block_signals(_RANK_SIGNALS):
             try:
                 self._process = subprocess.Popen(
                     [sys.executable, *self.command(), str(_ROOT), str(child_end.fileno()), str(os.getpid())],
@@ -67,7 +70,7 @@ class HelperProcess:
             except OSError:
                 parent_end.close()
                 raise
-        self._socket = parent_end
+            self._socket = parent_end
 
     def send_request(self, send: Callable[[socket.socket], None]) -> None:
         """Start the process if necessary and call `send` with its socket.
@@ -121,6 +124,16 @@ class HelperProcess:
                 code = self._process.wait(_EXIT_TIMEOUT_SECONDS)
         self.close()
         return HelperDiedError(f"the process that {self.task} died ({_describe_exit(code)})")
+
+
+@contextmanager
+def _block_signals(signals: Iterable[int]) -> Iterator[None]:
+    """Block signals in this thread. One that arrives meanwhile goes to another thread or is delivered afterwards."""
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
 def _describe_exit(code: int | None) -> str:

@@ -10,6 +10,7 @@ The train function brackets each step with `begin_step` and `end_step`. At a syn
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -26,6 +27,8 @@ from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.recovery.state_transfer import NO_STATE, plan_state_transfer, recv_state, send_state
+
+logger = logging.getLogger(__name__)
 
 
 class TrainingHooks:
@@ -349,6 +352,8 @@ class RecoveryEngine:
             self.checkpointer.save_before_reconfigure(self.step, self._clock())
         else:
             self.checkpointer.save_and_wait(self.step, self._clock())
+            if self.group.is_rank_zero:
+                logger.info("stopped at step %d after SIGTERM", self.step)
             if runtime.stop_requested:
                 raise TrainingStopped
         raise PeerStoppedError(f"rank {stopping_rank} was asked to stop, so the group stopped at step {self.step}")

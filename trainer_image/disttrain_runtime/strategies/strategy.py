@@ -171,7 +171,8 @@ class Strategy:
         if self.is_sharded:
             self._activate(self._reshard())
         self._finished = 0
-        self.sync.reset()
+        with torch.no_grad():
+            self.sync.reset()
         self._take_snapshot()
 
     def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
@@ -263,7 +264,8 @@ class Strategy:
         if self._stashed_params:
             self._set_params(self._stashed_params)
             self._stashed_params = []
-        self.sync.before_forward(index)
+        with torch.no_grad():
+            self.sync.before_forward(index)
         self.optimizer.zero_grad(set_to_none=True)
         if privacy is not None and _privacy_unit(self.config) == SAMPLE:
             # The number of sampled records is secret, so all replicas get the same weight.
@@ -278,6 +280,7 @@ class Strategy:
         self.update(step)
         return loss
 
+    @torch.no_grad()
     def update(self, step: StepInfo) -> None:
         """Apply the gradients and, at a sync point, synchronize and commit. Collective."""
         self._prepare_gradients()
@@ -297,6 +300,7 @@ class Strategy:
         self.hooks.before_update()
         self.commit_update()
 
+    @torch.no_grad()
     def commit_update(self) -> None:
         """Commit the current sync point. This needs no communication."""
         self.has_pending_update = False
@@ -310,6 +314,7 @@ class Strategy:
         else:
             self.sync.commit()
 
+    @torch.no_grad()
     def rollback(self) -> None:
         """Discard everything since the last sync point. This needs no communication.
 
@@ -421,6 +426,7 @@ class Strategy:
         """
         return {} if self.is_sharded else self._shared_state()
 
+    @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a peer's `state_dict` on a rank that is new or behind. Its rank-local state is kept."""
         assert not self.is_sharded, "a sharded strategy loads a shard or a checkpoint"
@@ -553,7 +559,8 @@ class Strategy:
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
             for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
                 state |= entry[_SYNC_STATE]
-        self.sync.rollback()
+        with torch.no_grad():
+            self.sync.rollback()
         self._load_shared_state(state)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)

@@ -15,12 +15,14 @@ from disttrain.cli.render import formatting
 from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.strategy import ALL_REDUCE, NONE, Compression, StrategyConfig
+from disttrain_contract.strategy import ALL_REDUCE, DILOCO, MODEL_AVERAGING, NONE, Compression, StrategyConfig
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService
 from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
 from disttrain_operator.manifests import pod, run
 
+LOCAL_METHODS = frozenset({MODEL_AVERAGING, DILOCO, "asyncRing", "roundRobin", "gossip"})
+"""The methods whose replicas are known to train independently. A method that is not described here is only named."""
 CLEANUP_TEXT = {
     CleanPodPolicy.RUNNING: "running pods are then deleted, and terminated pods are kept for their logs",
     CleanPodPolicy.ALL: "all pods are then deleted with their logs (the volume keeps a copy)",
@@ -105,9 +107,9 @@ def _describe_strategy(strategy: StrategyConfig) -> str:
     axes = [f"{parallelism.stages} stages ({parallelism.schedule})"] if parallelism.stages > 1 else []
     axes += [f"tensor parallel ({parallelism.tensor} ranks)"] if parallelism.tensor > 1 else []
     axes += [f"parameters sharded ({parallelism.shard})"] if parallelism.shard != NONE else []
-    is_local_method = strategy.synchronization.method != ALL_REDUCE
+    is_all_reduce = strategy.synchronization.method == ALL_REDUCE
     return " × ".join(["data parallel", *axes]) + (
-        f", {_describe_synchronization(strategy)}" if is_local_method else _describe_compression(strategy.compression)
+        _describe_compression(strategy.compression) if is_all_reduce else f", {_describe_synchronization(strategy)}"
     )
 
 
@@ -118,7 +120,7 @@ def _describe_synchronization(strategy: StrategyConfig) -> str:
         servers += ", rounded up to whole replicas" if how.servers and not strategy.is_replicated else ""
         age = f"up to {formatting.pluralize(how.max_staleness, 'step')} old" if how.max_staleness else "at every step"
         return f"parameterServer {servers}, {age}{_describe_compression(strategy.compression)}"
-    if how.method != ALL_REDUCE:
+    if how.method in LOCAL_METHODS:
         interval = (
             f"every {formatting.pluralize(how.every_steps, 'step')}" if how.every_steps else "at the default interval"
         )
@@ -126,6 +128,8 @@ def _describe_synchronization(strategy: StrategyConfig) -> str:
             f"{how.method}: replicas train independently and exchange parameters "
             f"{interval}{_describe_compression(strategy.compression, 'deltas')}"
         )
+    if how.method != ALL_REDUCE:
+        return f"synchronized with {how.method}{_describe_compression(strategy.compression, 'messages')}"
     buckets = f", in buckets of {how.bucket_megabytes} MB" if how.bucket_megabytes else ""
     graph = ", with a static graph" if how.static_graph else ""
     return f"{how.method} at every step{_describe_compression(strategy.compression)}{buckets}{graph}"
@@ -237,14 +241,24 @@ def _describe_state_source(job: Job, survivors: int) -> str:
     if survivors < 1:
         return f"no rank survives, so training resumes from {_describe_fallback(job)}"
     config = run.build_run_config(job)
+    # Only all-reduce is known to end every step in a sync point.
+    is_all_reduce = config.strategy.synchronization.method == ALL_REDUCE
+    rollback = "" if is_all_reduce else "; any steps since the last sync point are repeated"
     if not config.strategy.is_replicated:
         copies = (
             "" if config.buddy_every_steps == 0 else f", else from in-memory copies ({_describe_copy_interval(config)})"
         )
         return (
             f"the other ranks keep running; lost shards come from replicas{copies}, else from {_describe_fallback(job)}"
+            f"{rollback}"
         )
-    return "the other ranks keep running and transfer their state, so no completed step is lost"
+    transfer = "the other ranks keep running and transfer their state"
+    if config.entrypoint is None:
+        return (
+            f"{transfer}; training can go back to {_describe_fallback(job)} if the script has rank_local state or "
+            "communicates after optimizer.step() within a step"
+        )
+    return f"{transfer}, so no completed step is lost" if is_all_reduce else f"{transfer}{rollback}"
 
 
 def _describe_copy_interval(config: RunConfig) -> str:

@@ -1,4 +1,4 @@
-"""Follow docs/strategies/adding-one.md in a copy of the tree, and run the test that the page contains."""
+"""Follow docs/strategies/adding-one.md in a copy of the tree, and run the tests that the page contains."""
 
 from __future__ import annotations
 
@@ -35,19 +35,21 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[4]
 PAGE = ROOT / "docs" / "strategies" / "adding-one.md"
-MODULE, REGISTRY_LINE, TEST = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+MODULE, REGISTRY_LINE, TEST, LOCAL_MODULE, LOCAL_REGISTRY_LINE, LOCAL_TEST = re.findall(
+    r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL
+)
 ONE_MESSAGE = Synchronization(method="oneMessage")
 
 
-def add_method_to_copy(tree: Path) -> None:
+def add_method_to_copy(tree: Path, name: str = "one_message", module: str = MODULE, line: str = REGISTRY_LINE) -> None:
     """Copy the tree, and add only the page's module and registry line to it."""
     for folder in ("operator/disttrain", "trainer_image", "tests/support"):
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for file in ("pyproject.toml", "tests/conftest.py"):
         shutil.copy(ROOT / file, tree / file)
-    (tree / "trainer_image/disttrain_runtime/strategies/sync/one_message.py").write_text(MODULE)
+    (tree / f"trainer_image/disttrain_runtime/strategies/sync/{name}.py").write_text(module)
     registry = tree / "trainer_image/disttrain_contract/strategy.py"
-    source, count = re.subn(r"(?m)^METHODS\b.*\{\n", lambda match: match[0] + REGISTRY_LINE, registry.read_text())
+    source, count = re.subn(r"(?m)^METHODS\b.*\{\n", lambda match: match[0] + line, registry.read_text())
     assert count == 1
     registry.write_text(source)
 
@@ -76,6 +78,14 @@ def test_documented_method_trains_under_every_plan(tmp_path: Path) -> None:
     output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests/test_one_message.py")
     assert set(re.findall(r"test_matches_single_process\[(\w+)\] PASSED", output)) == set(PLANS)
     assert f"{len(PLANS) + 2} passed" in output
+
+
+@pytest.mark.more
+def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None:
+    add_method_to_copy(tmp_path, "midrange", LOCAL_MODULE, LOCAL_REGISTRY_LINE)
+    (tmp_path / "tests" / "test_midrange.py").write_text(LOCAL_TEST)
+    output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests/test_midrange.py")
+    assert set(re.findall(r"test_matches_formula\[(\w+)\] PASSED", output)) == set(PLANS)
 
 
 def test_registry_line_reaches_crd(tmp_path: Path) -> None:

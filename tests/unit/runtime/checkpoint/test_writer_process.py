@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import os
+import signal
 import socket
 import threading
 import time
@@ -220,6 +222,19 @@ def test_io_error_does_not_end_process(tmp_path: Path, monkeypatch: pytest.Monke
     assert process.pid == pid
     assert list_intact_steps(Volume(tmp_path)) == [2]
     process.close()
+
+
+def test_sigterm_during_startup_is_ignored(tmp_path: Path) -> None:
+    request, process = make_request(tmp_path, 1, incarnation=1), WriterProcess()
+    try:
+        process.start()
+        assert process.pid is not None
+        os.kill(process.pid, signal.SIGTERM)
+        process.submit(request)
+        assert isinstance(process.receive_result(), Checkpoint)
+    finally:
+        process.close()
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, []), "the rank still receives it"
 
 
 def test_request_round_trip(tmp_path: Path) -> None:

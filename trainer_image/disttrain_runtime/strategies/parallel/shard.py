@@ -88,7 +88,10 @@ class ModelShard:
 
     @cached_property
     def params(self) -> dict[str, Tensor]:
-        """The local values of `trainable` as plain tensors. Writing to them under `no_grad` changes the model."""
+        """The local values of `trainable`. Writing to them under `no_grad` changes the model.
+
+        They are never DTensors. A parameter that is not distributed is returned as the `nn.Parameter` itself.
+        """
         return {name: to_local(p.detach()) if isinstance(p, DTensor) else p for name, p in self.trainable.items()}
 
     @cached_property

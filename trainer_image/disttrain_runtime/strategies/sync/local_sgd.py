@@ -52,7 +52,7 @@ class LocalSynchronizer(Synchronizer):
         default_every: The value of `every` if the job does not set `everySteps`.
         every: The number of steps between exchanges.
         sync_every: The number of steps between sync points. It equals `every` unless a subclass changes it.
-        params: This rank's trainable parameters, as plain tensors.
+        params: The values of `shard.params`. `exchange` and `merge_replicas` may write to them in place.
         samples: What was trained on since the last `merge_replicas`.
         pool: Reusable memory for messages.
     """

@@ -13,6 +13,9 @@ them differ sets `uses_snapshot`, and its steps end differently:
 Such a method needs no recovery code. After a failure, `Strategy` restores the snapshot of the last sync point, so the
 hooks may change the model and the optimizer freely. `LocalSynchronizer` is the usual base class for these methods.
 
+The hooks that may change parameters run under `torch.no_grad()`, so they can write to `shard.params` in place. These
+are all of the above except `reduce_gradients`, and also `rollback`, `reset`, `prepare_catch_up` and the `load_` hooks.
+
 To add a method, subclass one of the two and add a line to `disttrain_contract.strategy.METHODS`.
 """
 
