@@ -140,7 +140,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         return elastic.start_resize(snapshot, status, resize.members, now)
     if not observe_only and (next_drill := drill.find_due_drill(snapshot, status)) is not None:
         status = replace(status, drills=(*status.drills, next_drill))
-        return Plan(status=status, requeue_at=now, reason=f"fire drill: {next_drill.fault}, {next_drill.where}")
+        return Plan(status=status, requeue_at=now, reason=f"drill: {next_drill.fault}, {next_drill.where}")
 
     backing_off = timing.is_backing_off(status, now)
     saving = graceful_stop.find_saving_pods(snapshot)

@@ -74,7 +74,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     )
     origin = f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
     if recovery.drill is not None:
-        origin = f"fire drill {recovery.drill}: {origin}"
+        origin = f"drill {recovery.drill}: {origin}"
     message = f"{origin}: {cause.message}"
 
     if action is RuleAction.FAIL:

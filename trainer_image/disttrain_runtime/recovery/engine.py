@@ -62,7 +62,7 @@ class RecoveryEngine:
         step: The number of completed steps, or NO_STATE.
         last_sync_step: The step of the last sync point, from which training resumes after a failure.
         total_steps: The step at which training ends, if it is known. Hooks may change it on all ranks together.
-        group: The current process group. Like `progress`, it is set anew for each group.
+        group: The current process group. Like `progress`, it is replaced for each group.
     """
 
     group: Group

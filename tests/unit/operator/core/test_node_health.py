@@ -216,7 +216,7 @@ def test_drill_is_labeled_and_not_recorded() -> None:
     last = decision.status.last_recovery
     assert last is not None and last.drill == "kill-rank" and recorded_failures(decision) == []
     assert [e.message for e in decision.events if e.reason == "Signal"][0].startswith(
-        "fire drill kill-rank: rank 0 on mnist-0"
+        "drill kill-rank: rank 0 on mnist-0"
     )
     assert decision.status.attempts == 1, "a drill is charged like any failure"
 

@@ -3,7 +3,7 @@
     x_r ← ½ x_r + ½ x_i        where replica i sends to replica r
 
 This is push-sum (Assran et al. 2019, "Stochastic Gradient Push for Distributed Deep Learning"). Replicas are paired
-anew for each exchange, and if their number is odd, three of them form a cycle. Every replica thus sends and receives
+again for each exchange, and if their number is odd, three of them form a cycle. Every replica thus sends and receives
 exactly once, so Σ x_r is preserved and all x_r converge to the mean. For the same reason the weights of push-sum are
 always 1, and are omitted.
 
