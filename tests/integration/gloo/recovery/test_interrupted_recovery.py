@@ -108,7 +108,7 @@ def test_aborted_backward_pass_changes_no_bit(tmp_path: Path) -> None:
                 ranks.reconfigure(incarnation=incarnation)
                 time.sleep(1)  # This gives its control thread time to abort.
             ranks.wait_for_abort(2)
-            assert "in the middle of a backward pass" in ranks.reports.of(GroupAborted, 2)[0].failure.message
+            assert "aborted during a backward pass" in ranks.reports.of(GroupAborted, 2)[0].failure.message
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(2)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
