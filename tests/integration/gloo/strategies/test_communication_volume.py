@@ -8,6 +8,8 @@ import pytest
 
 pytest.importorskip("torch")
 
+import torch
+
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from support.harness.gloo_group import run_on_ranks
@@ -40,6 +42,7 @@ def test_sharded_stage_gathers_once_per_step() -> None:
 
 
 @pytest.mark.more
+@pytest.mark.skipif(torch.__version__ < "2.15", reason="torch 2.14 gathers all parameters in fp32")
 def test_fsdp_gathers_in_bf16() -> None:
     """Two gathers of half the size and one reduce-scatter in fp32 send two thirds of the bytes."""
     configs = {name: StrategyConfig(parallelism=Parallelism(shard="full"), precision=name) for name in ("fp32", "bf16")}

@@ -48,7 +48,11 @@ def test_only_autocast_parameters_are_gathered_in_16_bits() -> None:
     """Norms and embeddings stay in fp32, even if a linear layer is tied to them."""
     model = nn.Sequential(nn.Embedding(4, 8), nn.LayerNorm(8), nn.Linear(8, 4, bias=False), nn.Linear(4, 4))
     model[2].weight = model[0].weight
-    get_override = make_precision_policy(model, torch.bfloat16).param_dtype_override_fn
+    policy = make_precision_policy(model, torch.bfloat16)
+    if torch.__version__ < "2.15":
+        assert policy.param_dtype is None
+        return
+    get_override = policy.param_dtype_override_fn
     assert get_override is not None
     assert [name for name, p in model.named_parameters() if get_override(p) is None] == ["3.weight", "3.bias"]
 

@@ -181,9 +181,10 @@ def make_precision_policy(model: nn.Module, dtype: torch.dtype | None) -> MixedP
     """Return a policy that converts parameters before the all-gather if autocast would convert them after it.
 
     The results are the same, and half as many bytes are sent. All other parameters, such as those of norms and
-    embeddings, are gathered and used in full precision.
+    embeddings, are gathered and used in full precision. torch 2.14 cannot choose the dtype per parameter, so there all
+    parameters are gathered in full precision.
     """
-    if dtype is None:
+    if dtype is None or not hasattr(MixedPrecisionPolicy, "param_dtype_override_fn"):
         return MixedPrecisionPolicy()
     # IDs instead of references, so that each full parameter can be freed as soon as it is sharded.
     full_precision = {
