@@ -1,4 +1,4 @@
-# Default values of the disttrain chart. README.md describes each one, and values.schema.json validates them.
+# Default values of the disttrain chart. values.schema.json describes and validates each one.
 
 # Names
 nameOverride: ""
@@ -17,6 +17,10 @@ imagePullSecrets: []
 runtimeImage:
   repository: ""  # Another repository with the same tag or digest. Defaults to image.repository.
   pullSecrets: []  # Names of Secrets that exist in every namespace with jobs.
+
+# Defaults of `disttrain run` and `Client.train`
+defaultImage: ""  # Defaults to the trainer image next to image.repository, with the same tag.
+defaultStorageClass: ""  # Preferably a class with ReadWriteMany. Defaults to the cluster's default class.
 
 # One replica holds the Lease, and the other takes over within seconds if it fails. Both are Ready. The follower answers
 # worker agents with 503, and they retry until they reach the leader.
@@ -80,7 +84,7 @@ rbac:
   create: true
   clientGroups: [system:authenticated]  # Who may read the ConfigMap disttrain-client, which tells the CLI the image.
   personas:
-    create: true  # The ClusterRoles disttrain-viewer and disttrain-editor for users.
+    create: true  # The ClusterRoles disttrain-viewer, -editor and -cluster-viewer for users.
     aggregate: true  # Aggregate viewer and editor into the built-in view, edit and admin roles.
 
 serviceAccount:

@@ -12,7 +12,7 @@ Example:
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from disttrain.sdk.client import Client, Submitted
+from disttrain.sdk.client import Client, StartedRun, Submitted
 from disttrain.sdk.errors import (
     BadInput,
     Busy,
@@ -47,7 +47,7 @@ __all__ = [
     "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
     "TimedOut", "Unreachable", "Update", "Worker",
     "CheckpointInfo", "DigestMismatch", "Downloaded", "FileInfo", "JobFiles", "NoSuchFile", "VolumeError",
-    "JobFailed", "JobOptions", "Node",
+    "JobFailed", "JobOptions", "Node", "StartedRun",
 ]  # fmt: skip
 
 

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from disttrain.api.status import DrillResult
     from disttrain.sdk.doctor.state import ClusterState
     from disttrain.sdk.run.options import JobOptions
-    from disttrain.sdk.run.starter import StartedRun
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
@@ -54,6 +53,19 @@ class Submitted:
     created: bool
     changed: bool
     """Whether the job was created or its spec was modified."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartedRun:
+    """The result of `Client.run`.
+
+    Attributes:
+        job: The job, which does not exist after a dry run.
+        manifest: What was submitted, without the API server's defaults.
+    """
+
+    job: Job
+    manifest: Mapping[str, Any]
 
 
 class Client:
@@ -182,7 +194,7 @@ class Client:
         """
         from disttrain.sdk.run.starter import RunStarter
 
-        return RunStarter(self, self._transport, options, on_progress).start(dry_run=dry_run)
+        return StartedRun(*RunStarter(self, self._transport, options, on_progress).start(dry_run=dry_run))
 
     def train(
         self,
@@ -401,7 +413,7 @@ class Client:
 
     def claim(self, job: Job) -> Mapping[str, Any] | None:
         """Return the job's checkpoint claim, or None if it uses none or the claim does not exist."""
-        name = claim_name(job)
+        name = job.claim_name
         try:
             return self._send("GET", paths.core(job.namespace, "persistentvolumeclaims", name)) if name else None
         except errors.NotFound:
@@ -636,8 +648,3 @@ def _make_fresh(manifest: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(checkpoint := spec.get("checkpoint"), Mapping):
         return manifest
     return manifest | {"spec": {**spec, "checkpoint": {**checkpoint, "resume": ResumePolicy.NEVER.value}}}
-
-
-def claim_name(job: Job) -> str:
-    """Return the name of the job's checkpoint claim, or an empty string if it has none."""
-    return job.claim_name

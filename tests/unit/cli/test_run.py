@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from disttrain.local.options import adapt_options
 from disttrain.sdk.check import check
+from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.options import JobOptions, apply_options, build_base_job
+from disttrain.sdk.run.packages import add_packages
 from support.cli import Cli
 
 
@@ -45,6 +48,7 @@ def test_options_override_the_file() -> None:
         ("--local --env RANK=1 -- python train.py", "reserved for the runtime"),
         ("--local --env A -- python train.py", "--env A has no value"),
         ("--local --fresh --checkpoint-resume Always -- python train.py", "--fresh contradicts"),
+        ("--local --resume absent -- python train.py", "there is no local run"),
         ("--local --output-dir /proc/absent -- python train.py", "cannot write to the output directory /proc/absent"),
     ],
 )
@@ -65,3 +69,21 @@ def test_other_systems_are_refused(cli: Cli, platform: str, monkeypatch: pytest.
     result = cli("run", "--local", "--", "python", "train.py")
     assert result.code == 2
     assert f"needs Linux, but this system is {platform}" in result.err
+
+
+def test_requirements_outside_the_upload_are_copied(tmp_path: Path) -> None:
+    (tmp_path / "base.txt").write_text("a==1 \\\n  --hash=sha256:0  # why\n\n")
+    (tmp_path / "all.txt").write_text("-r base.txt\nb @ https://example.com/b.zip#sha256=0\n")
+    job = add_packages({"spec": {}}, JobOptions(pip=(str(tmp_path / "all.txt"),), packages=("c",)), lambda _: False)
+    assert job["spec"]["pip"] == {"packages": ["a==1 --hash=sha256:0", "b @ https://example.com/b.zip#sha256=0", "c"]}
+    with pytest.raises(BadInput, match="contains a password"):
+        add_packages({"spec": {}}, JobOptions(packages=("-i https://me:word@example.com",)), lambda _: False)
+
+
+def test_local_run_takes_its_share_of_gpus() -> None:
+    gpus = ["0", "1", "2", "3", "4"]
+    assert adapt_options(JobOptions(workers=2, gpus=2), gpus, detach=False).environment == {
+        "CUDA_VISIBLE_DEVICES": "0,1,2,3"
+    }
+    without = adapt_options(JobOptions(gpus=8), [], detach=False)
+    assert not without.environment and "train on the CPU" in without.notices[0]

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from disttrain.cli import session
 from disttrain.sdk import pending
-from disttrain.sdk.client import claim_name
 from disttrain.sdk.job import Event, Job
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
@@ -24,7 +23,23 @@ def for_job(
     """Return suggestions with commands to copy, the most useful first."""
     blocked = pending.explain_job(job, list_nodes) or _explain_latest_event(job, events)
     command = f"{prog} {{}} {job.name}{session.in_namespace(job)}".format
+    if job.failed and "archive" in (job.spec.get("source") or {}):
+        return [*_script_advice(job), *_failed_run_suggestions(job, command)]
     return [*_script_advice(job), *_suggestions(job, command, blocked)]
+
+
+def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator[str]:
+    """Yield suggestions for a job of `disttrain run`, which has no file that could be submitted again."""
+    failed, resume = job.condition("Failed"), f"--resume {job.name}"
+    if failed is not None and failed.reason == FailureClass.RUN_CHANGED:
+        yield f"to continue from the checkpoints anyway: repeat the command with {resume} --checkpoint-resume Always"
+        yield "to start a new run: repeat the command without --resume and --name"
+        return
+    is_launch_error = failed is not None and failed.reason == FailureClass.LAUNCH
+    yield LAUNCH_ADVICE if is_launch_error else f"see the errors: {command('logs')} --errors"
+    yield "after fixing the cause: repeat the command for a new run"
+    if job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None:
+        yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
 
 
 def _explain_latest_event(job: Job, events: Sequence[Event]) -> list[str]:
@@ -144,5 +159,5 @@ def checkpoint_location(job: Job) -> str:
         path = checkpoints.inherited_path
     else:
         return ""
-    claim = claim_name(job)
+    claim = job.claim_name
     return f"claim {claim}, {path}" if claim else path
