@@ -154,7 +154,6 @@ def _describe_worker(entry: JobEntry, worker: Worker) -> Json:
         "groupRank": members.index(worker.index) if worker.index in members else None,
         "status": "Gone" if entry.abandoned_at is not None and not worker.ended else worker.summary,
         "node": worker.node or None,
-        "incarnation": worker.incarnation,
     }
 
 

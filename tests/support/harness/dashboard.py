@@ -75,8 +75,8 @@ def follow_failures(page: Page, kill: Callable[[], None], touch: Callable[[str],
     assert "token" not in page.url
     expect(page.locator(".heading .pill")).to_have_text("Running")
     expect(page.locator(".main .checkpoint-marker").first).to_be_visible()
-    readout = page.locator(".main .readout")
-    expect(readout).not_to_have_text(readout.inner_text())
+    curve = page.locator(".main .plot")
+    expect(curve).not_to_have_attribute("aria-label", curve.get_attribute("aria-label"))
     expect(page.locator(".log")).to_contain_text(f"rank 0 prints {HTML}\n")
     for count, inject in enumerate((lambda: touch("fail"), kill), start=1):
         inject()
@@ -93,7 +93,7 @@ def check_finished_page(page: Page, killed: str) -> None:
     expect(curve).to_have_attribute("aria-label", re.compile(r"points from step \d to step 1000$"))
     assert curve.locator("canvas").evaluate(_COUNT_BLUE_PIXELS) > 100
     expect(page.locator(".chart h2", has_text=HTML)).to_be_visible()
-    expect(page.locator(".main .failure-marker")).to_have_text(["1", "2"])
+    expect(page.locator(".main .failure-marker")).to_have_count(2)
     expect(page.locator(".main .checkpoint-marker[title*='step 1,000']")).to_be_visible()
     expect(page.locator(".timeline .failure-marker")).to_have_count(2)
     expect(page.locator(".timeline .productive")).to_have_count(3)

@@ -1,10 +1,10 @@
 // One curve over the steps, drawn by uPlot. Failures and checkpoints are elements on top of its canvas.
 
 import { el } from "./dom.js";
-import { createMarker } from "./failures.js";
+import { createMarkers } from "./failures.js";
 import { formatBytes, formatInteger, formatNumber, formatTime } from "./format.js";
 
-const MIN_MARKER_PIXELS = 5;
+const MIN_MARKER_PIXELS = 10;
 const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
 
 function getColor(name) {
@@ -32,9 +32,9 @@ export class Chart {
     const toggle = el("input", { type: "checkbox", onchange: () => this.#setLogarithmic(toggle.checked) });
     const legend = el(
       "ul.legend",
-      el("li", el("i.swatch.failure"), "Failure"),
-      el("li", el("i.swatch.lost"), "Lost steps"),
-      el("li", el("i.swatch.checkpoint"), "Checkpoint"),
+      el("li.for-failures", el("i.swatch.failure"), "Failure"),
+      el("li.for-lost-steps", el("i.swatch.lost"), "Lost steps"),
+      el("li.for-checkpoints", el("i.swatch.checkpoint"), "Checkpoint"),
       el("li", el("label", toggle, "Log scale")),
     );
     const heading = el("div.title", el("h2", { title }, title), options.isMain && this.#readout);
@@ -94,7 +94,7 @@ export class Chart {
       cursor: { y: false, drag: { x: true, setScale: false, dist: 4 }, sync: { key: "steps", filters: { pub: (type) => type === "mousemove" || type === "mouseleave" } } },
       scales: { x: { time: false, range: () => this.#context.range }, y: { distr: this.#isLogarithmic ? 3 : 1 } },
       axes: [
-        { ...axis, size: 26, space: 70, incrs: WHOLE_STEPS, grid: { show: false }, values: formatTicks(formatInteger) },
+        { ...axis, size: isMain ? 32 : 24, gap: isMain ? 14 : 6, space: 70, incrs: WHOLE_STEPS, grid: { show: false }, values: formatTicks(formatInteger) },
         { ...axis, size: 54, space: isMain ? 40 : 24, grid: { stroke: () => getColor("grid"), width: 1 }, values: formatTicks(formatNumber) },
       ],
       series: [{}, { stroke: () => getColor("accent"), width: isMain ? 2 : 1.5, points: { size: 4, space: 14, fill: () => getColor("accent") } }],
@@ -108,6 +108,8 @@ export class Chart {
   }
 
   #showValue(cursorIndex) {
+    // The figures above the main chart already show its latest value.
+    if (cursorIndex == null && this.#options.isMain) return this.#readout.replaceChildren("by step");
     const [steps, values] = this.#data;
     const index = Math.min(cursorIndex ?? Infinity, steps.length - 1);
     this.#readout.replaceChildren(el("strong", formatNumber(values[index])), ` at step ${formatInteger(steps[index])}`);
@@ -122,9 +124,8 @@ export class Chart {
       const left = toPixel(failure.step - failure.lostSteps);
       markers.push(el("div.lost-steps", { style: { left: `${left}px`, width: `${toPixel(failure.step) - left}px` } }));
     }
-    for (const failure of failures.filter(isVisible)) {
-      markers.push(createMarker(failure, `${toPixel(failure.step)}px`, this.#options.onSelectFailure));
-    }
+    const getPosition = ({ step }) => (step - min) / (max - min);
+    markers.push(...createMarkers(failures.filter(isVisible), getPosition, this.#options.onSelectFailure));
     let previous = Infinity;
     for (const checkpoint of this.#options.isMain ? checkpoints.filter(isVisible).reverse() : []) {
       if (previous - toPixel(checkpoint.step) < MIN_MARKER_PIXELS) continue;

@@ -3,6 +3,7 @@
 import { el, render } from "./dom.js";
 import { formatCount, formatDuration, formatInteger, formatTime } from "./format.js";
 
+const MIN_BADGE_DISTANCE = 0.035;
 const SOURCES = {
   survivor: "a surviving rank's memory",
   buddy: "in-memory copies of the shards",
@@ -16,15 +17,26 @@ export function numberFailures(job) {
   return job.failures.map((failure, index) => ({ ...failure, number: job.omittedFailures + index + 1 }));
 }
 
-export function summarizeFailure(failure) {
+function summarizeFailure(failure) {
   const where = failure.rank != null ? ` on rank ${failure.rank}` : failure.pod ? ` of ${failure.pod}` : "";
   return `${failure.class}${where}${failure.step != null ? ` at step ${formatInteger(failure.step)}` : ""}`;
 }
 
-export function createMarker(failure, left, onSelect) {
-  const label = `Failure ${failure.number}: ${summarizeFailure(failure)}`;
-  const badge = el("button.badge", { title: label, ariaLabel: label, onclick: () => onSelect(failure) }, String(failure.number));
-  return el("div.failure-marker", { style: { left } }, badge);
+/** Create a line for each failure at `getPosition(failure)`, from 0 to 1. Close lines share one badge. */
+export function createMarkers(failures, getPosition, onSelect) {
+  const groups = [];
+  for (const failure of failures) {
+    const group = groups.at(-1);
+    if (group && Math.abs(getPosition(failure) - getPosition(group[0])) < MIN_BADGE_DISTANCE) group.push(failure);
+    else groups.push([failure]);
+  }
+  return groups.flatMap((group) => {
+    const label = group.map((failure) => `Failure ${failure.number}: ${summarizeFailure(failure)}`).join("\n");
+    const text = group.length > 1 ? `${group[0].number}–${group.at(-1).number}` : String(group[0].number);
+    const badge = el("button.badge", { title: label, ariaLabel: label, onclick: () => onSelect(group[0]) }, text);
+    const getStyle = (failure) => ({ left: `${100 * getPosition(failure)}%` });
+    return group.map((failure, index) => el("div.failure-marker", { style: getStyle(failure) }, index === 0 && badge));
+  });
 }
 
 function describeRecovery(failure) {

@@ -92,10 +92,9 @@ function buildStat({ label, value, unit, caption, progress }) {
 function buildWorkers(job, source) {
   if (!job.pods.length) return el("p.empty", job.hasEnded ? "The pods have been deleted." : "There are no pods yet.");
   const rows = job.pods.map((pod) => [
-    el("span", { title: `Created for incarnation ${pod.incarnation}` }, pod.name),
-    pod.groupRank === null ? "standby" : String(pod.groupRank),
+    [pod.name, el("div.muted.location", pod.groupRank === null ? "standby" : `group rank ${pod.groupRank}`)],
     pod.node ?? (source === "local" ? "this machine" : NONE),
     statePill(pod.status),
   ]);
-  return table(["Pod", "Group rank", "Node", "Status"], rows);
+  return table(["Pod", "Node", "Status"], rows);
 }

@@ -1,7 +1,7 @@
 // The timeline of a job, and the total time of each category.
 
 import { el } from "./dom.js";
-import { createMarker, numberFailures } from "./failures.js";
+import { createMarkers, numberFailures } from "./failures.js";
 import { formatDuration, formatPercent, formatTime } from "./format.js";
 
 const CATEGORIES = {
@@ -36,9 +36,9 @@ function buildIntervals(job, total, onSelectFailure) {
     const title = `${CATEGORIES[category]}: ${formatDuration(to - from)} from ${formatTime(from)}`;
     return el(`div.interval.${category}`, { title, style: { left: toPercent(from - start), width: toPercent(to - from) } });
   });
-  const markers = numberFailures(job)
-    .filter((failure) => failure.failedAt >= start)
-    .map((failure) => createMarker(failure, toPercent(Math.min(end, failure.failedAt) - start), onSelectFailure));
+  const failures = numberFailures(job).filter(({ failedAt }) => failedAt >= start);
+  const getPosition = ({ failedAt }) => Math.min(1, (failedAt - start) / (end - start || 1));
+  const markers = createMarkers(failures, getPosition, onSelectFailure);
   const isPartial = total > 1.01 * (end - start) + 1;
   return [
     el(markers.length ? "div.timeline.marked" : "div.timeline", el("div.intervals", intervals), markers),
