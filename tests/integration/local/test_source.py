@@ -44,6 +44,7 @@ def upload(folder: Path, files: dict[str, Any]) -> dict[str, Any]:
     return {"archive": {"sha256": store_archive(folder / "job", build_archive(files))}}
 
 
+@pytest.mark.more
 @pytest.mark.torch
 def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
     repository, wheels = GitRepository(tmp_path / "repository"), tmp_path / "wheels"

@@ -226,8 +226,14 @@ def _hash(value: object) -> str:
 
 
 def _list_import_path() -> list[str]:
-    """Return where the image's packages are. The first entry of `sys.path` is only the agent's own directory."""
-    return [entry for entry in sys.path[1:] if entry and Path(entry).is_dir()]
+    """Return where the image's packages are.
+
+    The first entry of `sys.path` is only the agent's own directory. The standard library is left out too, because pip
+    hides these directories while it builds a package.
+    """
+    standard_library = Path(os.__file__).parent
+    directories = (Path(entry) for entry in sys.path[1:] if entry and Path(entry).is_dir())
+    return [str(path) for path in directories if path.name != "lib-dynload" and not path.samefile(standard_library)]
 
 
 def _create_environment(directory: Path) -> Path:

@@ -50,7 +50,7 @@ class Volume:
         return SourceConfig(archive=store_archive(self.job_dir, build_archive(files)))
 
     def read(self, directory: str = "work") -> dict[str, str]:
-        root = self.job_dir / directory
+        root = (self.job_dir / directory).resolve()
         return {str(path.relative_to(root)): path.read_text() for path in list_files(root) if path.is_file()}
 
 
@@ -252,6 +252,19 @@ def test_packages_hide_the_image_but_not_the_standard_library(
     assert subprocess.check_output([sys.executable, "-c", code], env=environment, text=True) == "99 True\n"
     shutil.rmtree(tmp_path / "wheels")
     assert volume.prepare("b", pip=pip) == environment, "a later job with the same requirements installs nothing"
+
+
+@pytest.mark.more
+def test_package_is_built_from_the_source(volume: Volume) -> None:
+    """The build backend needs the standard library, and only copies a finished wheel."""
+    ((name, wheel),) = build_wheel("project", "1").items()
+    files = {
+        "pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]',
+        "backend.py": f"import shutil\ndef build_wheel(out, *_, **__):\n shutil.copy({name!r}, out)\n return {name!r}",
+        name: wheel,
+    }
+    environment = volume.prepare("a", source=volume.upload(files), pip=PipConfig(packages=(".",)))
+    assert subprocess.check_output(["project-version"], env=environment, text=True) == "script of project 1\n"
 
 
 def test_missing_requirements_file(volume: Volume) -> None:
