@@ -10,8 +10,8 @@ import pytest
 from disttrain.cli.main import run
 
 COMMANDS = (
-    "run", "submit", "follow", "list", "get", "describe", "logs", "explain", "suspend", "resume", "delete", "wait",
-    "drill", "nodes", "tune", "dashboard", "ls", "cp", "checkpoints", "doctor",
+    "run", "submit", "follow", "list", "get", "describe", "logs", "ls", "cp", "checkpoints", "dashboard", "explain",
+    "suspend", "resume", "delete", "wait", "drill", "nodes", "doctor", "tune",
 )  # fmt: skip
 
 

@@ -275,9 +275,10 @@ def test_public_names() -> None:
     import disttrain.sdk
 
     assert sorted(disttrain.sdk.__all__) == [
-        "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
-        "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted",
-        "Tick", "TimedOut", "Unreachable", "Update", "Worker",
+        "BadInput", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError", "Downloaded",
+        "Event", "EventOccurred", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted", "JobFailed", "JobFiles",
+        "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile", "Node", "NotAllowed", "NotFound", "Refused",
+        "StartedRun", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "VolumeError", "Worker",
     ]  # fmt: skip
     assert until(lambda: all(hasattr(disttrain.sdk, name) for name in disttrain.sdk.__all__))
 
