@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-from disttrain.sdk import BadInput, Client, Job, JobFailed, JobOptions, TimedOut
+from disttrain.sdk import BadInput, Client, Job, JobFailed, JobOptions, StartedRun, TimedOut
 from disttrain.sdk.function.script import SCRIPT_NAME
 from disttrain.sdk.run.draft import build_manifest_offline
-from disttrain.sdk.run.starter import StartedRun
 from disttrain_contract import env
 from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, FakeApi, until
