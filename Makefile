@@ -20,6 +20,8 @@ PY := .venv/bin/python
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
+# The theme would announce its end of life in every build; pyproject.toml records it.
+export NO_MKDOCS_2_WARNING = 1
 # Without bytecode files, every process that a test or an agent starts would compile the modules again.
 unexport PYTHONDONTWRITEBYTECODE
 

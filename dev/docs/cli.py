@@ -35,11 +35,17 @@ def render_page() -> str:
 
 def _render_command(name: str, command: Any) -> Iterator[str]:
     context = command.context_class(command, info_name=name)
+    usage, rows = f"{name} [OPTIONS]", []
+    for parameter in (parameter for parameter in command.params if not parameter.hidden):
+        label, text = parameter.get_help_record(context)
+        if parameter.param_type_name == "argument":  # typer adds the Python type to its label.
+            label = parameter.metavar or parameter.name.upper()
+            usage += f" {label}"
+        rows.append((f"`{label}`", _format_text(text)))
     yield f"## {name}"
-    yield format_code(" ".join([name, *command.collect_usage_pieces(context)]), "text")
+    yield format_code(usage, "text")
     yield from map(_format_paragraph, _split_paragraphs(command.help))
-    if records := [record for parameter in command.params if (record := parameter.get_help_record(context))]:
-        yield format_table(("Argument", "Description"), [(f"`{usage}`", _format_text(text)) for usage, text in records])
+    yield format_table(("Argument", "Description"), rows)
 
 
 def _split_paragraphs(help_text: str) -> list[str]:

@@ -33,7 +33,7 @@ MAX_SIGNATURE_LENGTH = 88
 def render_sdk_page(source_root: Path) -> str:
     """Return the page for everything in `disttrain.sdk.__all__`: the client first, and the errors last."""
     names = sorted(
-        map(str, _read_module(source_root, "disttrain.sdk").exports or ()), key=lambda name: name != "Client"
+        map(str, _read_module(source_root, "disttrain.sdk").exports or ()), key=lambda name: (name != "Client", name)
     )
     objects = [_find_object(source_root, f"disttrain.sdk.{name}") for name in names]
     errors = [obj for obj in objects if obj.is_class and obj.parent.name.endswith("errors") and obj.bases]
@@ -75,12 +75,20 @@ def _render_object(obj: Any, title: str) -> Iterator[str]:
     yield from _render_docstring(obj)
     if constructor is not None:
         yield from _render_docstring(constructor)
-    members = [member for name, member in obj.members.items() if obj.is_class and not name.startswith("_")]
-    # What a constructor assigns is public only if it has a docstring, or if the class's docstring lists it.
-    attributes = [m for m in members if m.is_attribute and (m.docstring or not _is_defined_in(m, constructor))]
-    if attributes:
-        yield format_table(("Attribute", "Type", "Description"), map(_describe_attribute, attributes))
-    for method in (member for member in members if member.is_function):
+    if not obj.is_class:
+        return
+    members = {name: member for name, member in obj.members.items() if not name.startswith("_")}
+    sections = (section for section in _parse_docstring(obj) if section.kind.value == "attributes")
+    listed = {item.name: item.description for section in sections for item in section.value}
+    rows = [
+        _describe_attribute(member, listed.get(name, ""))
+        for name, member in members.items()
+        # What a constructor assigns is public only if it is documented.
+        if member.is_attribute and (name in listed or member.docstring or not _is_defined_in(member, constructor))
+    ]
+    if rows:
+        yield format_table(("Attribute", "Type", "Description"), rows)
+    for method in (member for member in members.values() if member.is_function):
         yield from _render_object(method, f"{title}.{method.name}")
 
 
@@ -88,13 +96,13 @@ def _is_defined_in(member: Any, function: Any) -> bool:
     return function is not None and function.lineno <= member.lineno <= function.endlineno
 
 
-def _describe_attribute(attribute: Any) -> tuple[str, str, str]:
-    default = f" Default: `{attribute.value}`." if attribute.value is not None and attribute.annotation else ""
-    return (
-        f"`{attribute.name}`",
-        f"`{attribute.annotation}`" if attribute.annotation else "",
-        _summarize(attribute) + default,
+def _describe_attribute(attribute: Any, description: str) -> tuple[str, str, str]:
+    """Return a table row. Only a literal default is shown, because the reader cannot look up the others."""
+    is_literal = attribute.annotation and isinstance(attribute.value, str) and attribute.value != "None"
+    text = (escape_text(description) or _summarize(attribute)) + (
+        f" Default: `{attribute.value}`." if is_literal else ""
     )
+    return f"`{attribute.name}`", f"`{attribute.annotation}`" if attribute.annotation else "", text
 
 
 def _summarize(obj: Any) -> str:
@@ -132,9 +140,11 @@ def _render_docstring(obj: Any) -> Iterator[str]:
         match kind := section.kind.value:
             case "text":
                 yield escape_text(section.value)
-            case "parameters" | "other parameters" | "attributes":
+            case "attributes":
+                pass  # They are shown together with the other attributes of the class.
+            case "parameters" | "other parameters":
                 rows = [(f"`{item.name}`", escape_text(item.description)) for item in section.value]
-                yield format_table(("Attribute" if kind == "attributes" else "Argument", "Description"), rows)
+                yield format_table(("Argument", "Description"), rows)
             case "raises":
                 rows = [(f"`{item.annotation}`", escape_text(item.description)) for item in section.value]
                 yield format_table(("Raises", "When"), rows)

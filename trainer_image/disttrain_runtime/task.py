@@ -65,7 +65,9 @@ class Task:
     batch_size: int
     """The global batch size. More workers make a step faster but do not change it."""
     steps: int | None = None
+    """The number of steps to train. Set either this or `epochs`."""
     epochs: int | None = None
+    """The number of passes over `train_data`."""
     weight: Weight | None = None
     """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
 
@@ -76,7 +78,9 @@ class Task:
     schedule: Callable[[Optimizer], LRScheduler] | None = None
     """Creates the learning rate scheduler, which is stepped once per training step."""
     eval_data: Any = None
+    """The dataset for evaluation, in the same form as `train_data`."""
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
+    """The metrics of an evaluation besides the loss, by name. A function returns one value per sample or token."""
     collate: Callable[[list[Any]], Any] | None = None
     """Maps a list of samples to (inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0

@@ -29,8 +29,8 @@ NOT_REASONS = {
     "All", "Always", "Fail", "Ignore", "None", "RestartGroup", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod",
     # Values of other status fields.
     "Failed", "Resizing", "Stalled", "Succeeded", "SucceededWithNaN", "Task", "TrainingContext",
-    # States of claims and containers, which become a failure class.
-    "Bound", "ContainerCannotRun", "OOMKilled", "StartError",
+    # Words in the status of claims and pods.
+    "Bound", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Exceptions of storage libraries.
     "ConnectTimeoutError", "ConnectionClosedError", "CredentialRetrievalError", "EndpointConnectionError",
     "FSTimeoutError", "NoCredentialsError", "PartialCredentialsError", "ReadTimeoutError", "TokenRetrievalError",
@@ -50,8 +50,9 @@ def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     reasons = (set().union(*map(find_names, SOURCES)) - NOT_REASONS) | set(FailureClass) | KUBELET_REASONS
     first_cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
     documented = {name for cell in first_cells for name in re.findall(r"`(\w+)`", cell)}
-    assert not reasons - documented, "add these to docs/troubleshooting.md, or to NOT_REASONS if they are not reasons"
-    assert not documented - reasons, "docs/troubleshooting.md lists reasons that no longer exist"
+    missing, obsolete = sorted(reasons - documented), sorted(documented - reasons)
+    assert not missing, f"add {missing} to docs/troubleshooting.md, or to NOT_REASONS if they are not reasons"
+    assert not obsolete, f"docs/troubleshooting.md lists {obsolete}, which no longer exist"
 
 
 def test_page_names_every_condition() -> None:
