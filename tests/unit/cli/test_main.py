@@ -40,7 +40,7 @@ def test_help_fits_80_columns(cli: Cli, command: str) -> None:
     assert all(len(line) <= 80 for line in done.out.splitlines())
 
 
-@pytest.mark.parametrize("command", [c for c in COMMANDS if c not in ("explain", "run")])
+@pytest.mark.parametrize("command", [c for c in COMMANDS if c != "explain"])
 def test_connection_flags(cli: Cli, command: str) -> None:
     output = cli(command, "--help").out
     assert all(flag in output for flag in ("--namespace", "--context", "--kubeconfig"))

@@ -225,6 +225,7 @@ def test_resume(cli: Cli, cluster: FakeCluster) -> None:
     assert len(cluster.list(CLAIMS)) == 1 and len(list(cluster.volumes.glob("*/first/sources/*.gz"))) == 2
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("status", "code"), [(SUCCEEDED, 0), (FAILED, 1)])
 def test_logs_and_result(cli: Cli, cluster: FakeCluster, status: dict[str, Any], code: int) -> None:
     def run_job() -> None:
