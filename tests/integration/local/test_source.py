@@ -67,7 +67,9 @@ def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_config_map_with_shell_script(tmp_path: Path) -> None:
     """The test holds the lock at first, as a pod with a long installation would."""
-    script = "#!/bin/sh\nexport PYTHONPATH=$PWD\npython -c 'import extra; extra.main()' && touch done-$RANK\n"
+    script = (
+        "#!/bin/sh\nexport PYTHONPATH=$PWD\npython -c 'import extra; extra.main()' && extra-version\ntouch done-$RANK\n"
+    )
     write_files(tmp_path, build_wheel("extra", "1"))
     spec = {
         "image": "local", "command": ["./run.sh"], "workers": 2, "checkpoint": {"volume": {"size": "1Gi"}},
@@ -85,7 +87,7 @@ def test_config_map_with_shell_script(tmp_path: Path) -> None:
         assert stopped.wait()["status"]["state"] == "Suspended"
     with LocalRun(tmp_path, cli=["-f", "job.yaml"]) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
-    assert run.log.count("script of extra 1") == 2 and run.log.count("Successfully installed") == 1
+    assert run.log.count("script of extra 1") == 4 and run.log.count("Successfully installed") == 1
     assert sorted(path.name for path in (run.job_dir / "work").iterdir()) == ["done-0", "done-1", "run.sh"]
     assert not [event for event in run.events if event["type"] == "Warning"]
 

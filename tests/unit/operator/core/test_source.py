@@ -107,7 +107,7 @@ def test_status_has_source_version() -> None:
     assert from_wire(to_wire(decision.status)).source == version
 
 
-def test_status_says_that_pods_share_a_node() -> None:
+def test_status_reports_single_node() -> None:
     claim = ClaimSpec(name="data")
     cause = "all pods run on one node, because claim data is ReadWriteOnce"
     assert cause in condition(run_plan(make_job(claim=claim), claim=ONCE), ConditionType.ADMITTED).message

@@ -6,12 +6,14 @@ PYTHONPATH and runs the program of the same name that PATH would otherwise have 
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from disttrain_contract.env import PACKAGES_PATH
 from disttrain_runtime.bundle.packages import PACKAGES_SITE_DIRECTORY
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 
@@ -39,9 +41,16 @@ def create_shims(directory: Path, environment: Mapping[str, str]) -> dict[str, s
     present = environment.get("PYTHONPATH", "").split(":")
     entries = shlex.join([*(entry for entry in (runtime, PACKAGES_SITE_DIRECTORY) if entry in present), SITE_DIRECTORY])
     directory.mkdir()
-    for name in _PROGRAMS:
+    for name in {*_PROGRAMS, *_list_console_scripts(environment)}:
         if shutil.which(name, path=path):
             shim = directory / name
             shim.write_text(_SCRIPT.format(entries=entries, name=name, shim=shlex.quote(str(shim))))
             shim.chmod(0o755)
     return {"PATH": f"{directory}:{path}"}
+
+
+def _list_console_scripts(environment: Mapping[str, str]) -> list[str]:
+    """Return the programs of `spec.pip`, which cannot import their own packages without our entries."""
+    sites = filter(None, environment.get(PACKAGES_PATH, "").split(":"))
+    scripts = (script for site in sites for script in Path(site).parents[2].glob("bin/*"))
+    return [script.name for script in scripts if re.fullmatch(r"[\w.+-]+", script.name)]
