@@ -28,4 +28,4 @@ async def test_series_survive_failover_and_end_with_job(harness: OperatorHarness
         await prometheus.wait_for("sum by (pod) (disttrain_training_step)", {"operator-1": 7})
         assert await prometheus.query(queries["Step", "A"]) == {"watched team": 7}
         harness.server.kubectl("delete", "dtj", "watched", "-n", "team")
-        await prometheus.wait_for('{job_name!=""}', {})
+        await prometheus.wait_for('count({job_name!=""})', {})

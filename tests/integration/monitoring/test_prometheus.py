@@ -207,7 +207,7 @@ async def test_dashboard_queries_return_job_figures(replicas: Replicas, promethe
     for namespace, name in (("team", "mnist"), ("team", "new"), ("other", "mnist")):
         simulator.kube.remove(JOBS, namespace, name)
     replicas.sync_caches()
-    await prometheus.wait_for('{job_name!=""}', {})
+    await prometheus.wait_for('count({job_name!=""})', {})
 
 
 async def list_variable_values(prometheus: Prometheus) -> dict[str, list[str]]:
@@ -292,7 +292,7 @@ async def test_each_alert_responds_to_its_fault(
 
 
 async def test_metrics_pass_promtool(replicas: Replicas) -> None:
-    promtool = install_prometheus()["promtool"]
+    promtool = (await install_prometheus())["promtool"]
     await replicas.simulator.until(lambda s: s.training.step == 10)
     await replicas.first.leader.acquire()
     replicas.sync_caches()

@@ -21,11 +21,14 @@ VERSION = check_versions(read_versions(REPOSITORY))
 IMPORT_ALL = """
 import importlib, pkgutil, disttrain
 for module in pkgutil.walk_packages(disttrain.__path__, "disttrain."):
-    if not module.name.startswith("disttrain.sdk.tune.") and not module.name.endswith("__main__"):
+    if not module.name.startswith("disttrain.sdk.tune") and not module.name.endswith("__main__"):
         importlib.import_module(module.name)
         print(module.name)
 """
-"""Commands import their modules lazily, so `--help` alone would not reveal a missing dependency."""
+"""Commands import their modules lazily, so `--help` alone would not reveal a missing dependency.
+
+`tune` has its own extra.
+"""
 
 
 @pytest.fixture(scope="module")
