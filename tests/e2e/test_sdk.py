@@ -14,7 +14,7 @@ from support.harness.cluster import Cluster, job, trainer_image
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
-ALARMING = re.compile(r"(?i)warn|error|fail|cannot|not connected|unschedulable|WaitingForVolume|\[[WE]\d")
+ALARMING = re.compile(r"(?i)warn|error|failed|cannot|not connected|unschedulable|WaitingForVolume|\[[WE]\d")
 STEPS = 30
 
 

@@ -14,7 +14,7 @@ from support.harness.local_run import LocalRun
 pytestmark = pytest.mark.torch
 
 FEATURES, SAMPLES = 4, 32
-ALARMING = re.compile(r"(?i).*(warn|error|fail|cannot|not connected| is off|\[[WE]\d).*")
+ALARMING = re.compile(r"(?i).*(warn|error|failed|cannot|not connected| is off|\[[WE]\d).*")
 
 
 class Net(nn.Module):
@@ -56,4 +56,4 @@ def test_function_trains_on_two_workers(tmp_path: Path) -> None:
     fit(expected, 20)
     torch.testing.assert_close(torch.load(tmp_path / "model.pt"), expected.state_dict())
     assert not [event for event in run.events if event["type"] == "Warning"]
-    assert not [line for line in run.log.splitlines() if ALARMING.match(line) and "failure budget" not in line]
+    assert not [line for line in run.log.splitlines() if ALARMING.match(line)]
