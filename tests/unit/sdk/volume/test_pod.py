@@ -86,6 +86,7 @@ def test_pods_of_killed_clients_are_deleted(client: Client, pods: VolumePods, jo
     pods.api.remove("pods", "in-use")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("obstacle", ["ReadWriteOncePod", "quota", "full node"])
 def test_worker_is_used_if_no_pod_can_start(client: Client, pods: VolumePods, job_dir: Path, obstacle: str) -> None:
     write_files(job_dir / "work", {"a": b"data"})

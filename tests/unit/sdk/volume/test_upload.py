@@ -35,6 +35,7 @@ def test_upload_is_stored_once_and_repaired(client: Client, pods: VolumePods, tm
     assert read_files(claim) == {PATH: data} and len(pods.created) == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_interrupted_upload_is_invisible_and_continues(
     client: Client, pods: VolumePods, tmp_path: Path, is_damaged: bool
@@ -57,6 +58,7 @@ def test_interrupted_upload_is_invisible_and_continues(
     assert seen[0] > 2 * MIB and read_files(claim) == {PATH: data}
 
 
+@pytest.mark.more
 def test_lost_connections_are_continued(client: Client, pods: VolumePods, tmp_path: Path) -> None:
     claim, (data, digest) = pods.add_claim("disk"), write_archive(tmp_path / "a", 4 * MIB)
     pods.to_pod = lambda piece, before: None if before > 2.5 * MIB else piece
