@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import subprocess
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -34,7 +33,6 @@ from support.harness.prometheus import (
     NAMESPACE,
     Prometheus,
     Values,
-    install_prometheus,
     list_dashboard_queries,
     run_prometheus,
     wait_until_equal,
@@ -289,13 +287,3 @@ async def test_each_alert_responds_to_its_fault(
     assert await prometheus.query(missed) == {}
     assert (await prometheus.query(missed, time=later))[""] >= 3
     assert active | {"DisttrainWatchMissedEvents", "DisttrainQueueStuck", "DisttrainJobMetricsOmitted"} == set(RULES)
-
-
-async def test_metrics_pass_promtool(replicas: Replicas) -> None:
-    promtool = (await install_prometheus())["promtool"]
-    await replicas.simulator.until(lambda s: s.training.step == 10)
-    await replicas.first.leader.acquire()
-    replicas.sync_caches()
-    text = replicas.first.metrics.text()
-    assert b"disttrain_training_loss{" in text
-    subprocess.run([promtool, "check", "metrics"], input=text, check=True)

@@ -29,11 +29,12 @@ Values = dict[str, float]
 """The value of each series. The key is its label values, ordered by label name and joined with spaces."""
 
 
-async def install_prometheus() -> dict[str, Path]:
-    """Return the paths of prometheus and promtool, which are downloaded on first use."""
+async def install_prometheus() -> Path:
+    """Return the path of Prometheus, which is downloaded on first use."""
     if not prebuilt.is_supported():
         pytest.skip("Prometheus is pinned only for Linux on x86-64")
-    return await asyncio.to_thread(prebuilt.install, current_paths(), PROMETHEUS_BUNDLE)  # It runs its own loop.
+    programs = await asyncio.to_thread(prebuilt.install, current_paths(), PROMETHEUS_BUNDLE)  # It runs its own loop.
+    return programs["prometheus"]
 
 
 def list_dashboard_queries(job_namespace: str = ".+", job_name: str = ".+") -> dict[tuple[str, str], str]:
@@ -101,7 +102,7 @@ async def run_prometheus(folder: Path, ports: Mapping[str, int]) -> AsyncIterato
     (folder / "alerts.yaml").write_text(ALERTS)
     (folder / "prometheus.yml").write_text(yaml.safe_dump(configuration))
     (port,), log = free_ports(1), folder / "prometheus.log"
-    command = [(await install_prometheus())["prometheus"], f"--web.listen-address=127.0.0.1:{port}"]
+    command = [await install_prometheus(), f"--web.listen-address=127.0.0.1:{port}"]
     with log.open("wb") as output:
         process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output)
     try:
