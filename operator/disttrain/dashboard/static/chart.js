@@ -91,13 +91,38 @@ export class Chart {
       ...this.#measure(),
       padding: [isMain ? 22 : 8, 16, 0, 0],
       legend: { show: false },
-      cursor: { y: false, drag: { x: true, setScale: false, dist: 4 }, sync: { key: "steps", filters: { pub: (type) => type === "mousemove" || type === "mouseleave" } } },
+      cursor: {
+        y: false,
+        drag: { x: true, setScale: false, dist: 4 },
+        sync: { key: "steps", filters: { pub: (type) => type === "mousemove" || type === "mouseleave" } },
+      },
       scales: { x: { time: false, range: () => this.#context.range }, y: { distr: this.#isLogarithmic ? 3 : 1 } },
       axes: [
-        { ...axis, size: isMain ? 32 : 24, gap: isMain ? 14 : 6, space: 70, incrs: WHOLE_STEPS, grid: { show: false }, values: formatTicks(formatInteger) },
-        { ...axis, size: 54, space: isMain ? 40 : 24, grid: { stroke: () => getColor("grid"), width: 1 }, values: formatTicks(formatNumber) },
+        {
+          ...axis,
+          size: isMain ? 32 : 24,
+          gap: isMain ? 14 : 6,
+          space: 70,
+          incrs: WHOLE_STEPS,
+          grid: { show: false },
+          values: formatTicks(formatInteger),
+        },
+        {
+          ...axis,
+          size: 54,
+          space: isMain ? 40 : 24,
+          grid: { stroke: () => getColor("grid"), width: 1 },
+          values: formatTicks(formatNumber),
+        },
       ],
-      series: [{}, { stroke: () => getColor("accent"), width: isMain ? 2 : 1.5, points: { size: 4, space: 14, fill: () => getColor("accent") } }],
+      series: [
+        {},
+        {
+          stroke: () => getColor("accent"),
+          width: isMain ? 2 : 1.5,
+          points: { size: 4, space: 14, fill: () => getColor("accent") },
+        },
+      ],
       hooks: {
         init: [attach],
         draw: [(plot) => this.#drawMarkers(plot)],
@@ -116,7 +141,11 @@ export class Chart {
   }
 
   #drawMarkers(plot) {
-    const { failures, checkpoints, range: [min, max] } = this.#context;
+    const {
+      failures,
+      checkpoints,
+      range: [min, max],
+    } = this.#context;
     const toPixel = (step) => plot.valToPos(Math.min(max, Math.max(min, step)), "x");
     const isVisible = ({ step }) => step >= min && step <= max;
     const markers = [];

@@ -5,7 +5,11 @@ import { card, el, notice, render, table, toNotice } from "./dom.js";
 import { numberFailures } from "./failures.js";
 import { formatInteger, formatNumber } from "./format.js";
 
-const TITLES = new Map([["loss", "Loss"], ["samplesPerSecond", "Samples per second"], ["stepsPerSecond", "Steps per second"]]);
+const TITLES = new Map([
+  ["loss", "Loss"],
+  ["samplesPerSecond", "Samples per second"],
+  ["stepsPerSecond", "Steps per second"],
+]);
 const TOP_CHARTS = 3;
 const SAMPLED = "The curves have only the points that this page has seen since it was opened.";
 
@@ -74,11 +78,23 @@ export class CurvePanel {
     const call = calls.find(({ call }) => call === this.#selectedCall) ?? calls.at(-1);
     if (call) {
       const isInCall = ({ incarnation }) => calls.length === 1 || call.incarnations.includes(incarnation);
-      return { series: new Map(Object.entries(call.series)), checkpoints: call.checkpoints, failures: failures.filter(isInCall), call: call.call };
+      return {
+        series: new Map(Object.entries(call.series)),
+        checkpoints: call.checkpoints,
+        failures: failures.filter(isInCall),
+        call: call.call,
+      };
     }
-    const series = [...this.#sampled].map(([name, points]) => [name, [0, 1].map((axis) => points.map((point) => point[axis]))]);
+    const series = [...this.#sampled].map(([name, points]) => [
+      name,
+      [0, 1].map((axis) => points.map((point) => point[axis])),
+    ]);
     const saved = this.#job.checkpoint;
-    return { series: new Map(series), checkpoints: saved ? [{ ...saved, time: Date.parse(saved.time) / 1000 }] : [], failures };
+    return {
+      series: new Map(series),
+      checkpoints: saved ? [{ ...saved, time: Date.parse(saved.time) / 1000 }] : [],
+      failures,
+    };
   }
 
   #listNotices(curves) {
@@ -89,32 +105,54 @@ export class CurvePanel {
       return [{ ...problem, hint: [problem.hint, isSampled && SAMPLED].filter(Boolean).join(". ") }];
     }
     if (!job.progress) return [];
-    if (!job.hasVolume) return [{ level: "info", message: `The job has no checkpoint volume for its history. ${SAMPLED}` }];
+    if (!job.hasVolume)
+      return [{ level: "info", message: `The job has no checkpoint volume for its history. ${SAMPLED}` }];
     if (this.#calls === null) return [{ level: "info", message: "Reading the history from the job's volume…" }];
     if (job.integration !== "Script") return [];
-    return [{ level: "info", message: "This script is only observed, so its loss is unknown. Trainer, Lightning and TrainingContext report it." }];
+    return [
+      {
+        level: "info",
+        message:
+          "This script is only observed, so its loss is unknown. Trainer, Lightning and TrainingContext report it.",
+      },
+    ];
   }
 
   #draw() {
     if (!this.#job) return;
     const curves = this.#select();
     render(this.#notices, this.#listNotices(curves), (all) => all.map(notice));
-    render(this.#tools, [this.#calls?.map(({ call }) => call), curves.call, this.#zoom], () => this.#buildTools(curves.call));
+    render(this.#tools, [this.#calls?.map(({ call }) => call), curves.call, this.#zoom], () =>
+      this.#buildTools(curves.call),
+    );
 
     // A metric with a single point, such as a final result, is not a curve.
     const names = sortMetrics([...curves.series.keys()]);
     const charted = names.filter((name) => name === "loss" || curves.series.get(name)[0].length > 1);
-    const values = names.filter((name) => !charted.includes(name)).map((name) => {
-      const [[step], [value]] = curves.series.get(name);
-      return [TITLES.get(name) ?? name, formatNumber(value), formatInteger(step)];
-    });
-    render(this.#values, values, () => values.length > 0 && card("Other values", null, table(["Name", "Value#", "Step#"], values)));
+    const values = names
+      .filter((name) => !charted.includes(name))
+      .map((name) => {
+        const [[step], [value]] = curves.series.get(name);
+        return [TITLES.get(name) ?? name, formatNumber(value), formatInteger(step)];
+      });
+    render(
+      this.#values,
+      values,
+      () => values.length > 0 && card("Other values", null, table(["Name", "Value#", "Step#"], values)),
+    );
     this.#arrange(charted);
 
     const steps = charted.flatMap((name) => [curves.series.get(name)[0][0], curves.series.get(name)[0].at(-1)]);
     steps.push(...[...curves.failures, ...curves.checkpoints.slice(-1)].map(({ step }) => step ?? 0));
     const range = this.#zoom ?? [0, Math.max(1, ...steps)];
-    const key = JSON.stringify([charted, range, curves.call, curves.failures, curves.checkpoints.length, [...curves.series.values()].map(([, y]) => [y.length, y.at(-1)])]);
+    const key = JSON.stringify([
+      charted,
+      range,
+      curves.call,
+      curves.failures,
+      curves.checkpoints.length,
+      [...curves.series.values()].map(([, y]) => [y.length, y.at(-1)]),
+    ]);
     if (key === this.#drawn) return;
     this.#drawn = key;
     for (const [name, chart] of this.#charts) chart.update(curves.series.get(name), { ...curves, range });
@@ -127,7 +165,10 @@ export class CurvePanel {
     const main = this.#charts.keys().next().value;
     const previous = this.#charts;
     this.#charts = new Map();
-    const options = { onSelectFailure: this.#onSelectFailure, onZoom: (range) => this.#setView(this.#selectedCall, range) };
+    const options = {
+      onSelectFailure: this.#onSelectFailure,
+      onZoom: (range) => this.#setView(this.#selectedCall, range),
+    };
     names.forEach((name, index) => {
       const kept = (name === main) === (index === 0) ? previous.get(name) : undefined;
       this.#charts.set(name, kept ?? new Chart(TITLES.get(name) ?? name, { ...options, isMain: index === 0 }));
@@ -135,7 +176,9 @@ export class CurvePanel {
     for (const [name, chart] of previous) if (this.#charts.get(name) !== chart) chart.destroy();
     const elements = [...this.#charts.values()].map((chart) => chart.element);
     const message = this.#job.hasEnded ? "The job has reported no curves." : "Curves appear after the first steps.";
-    this.#top.replaceChildren(...(names.length ? elements.slice(0, TOP_CHARTS) : [card("Loss", null, el("p.empty", message))]));
+    this.#top.replaceChildren(
+      ...(names.length ? elements.slice(0, TOP_CHARTS) : [card("Loss", null, el("p.empty", message))]),
+    );
     this.#others.replaceChildren(...elements.slice(TOP_CHARTS));
   }
 
@@ -145,8 +188,14 @@ export class CurvePanel {
   }
 
   #buildTools(shownCall) {
-    const options = (this.#calls ?? []).map(({ call }) => el("option", { value: call, selected: call === shownCall }, `Training call ${call}`));
-    const select = el("select", { ariaLabel: "Training call", onchange: () => this.#setView(Number(select.value), null) }, options);
+    const options = (this.#calls ?? []).map(({ call }) =>
+      el("option", { value: call, selected: call === shownCall }, `Training call ${call}`),
+    );
+    const select = el(
+      "select",
+      { ariaLabel: "Training call", onchange: () => this.#setView(Number(select.value), null) },
+      options,
+    );
     const reset = el("button", { onclick: () => this.#setView(this.#selectedCall, null) }, "Reset zoom");
     return [options.length > 1 && select, this.#zoom && reset];
   }

@@ -55,13 +55,24 @@ export function statePill(state) {
 
 export function progressBar(progress) {
   if (!progress?.totalSteps) return null;
-  return el("div.bar", el("div", { style: { width: `${Math.min(100, (100 * progress.step) / progress.totalSteps)}%` } }));
+  return el(
+    "div.bar",
+    el("div", { style: { width: `${Math.min(100, (100 * progress.step) / progress.totalSteps)}%` } }),
+  );
 }
 
 /** Create a table. A column whose name ends with `#` is numeric. */
 export function table(columns, rows) {
   const cell = (tag, index, content) => el(columns[index].endsWith("#") ? `${tag}.number` : tag, content);
-  const head = el("tr", columns.map((name, index) => cell("th", index, name.replace(/#$/, ""))));
-  const body = rows.map((row) => el("tr", row.map((content, index) => cell("td", index, content))));
+  const head = el(
+    "tr",
+    columns.map((name, index) => cell("th", index, name.replace(/#$/, ""))),
+  );
+  const body = rows.map((row) =>
+    el(
+      "tr",
+      row.map((content, index) => cell("td", index, content)),
+    ),
+  );
   return el("div.scroll", el("table", el("thead", head), el("tbody", body)));
 }

@@ -41,10 +41,12 @@ export function createMarkers(failures, getPosition, onSelect) {
 
 function describeRecovery(failure) {
   const lost = failure.lostSteps != null ? `, ${formatCount(failure.lostSteps, "step")} lost` : "";
-  if (failure.source === "none") return { tone: failure.lostSteps ? "warning" : "good", text: `Started over from step 0${lost}` };
+  if (failure.source === "none")
+    return { tone: failure.lostSteps ? "warning" : "good", text: `Started over from step 0${lost}` };
   if (failure.recoverSeconds == null) return null;
   const seconds = formatDuration(failure.recoverSeconds);
-  if (!failure.source) return { tone: "warning", text: `Restarted in ${seconds}; the step at which it resumed is unknown` };
+  if (!failure.source)
+    return { tone: "warning", text: `Restarted in ${seconds}; the step at which it resumed is unknown` };
   return { tone: "good", text: `Recovered in ${seconds} from ${SOURCES[failure.source] ?? failure.source}${lost}` };
 }
 
@@ -84,16 +86,29 @@ export class FailureList {
       ["Resumed at step", failure.restoredStep != null ? formatInteger(failure.restoredStep) : null],
       ["Drill", failure.drill],
     ].filter(([, value]) => value != null);
-    const title = el("div.row", el("strong", summarizeFailure(failure)), el("time.muted", formatTime(failure.failedAt)));
-    const summary = el("div", title, el("div.cause", failure.cause), recovery && el(`div.outcome.${recovery.tone}`, recovery.text));
+    const title = el(
+      "div.row",
+      el("strong", summarizeFailure(failure)),
+      el("time.muted", formatTime(failure.failedAt)),
+    );
+    const summary = el(
+      "div",
+      title,
+      el("div.cause", failure.cause),
+      recovery && el(`div.outcome.${recovery.tone}`, recovery.text),
+    );
     const item = el(
       "details.failure",
       { open: this.#isOpen.get(failure.number) ?? (job.state === "Failed" && failure.incarnation === job.incarnation) },
       el("summary", el("span.badge", String(failure.number)), summary),
       el(
         "div.stack",
-        el("dl.details", details.map(([name, value]) => el("div", el("dt", name), el("dd", String(value))))),
-        failure.fallback && el("p", `All ranks restarted, because in-process recovery did not complete: ${failure.fallback}`),
+        el(
+          "dl.details",
+          details.map(([name, value]) => el("div", el("dt", name), el("dd", String(value)))),
+        ),
+        failure.fallback &&
+          el("p", `All ranks restarted, because in-process recovery did not complete: ${failure.fallback}`),
         failure.traceback && el("pre.traceback", { tabIndex: 0 }, failure.traceback.trimEnd()),
         job.hasVolume && el("button", { onclick: () => this.#onShowLog(failure) }, "Show the log"),
       ),

@@ -4,7 +4,16 @@ import { get, poll } from "./api.js";
 import { CurvePanel } from "./curves.js";
 import { card, el, notice, progressBar, render, statePill, table, toNotice } from "./dom.js";
 import { FailureList } from "./failures.js";
-import { NONE, formatAge, formatCount, formatDuration, formatInteger, formatNumber, formatPercent, formatTime } from "./format.js";
+import {
+  NONE,
+  formatAge,
+  formatCount,
+  formatDuration,
+  formatInteger,
+  formatNumber,
+  formatPercent,
+  formatTime,
+} from "./format.js";
 import { LogPanel } from "./logs.js";
 import { buildTimeline } from "./timeline.js";
 
@@ -35,7 +44,10 @@ export function showJob(main, source, id, signal) {
     if (uid !== null && job.uid !== uid) return dispatchEvent(new Event("hashchange")); // A new job has the same name.
     if (uid === null) main.append(...content);
     document.title = `${job.name} · ${job.state} · disttrain`;
-    render(document.getElementById("breadcrumb"), [uid, job.location], () => [el("a", { href: "#/" }, "Jobs"), el("span", job.location)]);
+    render(document.getElementById("breadcrumb"), [uid, job.location], () => [
+      el("a", { href: "#/" }, "Jobs"),
+      el("span", job.location),
+    ]);
     render(errors, null, () => null);
     render(heading, [job.state, job.integration], () => buildHeading(job));
     render(notices, job.notices, (all) => all.map(notice));
@@ -44,8 +56,18 @@ export function showJob(main, source, id, signal) {
     render(workers, [job.pods, job.hasEnded], () => buildWorkers(job, source));
     for (const panel of [failures, curves, logs]) panel.setJob(job);
     if (uid === null) {
-      poll(FILES_MILLISECONDS, signal, () => curves.refresh(request), (error) => curves.showError(error));
-      poll(FILES_MILLISECONDS, signal, () => logs.refresh(), (error) => logs.showError(error));
+      poll(
+        FILES_MILLISECONDS,
+        signal,
+        () => curves.refresh(request),
+        (error) => curves.showError(error),
+      );
+      poll(
+        FILES_MILLISECONDS,
+        signal,
+        () => logs.refresh(),
+        (error) => logs.showError(error),
+      );
     }
     uid = job.uid;
   }
@@ -58,7 +80,11 @@ export function showJob(main, source, id, signal) {
 function buildHeading(job) {
   const details = [job.integration, formatCount(job.workers, "worker"), `started ${formatTime(job.created)}`];
   return [
-    el("div.row", el("div.title", el("h1", job.name), statePill(job.state)), el("span.muted", details.filter(Boolean).join(" · "))),
+    el(
+      "div.row",
+      el("div.title", el("h1", job.name), statePill(job.state)),
+      el("span.muted", details.filter(Boolean).join(" · ")),
+    ),
     el("code.command", { title: `${job.command}\nImage: ${job.image}` }, job.command),
   ];
 }
@@ -67,20 +93,51 @@ function buildHeading(job) {
 function listStats(job) {
   const { progress, checkpoint } = job;
   const elapsed = Object.values(job.seconds).reduce((sum, seconds) => sum + seconds, 0);
-  const remaining = job.state === "Running" && progress?.etaSeconds ? `about ${formatDuration(progress.etaSeconds)} left` : "";
+  const remaining =
+    job.state === "Running" && progress?.etaSeconds ? `about ${formatDuration(progress.etaSeconds)} left` : "";
   const hasSamples = progress?.samplesPerSecond != null;
   const speed = hasSamples ? progress.samplesPerSecond : progress?.stepsPerSecond;
   const lost = job.failures.slice(0, job.recoveries).map((failure) => failure.lostSteps);
   const isLostKnown = lost.length > 0 && !job.omittedFailures && !lost.includes(undefined);
   const savedAt = Date.parse(checkpoint?.time) / 1000;
   return [
-    { label: "Step", value: formatInteger(progress?.step), unit: progress?.totalSteps && `/ ${formatInteger(progress.totalSteps)}`, progress },
-    { label: "Loss", value: formatNumber(progress?.loss), caption: progress?.epoch != null ? `epoch ${progress.epoch}` : "" },
-    { label: "Throughput", value: formatNumber(speed, 3), caption: speed == null ? "" : hasSamples ? "samples/s" : "steps/s" },
+    {
+      label: "Step",
+      value: formatInteger(progress?.step),
+      unit: progress?.totalSteps && `/ ${formatInteger(progress.totalSteps)}`,
+      progress,
+    },
+    {
+      label: "Loss",
+      value: formatNumber(progress?.loss),
+      caption: progress?.epoch != null ? `epoch ${progress.epoch}` : "",
+    },
+    {
+      label: "Throughput",
+      value: formatNumber(speed, 3),
+      caption: speed == null ? "" : hasSamples ? "samples/s" : "steps/s",
+    },
     { label: "Duration", value: formatDuration(elapsed || null), caption: remaining },
-    { label: "Goodput", value: formatPercent(job.goodput), caption: job.goodput == null ? "" : "of the time on new steps" },
-    { label: "Recoveries", value: String(job.recoveries), caption: isLostKnown ? `${formatCount(lost.reduce((a, b) => a + b), "step")} lost` : "" },
-    { label: "Checkpoint", value: checkpoint ? `step ${formatInteger(checkpoint.step)}` : NONE, caption: savedAt ? formatAge(job.now - savedAt) : "" },
+    {
+      label: "Goodput",
+      value: formatPercent(job.goodput),
+      caption: job.goodput == null ? "" : "of the time on new steps",
+    },
+    {
+      label: "Recoveries",
+      value: String(job.recoveries),
+      caption: isLostKnown
+        ? `${formatCount(
+            lost.reduce((a, b) => a + b),
+            "step",
+          )} lost`
+        : "",
+    },
+    {
+      label: "Checkpoint",
+      value: checkpoint ? `step ${formatInteger(checkpoint.step)}` : NONE,
+      caption: savedAt ? formatAge(job.now - savedAt) : "",
+    },
   ];
 }
 

@@ -8,7 +8,11 @@ const POLL_MILLISECONDS = 2000;
 const COLUMNS = ["Name", "State", "Step", "Loss#", "Workers#", "Recoveries#", "Goodput#", "Started#"];
 const EMPTY = {
   cluster: ["There are no jobs. Start one with ", el("code", "disttrain run -- python train.py"), "."],
-  local: ["There are no runs in ./disttrain-runs. Start one with ", el("code", "disttrain run --local -- python train.py"), "."],
+  local: [
+    "There are no runs in ./disttrain-runs. Start one with ",
+    el("code", "disttrain run --local -- python train.py"),
+    ".",
+  ],
 };
 
 export async function showJobList(main, signal) {
@@ -33,9 +37,16 @@ function createSection(source, title, scope, filter, signal) {
     if (jobs === null) return;
     const text = filter.value.trim().toLowerCase();
     const matches = jobs.filter((job) => `${job.name} ${job.state} ${job.location}`.toLowerCase().includes(text));
-    const rows = matches.map(({ now, seconds, ...job }) => ({ ...job, age: job.created ? formatAge(now - job.created) : NONE }));
+    const rows = matches.map(({ now, seconds, ...job }) => ({
+      ...job,
+      age: job.created ? formatAge(now - job.created) : NONE,
+    }));
     render(body, [rows, jobs.length], () => {
-      if (rows.length) return table(COLUMNS, rows.map((job) => buildRow(source, job)));
+      if (rows.length)
+        return table(
+          COLUMNS,
+          rows.map((job) => buildRow(source, job)),
+        );
       return el("p.empty", jobs.length ? "Nothing matches the filter." : EMPTY[source]);
     });
   }
@@ -58,7 +69,10 @@ function createSection(source, title, scope, filter, signal) {
 
 function buildRow(source, job) {
   return [
-    [el("a", { href: `#/${source}/${job.id}` }, job.name), el("div.muted.location", { title: job.location }, job.location)],
+    [
+      el("a", { href: `#/${source}/${job.id}` }, job.name),
+      el("div.muted.location", { title: job.location }, job.location),
+    ],
     statePill(job.state),
     [formatSteps(job.progress), progressBar(job.progress)],
     formatNumber(job.progress?.loss),

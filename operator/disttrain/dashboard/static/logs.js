@@ -12,8 +12,15 @@ function getLabel(name) {
 }
 
 export class LogPanel {
-  #sourceSelect = el("select", { ariaLabel: "Log source", onchange: () => this.#choose(this.#sourceSelect.value, this.#name) });
-  #nameSelect = el("select", { ariaLabel: "Log", hidden: true, onchange: () => this.#choose(this.#source, this.#nameSelect.value) });
+  #sourceSelect = el("select", {
+    ariaLabel: "Log source",
+    onchange: () => this.#choose(this.#sourceSelect.value, this.#name),
+  });
+  #nameSelect = el("select", {
+    ariaLabel: "Log",
+    hidden: true,
+    onchange: () => this.#choose(this.#source, this.#nameSelect.value),
+  });
   #errors = el("div");
   #text = el("pre.log", { tabIndex: 0 });
   element = card("Logs", el("div.tools", this.#sourceSelect, this.#nameSelect), this.#errors, this.#text);
@@ -32,7 +39,10 @@ export class LogPanel {
   setJob(job) {
     this.#job = job;
     const count = job.hasVolume ? Math.min(job.incarnation, MAX_INCARNATIONS) : 0;
-    const sources = Array.from({ length: count }, (_, age) => [String(job.incarnation - age), `Incarnation ${job.incarnation - age}`]);
+    const sources = Array.from({ length: count }, (_, age) => [
+      String(job.incarnation - age),
+      `Incarnation ${job.incarnation - age}`,
+    ]);
     if (job.hasVolume) sources.unshift([AGENTS, "Agents"]);
     if (this.#hasPodLogs) sources.unshift([PODS, "Pods"]);
     render(this.#sourceSelect, sources, () => sources.map(([value, label]) => el("option", { value }, label)));
@@ -64,7 +74,8 @@ export class LogPanel {
     render(this.#errors, null, () => null);
     render(this.#nameSelect, log.names, (names) => names.map((value) => el("option", { value }, getLabel(value))));
     Object.assign(this.#nameSelect, { hidden: log.names.length === 0, value: log.name });
-    const empty = job.hasVolume || this.#hasPodLogs ? "There is no output." : "A local run without spec.checkpoint stores no logs.";
+    const empty =
+      job.hasVolume || this.#hasPodLogs ? "There is no output." : "A local run without spec.checkpoint stores no logs.";
     this.#show(log.text || empty);
   }
 

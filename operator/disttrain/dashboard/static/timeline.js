@@ -34,7 +34,10 @@ function buildIntervals(job, total, onSelectFailure) {
   const toPercent = (seconds) => `${(100 * seconds) / (end - start || 1)}%`;
   const intervals = job.timeline.map(({ category, start: from, end: to }) => {
     const title = `${CATEGORIES[category]}: ${formatDuration(to - from)} from ${formatTime(from)}`;
-    return el(`div.interval.${category}`, { title, style: { left: toPercent(from - start), width: toPercent(to - from) } });
+    return el(`div.interval.${category}`, {
+      title,
+      style: { left: toPercent(from - start), width: toPercent(to - from) },
+    });
   });
   const failures = numberFailures(job).filter(({ failedAt }) => failedAt >= start);
   const getPosition = ({ failedAt }) => Math.min(1, (failedAt - start) / (end - start || 1));
@@ -42,6 +45,11 @@ function buildIntervals(job, total, onSelectFailure) {
   const isPartial = total > 1.01 * (end - start) + 1;
   return [
     el(markers.length ? "div.timeline.marked" : "div.timeline", el("div.intervals", intervals), markers),
-    el("div.row.muted.axis", el("span", formatTime(start)), isPartial && el("span", "Only the totals include earlier intervals."), el("span", formatTime(end))),
+    el(
+      "div.row.muted.axis",
+      el("span", formatTime(start)),
+      isPartial && el("span", "Only the totals include earlier intervals."),
+      el("span", formatTime(end)),
+    ),
   ];
 }
