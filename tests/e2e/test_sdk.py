@@ -57,10 +57,11 @@ def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest
     assert client.wait_for_job_status(name, timeout=300).succeeded
     cluster.job(name).wait_logs(1, "slope 3.00")
     assert "slope 3.00" in client.get_job_logs(name, step="node-1")
-    assert client.get_job_metrics(name)["loss"][-1][1] < 1e-3
+    step, loss = client.get_job_metrics(name)["loss"][-1]
+    assert step == STEPS and loss < 1  # It is the mean since the previous report, and the first loss is at least 4.
     client.download(name, "slope.txt", tmp_path / "slope.txt")
     assert (tmp_path / "slope.txt").read_text() == "3.00"
-    lines = [*followed.out.splitlines(), *client.get_job_logs(name, step=None)]
+    lines = [*(followed.out + followed.err).splitlines(), *client.get_job_logs(name, step=None)]
     assert not [line for line in lines if ALARMING.search(line)]
     assert not [event.message for event in client.get_job_events(name) if event.warning]
 

@@ -88,7 +88,8 @@ def build_options(
     base = options or JobOptions()
     if base.command or base.entrypoint:
         raise BadInput("options has a command or an entrypoint, but train runs func", hint="use Client.run instead")
-    files = pack_function(func, func_args)
+    variables = (*base.env, *settings.get("env", ()))  # A later value of a variable wins.
+    files = pack_function(func, func_args, {variable.partition("=")[0] for variable in variables})
     # The current directory is the default of JobOptions, but a function needs none.
     uploaded = directory or (base.directory if base.directory != JobOptions().directory else None)
     return replace(
@@ -97,7 +98,7 @@ def build_options(
         name_prefix=base.name_prefix or make_name_prefix(func.__name__),
         directory=Path(uploaded).expanduser() if uploaded else None,
         extra_files={**base.extra_files, **files},
-        **{name: value for name, value in settings.items() if value not in (None, ())},
+        **{name: value for name, value in {**settings, "env": variables}.items() if value not in (None, ())},
     )
 
 

@@ -211,6 +211,8 @@ def test_script_does_not_depend_on_cell_order(monkeypatch: pytest.MonkeyPatch) -
             "describes this machine",
         ),
         ("import os\ndef f():\n r = os.getenv('RANK')\n def train(): r\n return train\ntrain = f()", "this machine"),
+        ("import random\nrandom.seed(0)\ndef train(): random.random()", r"`random.seed\(0\)` is outside train"),
+        ("def train(): pass\ndef main(client):\n set_seed(0)\n client.train(train)", r"`set_seed\(0\)` is outside"),
         ("f = lambda: 1\ndef train(): f()", "it is a lambda"),
         ("train = lambda: 1", "not a lambda"),
         ("import functools\ntrain = functools.partial(print)", "not an object of type functools.partial"),
@@ -229,6 +231,28 @@ def test_script_does_not_depend_on_cell_order(monkeypatch: pytest.MonkeyPatch) -
 def test_refusals(load: Loader, source: str, expected: str) -> None:
     with pytest.raises(BadInput, match=expected):
         pack_function(load(source)["train"])
+
+
+@pytest.mark.parametrize("change", ["config.RATES['lr'] = 2", "RATES['lr'] *= 2", "RATES.update(lr=2)"])
+def test_change_to_own_module_is_refused(load: Loader, change: str) -> None:
+    source = f"import config\nfrom config import RATES\n{change}\ndef train(): print(RATES)"
+    with pytest.raises(BadInput, match="would not run in the workers"):
+        pack_function(load(source, {"config.py": "RATES = {'lr': 1}"})["train"])
+
+
+def test_dropped_variable_is_logged(load: Loader, caplog: pytest.LogCaptureFixture) -> None:
+    source = """
+        import os, random
+        if False:
+            random.seed(0)
+            os.environ["TOKEN"] = "hidden"
+            os.environ.setdefault("PASSED", "1")
+
+        def train():
+            random.seed(0)
+    """
+    pack_function(load(source)["train"], variables={"PASSED"})
+    assert "workers: os.environ['TOKEN']. " in caplog.text and "hidden" not in caplog.text
 
 
 def test_argument_that_cannot_be_sent(load: Loader) -> None:

@@ -61,6 +61,11 @@ def test_kubeflow_arguments_give_same_job(client: Client, runs: list[tuple[JobOp
     assert spec["env"] == [{"name": "PIP_INDEX_URL", "value": "https://a.example"}]
 
 
+def test_variables_are_merged(client: Client, runs: list[tuple[JobOptions, dict[str, Any]]]) -> None:
+    client.train(fine_tune, env={"B": "2"}, options=JobOptions(image="trainer", env=("A=1", "B=1")))
+    assert runs[0][1]["env"] == [{"name": "A", "value": "1"}, {"name": "B", "value": "2"}]
+
+
 def test_arguments_change_source_digest(client: Client, runs: list[tuple[JobOptions, dict[str, Any]]]) -> None:
     for rate in (0.1, 0.2):
         client.train(fine_tune, func_args={"rate": rate}, options=JobOptions(image="trainer", storage_size="1Gi"))

@@ -18,14 +18,14 @@ import pathlib
 import sys
 import types
 from collections import ChainMap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import FunctionType, ModuleType
 from typing import Any
 
 from disttrain.sdk.errors import BadInput
-from disttrain.sdk.function import modules, sources
+from disttrain.sdk.function import modules, settings, sources
 from disttrain.sdk.function.sources import Definition, ModuleSource, Namespace
 
 SCRIPT_NAME = "disttrain_function.py"
@@ -34,11 +34,16 @@ _SCALARS = (type(None), bool, int, float, str, bytes, range)
 _MOVE_HINT = "create it inside the function, or pass the plain values from which it is built in func_args"
 
 
-def pack_function(func: Callable[..., object], func_args: Mapping[str, Any] | None = None) -> dict[str, bytes]:
+def pack_function(
+    func: Callable[..., object], func_args: Mapping[str, Any] | None = None, variables: Collection[str] = ()
+) -> dict[str, bytes]:
     """Return the files that run `func(**func_args)`: `SCRIPT_NAME`, and the user's own modules that it imports.
 
+    `variables` names the job's environment variables.
+
     Raises:
-        BadInput: The function, an argument or a name that it uses cannot be sent, or the arguments do not fit.
+        BadInput: The function, an argument, a name that it uses or a setting such as the seed cannot be sent, or the
+            arguments do not fit.
     """
     arguments = dict(func_args or {})
     _check_call(func, arguments)
@@ -46,7 +51,9 @@ def pack_function(func: Callable[..., object], func_args: Mapping[str, Any] | No
         script = ScriptBuilder().build(func, arguments)
     except (RecursionError, graphlib.CycleError):
         raise BadInput(f"{func.__name__} uses a value or a class that refers to itself", hint=_MOVE_HINT) from None
-    return {**modules.collect_modules(script), SCRIPT_NAME: script.encode()}
+    files = modules.collect_modules(script)
+    settings.check_settings(inspect.unwrap(func), script, files, variables)
+    return {**files, SCRIPT_NAME: script.encode()}
 
 
 def _check_call(func: Callable[..., object], arguments: Mapping[str, Any]) -> None:

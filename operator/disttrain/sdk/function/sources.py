@@ -129,14 +129,14 @@ class ModuleSource:
     """The statements of a script, a module or a notebook."""
 
     def __init__(self, namespace: Namespace) -> None:
-        self._trees = [_parse(source) for source in list_sources(namespace)]
+        self.trees = [_parse(source) for source in list_sources(namespace)]
 
     @cached_property
     def imports(self) -> list[ast.Import | ast.ImportFrom]:
         """Its import statements, in the order in which they are written."""
         return [
             node
-            for tree in self._trees
+            for tree in self.trees
             for node in sorted(
                 (n for n in ast.walk(tree) if isinstance(n, ast.Import | ast.ImportFrom)), key=lambda n: n.lineno
             )
@@ -145,7 +145,7 @@ class ModuleSource:
     @cached_property
     def machine_variables(self) -> dict[str, str]:
         """The global variables that are computed from the environment or the devices, each with its statement."""
-        return self._find_machine_variables([tree.body for tree in self._trees], set())
+        return self._find_machine_variables([tree.body for tree in self.trees], set())
 
     def find_enclosing_machine_variables(self, definition: Definition) -> dict[str, str]:
         """Return the same as `machine_variables` for the functions around a definition."""
@@ -155,7 +155,7 @@ class ModuleSource:
         return self._find_machine_variables(bodies, set(self.machine_variables))
 
     def _find_machine_variables(self, bodies: list[list[ast.stmt]], outer: set[str]) -> dict[str, str]:
-        functions = (node for tree in self._trees for node in tree.body if isinstance(node, ast.FunctionDef))
+        functions = (node for tree in self.trees for node in tree.body if isinstance(node, ast.FunctionDef))
         inputs = outer | {function.name for function in functions if _DEVICE_STATE.search(ast.unparse(function))}
         found: dict[str, str] = {}
         for body in bodies:
