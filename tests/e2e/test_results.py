@@ -19,6 +19,7 @@ from disttrain.sdk import Client
 from disttrain.sdk.volume.manifest import COMPONENT
 from disttrain_contract import labels
 from support.harness.cluster import Cluster, job, python, trainer_image
+from support.harness.local_run import build_environment
 from support.job_files import read_files
 from tests.support.harness.dashboard import serve_dashboard
 
@@ -49,8 +50,8 @@ class User:
         """Run a command in the directory `project`, and return all of its output."""
         command, env = [sys.executable, "-m", "disttrain.cli.main", *args], {"KUBECONFIG": str(self.kubeconfig)}
         done = subprocess.run(
-            command, cwd=self.kubeconfig.with_name("project"), env=os.environ | env, text=True, timeout=300,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            command, cwd=self.kubeconfig.with_name("project"), env=build_environment(env), text=True,
+            timeout=300, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
         assert done.returncode == code, done.stdout
         return done.stdout

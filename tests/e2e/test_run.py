@@ -120,13 +120,13 @@ def test_large_upload_interruptions_and_resume(project: Project) -> None:
     line = ["--secret=tokens", "--env=PAUSE=10", "--", "python", "train.py"]
 
     with project.start("run", *line) as process:
-        project.wait_for(process, "uploading")
+        project.wait_for(process, "uploading 2 files")
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 130
     cluster.until("nothing is left", lambda: not any(cluster.list(kind) for kind in ("dtj", "pvc", "pods")), 60)
 
     with project.start("run", *line) as process:
-        project.wait_for(process, "uploading")  # Leaving the block kills it.
+        project.wait_for(process, "uploading 2 files")  # Leaving the block kills it.
     with project.start("run", *line) as process:
         project.wait_for(process, "token word resumed False")
         process.send_signal(signal.SIGINT)

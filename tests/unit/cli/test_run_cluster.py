@@ -197,6 +197,25 @@ def test_repeated_command_reuses_abandoned_claim(cli: Cli, cluster: FakeCluster)
     assert start(cli, *TRAIN) != name
 
 
+def test_claim_of_unconfirmed_job_is_not_reused(
+    cli: Cli, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = cluster.answer
+
+    def lose_response(request: Request) -> Any:
+        body = answer(request)
+        if request.method == "PATCH":
+            raise errors.Unreachable("the connection was lost")
+        return body
+
+    monkeypatch.setattr(cluster, "answer", lose_response)
+    assert "may have been created" in cli("run", "--detach", *TRAIN).err
+    monkeypatch.setattr(cluster, "answer", answer)
+    name = cluster.list(JOBS)[0]["metadata"]["name"]
+    cluster.api.remove(JOBS, name)
+    assert start(cli, *TRAIN) != name
+
+
 def test_resume(cli: Cli, cluster: FakeCluster) -> None:
     def get_job() -> dict[str, Any]:
         return cluster.api.objects[JOBS, "ml", "first"]
@@ -220,6 +239,8 @@ def test_resume(cli: Cli, cluster: FakeCluster) -> None:
 
     cluster.api.remove(JOBS, "first")
     assert "files of an earlier job" in cli("run", "--name=first", *TRAIN).err
+    (cluster.volumes / "first-checkpoints/first/work").mkdir()
+    assert "files of an earlier job" in cli("run", "-d", "--name=first", "--claim=first-checkpoints", *TRAIN).err
     assert "has no folder typo" in cli("run", "--resume=typo", "--claim=first-checkpoints", *TRAIN).err
     assert start(cli, "--resume=first", *TRAIN) == "first"
     assert len(cluster.list(CLAIMS)) == 1 and len(list(cluster.volumes.glob("*/first/sources/*.gz"))) == 2

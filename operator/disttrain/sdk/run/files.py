@@ -26,6 +26,7 @@ _DIRECTORY_MARKERS = {
     ".disttrain": "it is the output directory of a local run",
 }
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----.{1,200}?[A-Za-z0-9+/]{60}", re.DOTALL)
+_KUBECONFIG = re.compile(rb"(?=.*^kind: *Config\s*$).*^ +(client-key-data|token): *\S{20}", re.DOTALL | re.MULTILINE)
 _MAX_KEY_BYTES = 16 * 1024
 
 
@@ -242,7 +243,7 @@ class _Walker:
             return CREDENTIALS
         if rule := find_last_match(self._generated, text, is_directory=is_directory):
             return f"{rule.glob} is left out by default"
-        return CREDENTIALS if _has_private_key(path) else None
+        return CREDENTIALS if _has_credentials(path) else None
 
     def _add_rules(self, scope: _Scope, directory: Path) -> _Scope:
         git = () if scope.follows_links else self._read_rules(directory / ".gitignore", directory)
@@ -278,8 +279,9 @@ def _list_project_parents(root: Path) -> list[Path]:
     return [parent for parent in reversed(root.parents) if not home.is_relative_to(parent)]
 
 
-def _has_private_key(path: Path) -> bool:
-    """Return whether a file other than a Python module contains a private key, as a service account's JSON does."""
+def _has_credentials(path: Path) -> bool:
+    """Return whether a file other than a Python module contains a private key or a kubeconfig's credentials."""
     if path.suffix == ".py" or not os.path.isfile(path) or path.stat().st_size > _MAX_KEY_BYTES:  # noqa: PTH113
         return False
-    return _PRIVATE_KEY.search(path.read_bytes()) is not None
+    content = path.read_bytes()
+    return bool(_PRIVATE_KEY.search(content) or _KUBECONFIG.match(content))

@@ -18,7 +18,9 @@ CREDENTIAL_PATTERNS = (
     "*.pem", "*.key", "*.p12", "*.pfx", "*.jks", "*.keystore", "*.ppk", "id_rsa*", "id_dsa*", "id_ecdsa*",
     "id_ed25519*", ".ssh", ".gnupg", ".aws", ".azure", ".kube", ".docker", "kubeconfig", "*.kubeconfig", ".netrc",
     ".pypirc", ".npmrc", ".git-credentials", ".s3cfg", "credentials.json", "kaggle.json", ".huggingface",
-    "**/huggingface/token", "stored_tokens",
+    "**/huggingface/token", "stored_tokens", ".env-*", ".env_*", "!.env[-_]example", ".secrets", "secrets.json",
+    "secrets.toml", "secrets.yaml", "secrets.yml", "client_secret*.json", "application_default_credentials.json",
+    ".pgpass", ".boto", "rclone.conf", "clearml.conf", ".comet.config", "*.tfstate", "*.tfstate.backup",
 )  # fmt: skip
 GENERATED_PATTERNS = (
     ".git", ".hg", ".svn", "disttrain-runs", ".disttrain", ".venv", "node_modules", "__pycache__", "*.pyc",

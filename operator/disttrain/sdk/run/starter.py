@@ -241,6 +241,8 @@ class RunStarter:
                 self._report_storage(job, claim, replace(choice, is_guess=False))
                 if must_find_folder:
                     _check_folder(volume, name)
+                elif self._options.name and self._options.resume_job is None and "claimName" in choice.volume:
+                    _check_folder_is_unused(volume, name)
                 upload.send(volume, name)
                 return job
         self._claims.delete(claim_name, wait=True)
@@ -289,12 +291,11 @@ class RunStarter:
         try:
             return self._client.submit(job).job
         except BaseException as error:
-            is_refused = isinstance(error, errors.Invalid | errors.NotAllowed)
-            if has_new_claim and self._options.resume_job is None:
-                pending.remember(name)
-            if not is_refused:
+            if not isinstance(error, errors.Invalid | errors.NotAllowed):
                 self._report(f"job {name} may have been created: disttrain get {name} -n {self._client.namespace}")
             elif has_new_claim:
+                if self._options.resume_job is None:
+                    pending.remember(name)
                 self._remove_claim(name, pending)
             raise
 
@@ -340,3 +341,15 @@ def _check_folder(volume: Volume, job: str) -> None:
     except errors.NoSuchFile as error:
         message = f"there is nothing to resume, because claim {volume.claim} has no folder {job}"
         raise errors.BadInput(message, hint="check the name") from error
+
+
+def _check_folder_is_unused(volume: Volume, job: str) -> None:
+    """Refuse the folder of an earlier job, whose saves the program would load. An interrupted upload does not count."""
+    try:
+        volume.describe(f"{job}/{paths.WORK}")
+    except errors.NoSuchFile:
+        return
+    raise errors.BadInput(
+        f"claim {volume.claim} has the files of an earlier job named {job}",
+        hint=f"choose another name, or pass --resume {job}",
+    )

@@ -56,6 +56,9 @@ def test_credentials_and_generated_files_are_left_out(tmp_path: Path) -> None:
     kept = dict.fromkeys(["train.py", ".env.example", "env/cartpole.py", "keys.json"], "")
     credentials = dict.fromkeys([".env", "conf/.env.local", "prod.env", "id_ed25519", "tls.key"], "")
     credentials["account.json"] = f'{{"private_key": "{KEY}"}}'
+    credentials |= dict.fromkeys([".env-prod", ".streamlit/secrets.toml", "secrets.yaml"], "")
+    credentials["cluster.yaml"] = f"kind: Config\nusers:\n- name: admin\n  user:\n    client-key-data: {'A' * 64}\n"
+    kept["model.yaml"] = f"tokenizer:\n  token: {'A' * 64}\n"
     generated = [".git/config", "any/pyvenv.cfg", "disttrain-runs/a/b", "runs/a/.disttrain/lock", "a/__pycache__/b"]
     write(tmp_path, kept | credentials | dict.fromkeys(generated, "") | {".gitignore": "!.env\n"})
     assert list_names(tmp_path) == list_names(tmp_path, include=["*", "conf", "*.json"]) == {*kept, ".gitignore"}
