@@ -53,8 +53,8 @@ def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
         message = f"{name} is being deleted. Wait until it is gone or use another claim"
         return Rejection("ClaimTerminating", message, retryable=True)
     if claim.access_modes and not _WRITABLE_MODES & set(claim.access_modes):
-        modes = ", ".join(claim.access_modes)
-        message = f"{name} is read-only ({modes}). Checkpoints need a writable claim such as ReadWriteMany"
+        listed = ", ".join(claim.access_modes)
+        message = f"{name} is read-only ({listed}). Checkpoints need a writable claim such as ReadWriteMany"
         return Rejection("ClaimReadOnly", message, retryable=True)
     return None
 

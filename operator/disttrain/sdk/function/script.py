@@ -201,7 +201,8 @@ class ScriptBuilder:
         if function is not None and function is not value and not found.node.decorator_list:
             raise use.refuse(f"it is a wrapper around {found.node.name}", "create the wrapper inside the function")
         if (
-            function is value
+            function is not None
+            and function is value
             and found.node.decorator_list
             and value.__globals__.get(value.__name__, value) is not value
         ):
@@ -357,6 +358,8 @@ def _list_changed_attributes(cls: type, definition: Definition) -> Iterator[tupl
         match statement:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(target=ast.Name(name), value=value):
                 written[name] = value
+            case _:
+                pass
     for name, content in vars(cls).items():
         if name.startswith("_") or not _is_plain(content):
             continue

@@ -142,7 +142,7 @@ class Download:
         """Return what the manifests say about the files, by name, after checking that none is missing."""
         sizes = {self._get_path(entry): entry.size for entry in entries if entry.kind == "file"}
         checkpoints = {self._find_checkpoint(entry) for entry in entries} | {self._find_checkpoint()}
-        expected = {}
+        expected: dict[str, ManifestFile] = {}
         for directory in sorted(filter(None, checkpoints)):
             try:
                 listed = parse_manifest(read_file(session, f"{directory}/{paths.MANIFEST}", 0, MAX_MANIFEST_BYTES))[1]
@@ -151,8 +151,8 @@ class Download:
                 raise _explain_damage(session, directory, problem) from error
             files = {f"{directory}/{name}": file for name, file in listed.items()}
             files = {path: file for path, file in files.items() if f"{path}/".startswith(f"{self._source}/")}
-            if problem := find_size_problem(files, sizes):
-                raise _explain_damage(session, directory, problem.removeprefix(f"{directory}/"))
+            if mismatch := find_size_problem(files, sizes):
+                raise _explain_damage(session, directory, mismatch.removeprefix(f"{directory}/"))
             expected |= {path[len(self._source) + 1 :]: file for path, file in files.items()}
         return expected
 

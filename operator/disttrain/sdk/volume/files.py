@@ -246,9 +246,10 @@ class JobFilesFinder:
 
     def _find_deleted(self, name: str, claim: str | None, missing: errors.NotFound) -> Volume:
         """Return the volume that has the folder of a deleted job, or raise NotFound."""
+        searched = claim or names.claim_name(name)
         try:
-            if claim is not None or self._has_volume(claim := names.claim_name(name)):
-                volume, searched = self._check_claim(name, claim), claim
+            if claim is not None or self._has_volume(searched):
+                volume = self._check_claim(name, searched)
             elif claims := self._list_candidates():
                 self._on_status(f"there is no job {name}; looking for its files on the namespace's claims")
                 volume, searched = locate.search_claims(

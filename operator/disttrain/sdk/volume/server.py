@@ -136,7 +136,7 @@ class Server:
         entries = self.scan(path, True, skip) if top["kind"] == "directory" else [top | {"name": ""}]
         files = [entry for entry in entries if entry["kind"] == "file"]
         limit = min(MAX_OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 64)
-        for entry in sorted(files, key=lambda entry: -entry["size"])[:limit]:
+        for entry in sorted(files, key=lambda entry: entry["size"], reverse=True)[:limit]:
             name = f"{path}/{entry['name']}" if entry["name"] else path
             self._open_files[name] = fd = self._open_regular(name)
             entry.update(_make_entry(entry["name"], os.fstat(fd)))
