@@ -19,7 +19,7 @@ def lint_workflows(files: Sequence[Path]) -> int:
     """Install the pinned tools if needed, print their findings and return actionlint's exit code."""
     programs = prebuilt.install(current_paths(), LINT_BUNDLE)
     # Without explicit paths, actionlint would use whatever is on PATH and silently skip what is not.
-    command = [programs["actionlint"], f"-shellcheck={programs['shellcheck']}", "-pyflakes=", *files]
+    command = [str(programs["actionlint"]), f"-shellcheck={programs['shellcheck']}", "-pyflakes=", *map(str, files)]
     return subprocess.run(command, cwd=REPOSITORY, check=False).returncode
 
 
