@@ -170,30 +170,53 @@ def _delete(pod: Pod) -> DeletePod:
 
 def suspend(snapshot: JobSnapshot, now: datetime) -> Plan:
     """Delete the job's pods, and set Suspended once they are gone. SIGTERM makes their ranks save a checkpoint."""
-    status = progress.apply_reports(snapshot, now)
-    pods = [pod for pod in snapshot.pods if not pod.foreign]
-    actions = tuple(_delete(pod) for pod in pods if not pod.deleting or pod.lost is not None)
-    remaining = sum(not group.is_blocked_by_finalizer(pod) for pod in pods)
-    if remaining and not is_true(status.conditions, ConditionType.SUSPENDED):
-        message = f"waiting for {format_count(remaining, 'pod')} to save and exit"
-        if find(status.conditions, ConditionType.RUNNING) is not None:
-            status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Suspending", message, now)
+    status = record_stop(snapshot, progress.apply_reports(snapshot, now), "Suspending", "Suspended", now)
+    if count_remaining_pods(snapshot) and not is_true(status.conditions, ConditionType.SUSPENDED):
+        message = _describe_stop(snapshot)
         status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Suspending", message, now)
     else:
         message = f"suspended{_describe_loss(snapshot.job.spec, status)}: set spec.suspend to false to resume"
-        status = replace(status, conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART))
-        for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY, ConditionType.STANDBY_READY):
-            if find(status.conditions, kind) is not None:
-                status = set_job_condition(snapshot, status, kind, False, "Suspended", message, now)
+        status = replace(status, start_time=None, restart_after=None)
+        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, True, "Suspended", message, now)
+    return Plan(status=status, actions=delete_pods(snapshot), reason=message)
+
+
+def delete_pods(snapshot: JobSnapshot) -> tuple[DeletePod, ...]:
+    """Delete all pods of the job. Their ranks have the termination grace period to save."""
+    pods = (pod for pod in snapshot.pods if not pod.foreign)
+    return tuple(_delete(pod) for pod in pods if not pod.deleting or pod.lost is not None)
+
+
+def count_remaining_pods(snapshot: JobSnapshot) -> int:
+    """Return the number of the job's pods, except those that only a finalizer keeps."""
+    return sum(not pod.foreign and not group.is_blocked_by_finalizer(pod) for pod in snapshot.pods)
+
+
+def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: str, now: datetime) -> Status:
+    """Update the status of a job that gives up all its pods.
+
+    The conditions about pods get the reason `stopping` while pods remain, and then the reason `stopped`.
+    """
+    kinds: tuple[ConditionType, ...] = (ConditionType.RUNNING,)
+    if count_remaining_pods(snapshot) and not is_true(status.conditions, ConditionType.SUSPENDED):
+        reason, message = stopping, _describe_stop(snapshot)
+    else:
+        reason, message = stopped, f"{stopped.lower()}{_describe_loss(snapshot.job.spec, status)}"
+        kinds += (ConditionType.WORKERS_READY, ConditionType.STANDBY_READY)
         status = replace(
             status,
-            start_time=None,
-            restart_after=None,
+            conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART),
             replacing=(),
             lost_steps=_count_lost_steps(snapshot.job.spec, status),
         )
-        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, True, "Suspended", message, now)
-    return Plan(status=status, actions=actions, reason=message)
+    for kind in kinds:
+        if find(status.conditions, kind) is not None:
+            status = set_job_condition(snapshot, status, kind, False, reason, message, now)
+    return status
+
+
+def _describe_stop(snapshot: JobSnapshot) -> str:
+    return f"waiting for {format_count(count_remaining_pods(snapshot), 'pod')} to save and exit"
 
 
 def was_suspended(status: Status) -> bool:
@@ -202,16 +225,18 @@ def was_suspended(status: Status) -> bool:
     return suspended is not None and suspended.reason in ("Suspended", "Suspending")
 
 
-def resume(snapshot: JobSnapshot, now: datetime) -> Plan:
+def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Record a new incarnation with new pods and the default members. The budget is not charged."""
-    status, message = snapshot.job.status, "resumed"
-    status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
+    message = "resumed"
+    if was_suspended(status):
+        status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
+        status = replace(status, start_time=None)
     if find(status.conditions, ConditionType.RUNNING) is not None:
         status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Starting", message, now)
     status = replace(
         status,
         incarnation=status.incarnation + 1,
-        start_time=now,
+        start_time=status.start_time or now,
         replacing=tuple(pod.uid for pod in snapshot.pods if not pod.foreign),
         members=group.default_members(snapshot.job),
         joins_survivors=False,

@@ -29,7 +29,10 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     if suspended is not None and suspended.reason in ("Suspended", "Suspending"):
         return TimeBucket.SUSPENDED
     running, ready = is_true(conditions, ConditionType.RUNNING), find(conditions, ConditionType.WORKERS_READY)
-    if status.incarnation == 0 or (not running and ready is not None and ready.reason in _UNSCHEDULED_REASONS):
+    admitted = find(conditions, ConditionType.ADMITTED)
+    if status.incarnation == 0 or (admitted is not None and admitted.status == "False"):
+        return TimeBucket.QUEUED
+    if not running and ready is not None and ready.reason in _UNSCHEDULED_REASONS:
         return TimeBucket.QUEUED
     if running and is_true(conditions, ConditionType.STALLED):
         return TimeBucket.STALLED

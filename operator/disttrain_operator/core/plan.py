@@ -42,6 +42,7 @@ from disttrain_operator.core import (
     script_health,
     standby,
     timing,
+    waiting,
 )
 from disttrain_operator.core.actions import Action, CreateClaim, CreateService, Plan
 from disttrain_operator.core.conditions import ConditionType
@@ -90,8 +91,10 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
+    if waiting.is_waiting(status):
+        return waiting.resume_when_due(snapshot, now)
     if finish.was_suspended(status) and status.incarnation > 0:
-        return finish.resume(snapshot, now)
+        return finish.resume(snapshot, status, now)
     if status.incarnation == 0:
         return _admit(snapshot, now)
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:

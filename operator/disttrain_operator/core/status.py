@@ -63,6 +63,7 @@ _ROUTINE_REASONS = frozenset(
         "GracefulRestart",
         "WaitingForStandby",
         "StandbyReady",
+        "Stopping",
     }
 )
 """Reasons of normal operation, which become neither an event nor the job's state."""
@@ -114,7 +115,7 @@ def compute_state(status: Status) -> str:
     if group.is_resizing(status):
         return "Resizing"
     ready = find(status.conditions, ConditionType.WORKERS_READY)
-    if ready is not None and ready.status == "False" and ready.reason not in _ROUTINE_REASONS:
+    if ready is not None and ready.status == "False" and ready.reason not in {*_ROUTINE_REASONS, "Stopped"}:
         return ready.reason
     return "Restarting" if is_true(status.conditions, ConditionType.RESTARTING) else "Starting"
 
@@ -144,6 +145,8 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
     if new.reason in _REASONS_WITHOUT_EVENT:
         return False
     if new.reason in _SUSPEND_REASONS and new.type is not ConditionType.SUSPENDED:
+        return False
+    if new.reason == "Stopped" and new.type is not ConditionType.RUNNING:
         return False
     if old is None or (old.status, old.reason) != (new.status, new.reason):
         return True
