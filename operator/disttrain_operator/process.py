@@ -20,11 +20,13 @@ from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.client import KubeClient
+from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.job_metrics import JobCollector
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
@@ -70,6 +72,7 @@ class Operator:
         self.metrics = metrics
         self.certificates = Certificates(settings.tls_dir) if settings.tls_dir is not None else None
         self.cache = Cache()
+        self.discovery = Discovery(cluster)
         self.leader = Leader(
             priority_api, namespace=settings.namespace, name=settings.lease_name, identity=settings.pod, now=now
         )
@@ -106,9 +109,14 @@ class Operator:
             accepting_seconds=lambda: self.hub.accepting_seconds,
             is_leader=self.leader,
             now=now,
+            owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds()),
             trusted_nodes=self.settings.trusted_nodes,
             may_drill=self.settings.allow_drills,
         )
+
+    def _list_owned_kinds(self) -> list[OwnedKind]:
+        kinds: list[OwnedKind] = []
+        return kinds
 
     async def run(self, stop: asyncio.Event, started: asyncio.Event) -> None:
         """Run until `stop` is set, or until a restart is needed to watch a namespace that has become accessible.

@@ -31,6 +31,7 @@ from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rej
 from disttrain_operator.kube.kinds import JOBS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
 from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
@@ -81,6 +82,7 @@ class JobMemory:
     """Limits the status writes that record only observations."""
     pending_events: tuple[PendingEvents, ...] = ()
     """Events that are deferred to the reconcile that acts on their status write, so that they do not delay it."""
+    owned: OwnedRecord | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -91,6 +93,7 @@ class Reconciler:
         get_agent_status: Returns the hub's state of an agent, given the pod's UID.
         leading_seconds: Returns `AgentHub.leading_seconds`.
         accepting_seconds: Returns `AgentHub.accepting_seconds`.
+        owned: Maintains the objects beside the pods. A local run has none.
         trusted_nodes: Nodes that are never avoided.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
@@ -108,6 +111,7 @@ class Reconciler:
     accepting_seconds: Callable[[], float]
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
+    owned: OwnedObjects | None = None
     trusted_nodes: frozenset[str] = frozenset()
     may_drill: bool = False
     is_local: bool = False
@@ -140,6 +144,8 @@ class Reconciler:
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
         children, memory = await self._get_children(key, job, now), self._memory.setdefault(key, JobMemory())
+        if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
+            memory.owned = self.owned.start_record(job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
         decision = plan(self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
@@ -170,6 +176,7 @@ class Reconciler:
             self._get_reconnect_deadline(now),
             self.lookups.next_expiry(key),
             memory.pod_timers.next_deadline,
+            memory.owned.next_check if memory.owned is not None else None,
             *(retry_at for _, retry_at in memory.pod_retries.values()),
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
@@ -262,7 +269,13 @@ class Reconciler:
         self._event_tasks.add(events)  # The event loop has only a weak reference to a task.
         events.add_done_callback(self._event_tasks.discard)
         claim = children.claim if children is not None else None
-        failed = await self.applier.apply(apply_claim_access_modes(job, claim), actions, now)
+        planned = replace(job, status=decision.status)
+        creations, failed = [a for a in actions if isinstance(a, CreatePod)], tuple[FailedAction, ...]()
+        if creations and (error := await self._sync_owned(planned, memory, now, before_pods=True)) is not None:
+            actions = [a for a in actions if not isinstance(a, CreatePod)]
+            failed = tuple(FailedAction(action, error) for action in creations)
+        failed += await self.applier.apply(apply_claim_access_modes(job, claim), actions, now)
+        await self._sync_owned(planned, memory, now, before_pods=False)
         await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
 
         failed_pods = {f.action.index: f for f in failed if isinstance(f.action, CreatePod)}
@@ -274,6 +287,18 @@ class Reconciler:
         # No watch event may follow for a pod that turned out to be gone already.
         removed_pod = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)
         return bool(postponed) or removed_pod
+
+    async def _sync_owned(
+        self, job: Job, memory: JobMemory, now: datetime, *, before_pods: bool
+    ) -> ClusterError | None:
+        """Bring the objects beside the pods up to date, report rejections, and return the first error."""
+        if self.owned is None or memory.owned is None:
+            return None
+        errors = await self.owned.sync(job, memory.owned, now, before_pods=before_pods)
+        for error in errors:
+            if isinstance(error, Rejected):
+                await self.recorder.record_warning(job, "ActionRefused", str(error), now)
+        return next(iter(errors), None)
 
     async def _record_pending_events(self, job: Job, memory: JobMemory) -> None:
         while memory.pending_events:
