@@ -99,7 +99,8 @@ def recipe(tool: Tool) -> str:
     """Return a digest of the tool's build settings and main package. A change forces a rebuild."""
     source = GO_SOURCES / f"{tool.name}.go"
     main = source.read_bytes() if source.exists() else b""
-    return hashlib.sha256(f"{tool.module}\0{tool.command}\0{tool.ldflags}\0".encode() + main).hexdigest()
+    settings = "\0".join((tool.module, tool.command, tool.ldflags, *tool.flags, *tool.files, ""))
+    return hashlib.sha256(settings.encode() + main).hexdigest()
 
 
 def is_intact(binary: Path, wanted_recipe: str) -> bool:
@@ -154,6 +155,9 @@ def _build_tool(paths: Paths, tool: Tool, target: Path) -> None:
     ):
         work = Path(scratch)
         built = _build(go, tool, work, paths.go_work, current)
+        module = paths.go_work / "pkg" / "mod" / f"{tool.module}@v{tool.version}"
+        for folder in tool.files:
+            shutil.copytree(module / folder, target.parent / folder, dirs_exist_ok=True, copy_function=shutil.copyfile)
         # The checksum is written last, and a binary without one is never used.
         os.utime(built)
         digest = sha256(built)
@@ -167,7 +171,7 @@ def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> 
     """Compile the tool in `work`. Go's caches are in `cache_dir`, so an interrupted build can continue."""
     env = {"CGO_ENABLED": "0", "GOFLAGS": "-mod=mod -buildvcs=false -modcacherw", "GOBIN": str(work),
            "GOPATH": str(cache_dir), "GOCACHE": str(cache_dir / "compiled")}  # fmt: skip
-    build = ["-v", "-trimpath", "-ldflags", tool.ldflags]
+    build = ["-v", "-trimpath", "-ldflags", tool.ldflags, *tool.flags]
     progress = BuildProgress(current)
     if tool.command:
         env["GOFLAGS"] = "-buildvcs=false -modcacherw"

@@ -40,6 +40,8 @@ class Tool:
     command: str = ""  # The package to install. If empty, go/<name>.go is built.
     links: tuple[str, ...] = ()  # Additional names for the binary.
     ldflags: str = "-s -w"
+    flags: tuple[str, ...] = ()  # Additional arguments of the Go compiler.
+    files: tuple[str, ...] = ()  # Folders of the module, such as its CRDs, that are kept next to the binary.
     megabytes: int = 100  # Measured disk usage of the binary, its modules and its build cache.
 
 
@@ -56,6 +58,16 @@ ETCD = Tool("etcd", "3.7.3", "go.etcd.io/etcd/server/v3", megabytes=300)
 COREDNS = Tool("coredns", "1.15.0", "github.com/coredns/coredns", megabytes=300)
 HELM = Tool("helm", "4.3.1", "helm.sh/helm/v4", command="helm.sh/helm/v4/cmd/helm", megabytes=400)
 KWOK = Tool("kwok", "0.8.0", "sigs.k8s.io/kwok", command="sigs.k8s.io/kwok/cmd/kwok", megabytes=500)
+KUEUE = Tool(
+    "kueue",
+    "0.19.2",
+    "sigs.k8s.io/kueue",
+    command="sigs.k8s.io/kueue/cmd/kueue",
+    # The scheduler library cannot be built with `go install`. Tests need no optimized code, which compiles slowly.
+    flags=("-tags=exclude_scheduler_library", "-gcflags=all=-N -l -dwarf=false"),
+    files=("config/components/crd/bases", "config/components/webhook"),
+    megabytes=3000,
+)
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)
 USER_TOOLS = (KUBECTL, HELM)

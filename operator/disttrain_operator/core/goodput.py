@@ -28,11 +28,8 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     suspended = find(conditions, ConditionType.SUSPENDED)
     if suspended is not None and suspended.reason in ("Suspended", "Suspending"):
         return TimeBucket.SUSPENDED
-    running, ready = is_true(conditions, ConditionType.RUNNING), find(conditions, ConditionType.WORKERS_READY)
-    admitted = find(conditions, ConditionType.ADMITTED)
-    if status.incarnation == 0 or (admitted is not None and admitted.status == "False"):
-        return TimeBucket.QUEUED
-    if not running and ready is not None and ready.reason in _UNSCHEDULED_REASONS:
+    running = is_true(conditions, ConditionType.RUNNING)
+    if _is_queued(status):
         return TimeBucket.QUEUED
     if running and is_true(conditions, ConditionType.STALLED):
         return TimeBucket.STALLED
@@ -49,6 +46,17 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     if status.resized_at_step is not None and status.lost_steps:
         return TimeBucket.RECOMPUTING
     return TimeBucket.PRODUCTIVE
+
+
+def _is_queued(status: Status) -> bool:
+    admitted = find(status.conditions, ConditionType.ADMITTED)
+    if status.incarnation == 0 or (admitted is not None and admitted.status == "False"):
+        return True
+    running, ready = (
+        is_true(status.conditions, ConditionType.RUNNING),
+        find(status.conditions, ConditionType.WORKERS_READY),
+    )
+    return not running and ready is not None and ready.reason in _UNSCHEDULED_REASONS
 
 
 def _is_script_recomputing(spec: Spec, status: Status, last: Recovery) -> bool:

@@ -104,6 +104,8 @@ class Spec:
     resumes_always: bool = False
     """Whether the job resumes from an earlier job's checkpoint even if the run has changed (`resume: Always`)."""
     managed_by: str | None = None
+    queue: str | None = None
+    """The name of Kueue's LocalQueue, from `spec.queueName` or else from the job's label."""
     avoid_unhealthy_nodes: bool = True
     runs_task: bool = True
     """Whether the job has an entrypoint. What a command can do is known only from `Status.instrumentation`."""
