@@ -39,7 +39,7 @@ from disttrain_operator.workqueue import ReconcileResult, WorkQueue
 logger = logging.getLogger(__name__)
 
 STUCK_SECONDS = 300.0
-"""How long a job may be queued or in progress before liveness fails.
+"""How long a reconcile may take, or the queue may start none, before liveness fails.
 
 A reconcile makes a few requests of 30 s at most.
 """
@@ -86,6 +86,7 @@ class Operator:
             on_add=lambda: metrics.count("workqueue_adds"),
             on_handled=self._on_reconciled,
             context=lambda key: logs.log_context(namespace=key[0], job=key[1]),
+            get_group=lambda key: key[0],
         )
         self.resync = Resync(cluster, self.cache, settings.watch_namespaces, self.queue.add)
         self.agent_server = AgentServer(self.hub, self.certificates.context if self.certificates is not None else None)
@@ -237,7 +238,7 @@ class Operator:
         return {"watches": self.resync.check_health, "queue": self._check_queue, "lease": self.leader.check_health}
 
     def _check_queue(self) -> str | None:
-        age = self.queue.oldest_seconds if self.leader() else 0.0
+        age = self.queue.stuck_seconds if self.leader() else 0.0
         return f"a job has been waiting for its reconcile for {age:.0f} s" if age > STUCK_SECONDS else None
 
     def _check_cache_synced(self) -> str | None:

@@ -3,6 +3,9 @@
 A key is never processed concurrently. Adding a queued key has no effect, and adding a key that is being processed
 causes one more run. The handler can ask for a requeue after a delay. A failed key is retried with a back-off that new
 events do not shorten, so that a struggling API server is not called at the rate of events.
+
+Each key belongs to a group, which is the job's namespace. A free worker goes to the group that has the fewest, in turn,
+and no group can take all of them. A namespace with many jobs or a slow admission webhook thus delays only itself.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import asyncio
 import logging
 import random
 import time
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -20,18 +24,20 @@ from disttrain_operator.kube.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
-CONCURRENCY = 16
+CONCURRENCY = 32
 """The number of concurrent reconciles. They mostly wait for the API server, and its connections are limited too."""
+GROUP_CONCURRENCY = 8
+"""The number of concurrent reconciles in one namespace."""
 FIRST_BACKOFF, MAX_BACKOFF = 0.2, 30.0
 """In seconds, doubled with each consecutive failure. The maximum bounds the delay after the cluster has recovered."""
 
 
-def backoff(failures: int, jitter: float) -> float:
+def backoff(failures: int, jitter: float, limit: float = MAX_BACKOFF) -> float:
     """Return the delay in seconds after `failures` consecutive failures.
 
     `jitter` in [0, 1) selects 50 to 100 % of it.
     """
-    full = min(MAX_BACKOFF, FIRST_BACKOFF * 2.0 ** min(failures - 1, 20))
+    full = min(limit, FIRST_BACKOFF * 2.0 ** min(failures - 1, 20))
     return full * (0.5 + jitter / 2)
 
 
@@ -55,7 +61,9 @@ class WorkQueue(Generic[K]):
         on_add: Called when a key is queued.
         on_handled: Called after each call of `handle`.
         context: Returns a context manager that surrounds `handle`, for example to add log fields.
+        get_group: Returns the group of a key.
         concurrency: The number of keys that are processed at once.
+        group_concurrency: The same limit for the keys of one group.
         delay: Returns the retry delay in seconds for a number of consecutive failures.
         clock: A monotonic clock.
     """
@@ -67,7 +75,9 @@ class WorkQueue(Generic[K]):
         on_add: Callable[[], None] = lambda: None,
         on_handled: Callable[[ReconcileResult], None] = lambda result: None,
         context: Callable[[K], AbstractContextManager[None]] = lambda key: nullcontext(),
+        get_group: Callable[[K], str] = lambda key: "",
         concurrency: int = CONCURRENCY,
+        group_concurrency: int = GROUP_CONCURRENCY,
         delay: Callable[[int], float] = lambda failures: backoff(failures, random.random()),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -75,10 +85,14 @@ class WorkQueue(Generic[K]):
         self._on_add = on_add
         self._on_handled = on_handled
         self._context = context
+        self._get_group = get_group
         self._concurrency = concurrency
+        self._group_concurrency = group_concurrency
         self._delay = delay
         self._clock = clock
-        self._queue: asyncio.Queue[K] = asyncio.Queue()
+        self._queues: dict[str, deque[K]] = {}
+        """The queued keys by group. The group whose last turn was longest ago comes first."""
+        self._changed = asyncio.Event()
         self._waiting: dict[K, float] = {}
         self._running: dict[K, float] = {}
         self._dirty: set[K] = set()
@@ -92,12 +106,18 @@ class WorkQueue(Generic[K]):
 
     @property
     def oldest_seconds(self) -> float:
-        """The longest time for which a key has been queued or in progress.
-
-        It grows without bound if the queue is stuck.
-        """
+        """The longest time for which a key has been queued or in progress."""
         now = self._clock()
         return now - min((*self._waiting.values(), *self._running.values()), default=now)
+
+    @property
+    def stuck_seconds(self) -> float:
+        """The longest time for which a key has been in progress, or queued while none is in progress.
+
+        Unlike `oldest_seconds`, it does not grow with the backlog of a group.
+        """
+        now = self._clock()
+        return now - min((self._running or self._waiting).values(), default=now)
 
     def add(self, key: K) -> None:
         """Queue a key, or mark it as dirty if it is in progress or backing off."""
@@ -112,21 +132,34 @@ class WorkQueue(Generic[K]):
 
     async def run(self) -> None:
         """Process keys until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            for number in range(self._concurrency):
-                group.create_task(self._work(), name=f"queue worker {number}")
+        async with asyncio.TaskGroup() as workers:
+            while True:
+                self._changed.clear()
+                while (key := self._take_next()) is not None:
+                    self._running[key] = self._clock()
+                    self._cancel_timer(key)
+                    workers.create_task(self._work(key, self._waiting.pop(key)), name="queue worker")
+                await self._changed.wait()
 
-    async def _work(self) -> None:
-        while True:
-            key = await self._queue.get()
-            added = self._waiting.pop(key, None)
-            if added is not None:
-                with self._context(key):
-                    await self._process(key, added)
+    def _take_next(self) -> K | None:
+        """Remove and return the key whose turn it is, or return None if no key may start now."""
+        if not self._queues or len(self._running) >= self._concurrency:
+            return None
+        busy = Counter(map(self._get_group, self._running))
+        group = min(self._queues, key=lambda name: busy.get(name, 0))
+        if busy[group] >= self._group_concurrency:
+            return None
+        keys = self._queues.pop(group)
+        if len(keys) > 1:
+            self._queues[group] = keys
+        return keys.popleft()
+
+    async def _work(self, key: K, added: float) -> None:
+        with self._context(key):
+            await self._process(key, added)
 
     async def _process(self, key: K, added: float) -> None:
-        started = self._running[key] = self._clock()
-        self._cancel_timer(key)
+        started = self._running[key]
         self._dirty.discard(key)
         outcome, requeue_after = "success", None
         try:
@@ -140,6 +173,7 @@ class WorkQueue(Generic[K]):
             logger.exception("reconcile failed with an unexpected error, retrying in %.1f s", requeue_after)
         finally:
             del self._running[key]
+            self._changed.set()
         self._on_handled(ReconcileResult(outcome, started - added, self._clock() - started))
         self._schedule_next(key, requeue_after)
 
@@ -161,7 +195,8 @@ class WorkQueue(Generic[K]):
         if key not in self._waiting:
             self._on_add()
             self._waiting[key] = self._clock()
-            self._queue.put_nowait(key)
+            self._queues.setdefault(self._get_group(key), deque()).append(key)
+            self._changed.set()
 
     def _cancel_timer(self, key: K) -> None:
         if (timer := self._timers.pop(key, None)) is not None:

@@ -11,10 +11,12 @@ import json
 import os
 import random
 from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+from weakref import WeakValueDictionary
 
 import aiohttp
 from kubernetes.aio import config as kube_config
@@ -26,8 +28,12 @@ from disttrain_operator.kube.kinds import Kind, ObjectVersion, Raw
 
 TIMEOUT = aiohttp.ClientTimeout(total=30, sock_connect=10)
 """The API server normally responds in milliseconds. After this time the response is considered lost."""
-CONNECTIONS = 32
-"""The number of concurrent requests: enough to hide etcd's 4 ms fsync without overloading the server."""
+CONNECTIONS = 64
+NAMESPACE_CONNECTIONS = 16
+"""The number of concurrent requests in one namespace, which is enough to hide etcd's 4 ms fsync.
+
+A slow admission webhook in one namespace must not occupy all connections.
+"""
 MAX_ATTEMPTS = 4
 MAX_WAIT = 10.0
 """The longest wait in seconds before a 429 response is retried here. Longer waits are left to the work queue."""
@@ -74,6 +80,7 @@ class KubeClient:
         self._configuration = configuration
         self._count = count
         self._rest = RESTClientObject(configuration)
+        self._limits: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def __aenter__(self) -> KubeClient:
         return self
@@ -138,13 +145,20 @@ class KubeClient:
         tries = 1
         while True:
             try:
-                return await self._send(verb, kind, path, body, accept)
+                async with self._limit_namespace(path):
+                    return await self._send(verb, kind, path, body, accept)
             except errors.ClusterError as error:
                 if error.code != 429 or tries == MAX_ATTEMPTS:
                     raise
                 wait = min(1.0 if error.retry_after is None else error.retry_after, MAX_WAIT)
             tries += 1
             await asyncio.sleep(wait * random.uniform(1.0, 1.5))
+
+    def _limit_namespace(self, path: str) -> AbstractAsyncContextManager[None]:
+        namespace = path.partition("/namespaces/")[2].partition("/")[0]
+        if not namespace:
+            return nullcontext()
+        return self._limits.setdefault(namespace, asyncio.Semaphore(NAMESPACE_CONNECTIONS))
 
     async def _send(self, verb: str, kind: Kind, path: str, body: Raw | None, accept: str) -> Raw:
         description = f"{verb} {path.partition('?')[0]}"

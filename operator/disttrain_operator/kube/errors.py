@@ -12,6 +12,9 @@ An invalid spec raises `manifests.errors.SpecError` instead, which is never retr
 
 from __future__ import annotations
 
+MAX_MESSAGE_LENGTH = 4000
+"""The server's message can quote any value of a job, and errors are kept in memory until they are retried."""
+
 
 class ClusterError(Exception):
     """An API request failed. `code` is the HTTP status, if there was a response."""
@@ -56,4 +59,4 @@ _BY_CODE: dict[int, type[ClusterError]] = {
 def error_from_response(code: int, reason: str, message: str, retry_after: float | None, request: str) -> ClusterError:
     """Return the error for a response. `reason` and `message` come from its Status object."""
     kind = AlreadyExists if reason == "AlreadyExists" else _BY_CODE.get(code, ClusterError)
-    return kind(f"{request}: {message or reason or code}", code=code, retry_after=retry_after)
+    return kind(f"{request}: {message[:MAX_MESSAGE_LENGTH] or reason or code}", code=code, retry_after=retry_after)
