@@ -120,10 +120,20 @@ def coredns(paths: Paths) -> Component:
 
 
 def provisioner(paths: Paths) -> Component:
-    """Return the volume provisioner, which runs from the checkout with the current interpreter."""
-    argv = (sys.executable, "-m", "dev.cluster.provisioner")
+    """Return the volume provisioner."""
+    return _make_python_component(paths, "provisioner")
+
+
+def firewall(paths: Paths) -> Component:
+    """Return the process that enforces NetworkPolicies on all nodes."""
+    return _make_python_component(paths, "firewall")
+
+
+def _make_python_component(paths: Paths, name: str) -> Component:
+    """Return a module of this package, which runs from the checkout with the current interpreter."""
+    argv = (sys.executable, "-m", f"dev.cluster.{name}")
     env = (("DISTTRAIN_CACHE", str(paths.root)), ("PYTHONDONTWRITEBYTECODE", "1"))
-    return Component("provisioner", argv, paths.logs / "provisioner.log", env=env, cwd=REPOSITORY)
+    return Component(name, argv, paths.logs / f"{name}.log", env=env, cwd=REPOSITORY)
 
 
 def kwok(paths: Paths, stages: Path) -> Component:

@@ -56,6 +56,8 @@ def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = Fal
         api = Api(paths.pki)
         startup.wait("the API server", api.is_ready)
         _start_controllers(paths, api, startup)
+        if nets:
+            startup.start(components.firewall(paths))
         for net in nets:
             startup.wait(f"containerd of {net.name}", partial(node.is_runtime_ready, paths, net))
             busybox.ensure(paths, net.name)

@@ -96,6 +96,16 @@ networkPolicy:
   enabled: true  # Allow ingress only from workers to the stream and from metricsFrom to the metrics.
   metricsFrom: []  # NetworkPolicy peers, such as the pods of Prometheus. Empty means anywhere.
 
+# Each job gets a NetworkPolicy that admits only its own pods.
+jobNetworkPolicy:
+  enabled: true
+  extraIngress: []  # Further ingress rules for every job, such as one for Prometheus.
+
+# A ValidatingAdmissionPolicy limits the operator's service account to the objects of jobs.
+admissionPolicy:
+  enabled: true
+  deniedNamespaces: [kube-system, kube-public, kube-node-lease]  # The operator can create nothing in these.
+
 podDisruptionBudget:
   enabled: true  # Created only if there is more than one replica.
   maxUnavailable: 1

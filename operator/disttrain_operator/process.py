@@ -11,9 +11,12 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 
+from disttrain_contract.messages import Assignment
 from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
+from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core import node_health
 from disttrain_operator.core.model import Job
 from disttrain_operator.kube import logs
@@ -23,6 +26,7 @@ from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.job_metrics import JobCollector
+from disttrain_operator.kube.kinds import NETWORK_POLICIES
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
@@ -31,6 +35,7 @@ from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import build_authenticator
+from disttrain_operator.manifests.network_policy import build_network_policy_spec
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
 from disttrain_operator.settings import Settings
@@ -102,7 +107,7 @@ class Operator:
             api=priority_api,
             cache=self.cache,
             lookups=lookups,
-            applier=Applier(self.cluster, self.cache, lookups, self.hub.assign, self._get_agent_endpoint),
+            applier=Applier(self.cluster, self.cache, lookups, self._assign, self._get_agent_endpoint),
             recorder=Recorder(self.cluster, self.settings.pod),
             metrics=self.metrics,
             get_agent_status=self.hub.report_of,
@@ -117,6 +122,9 @@ class Operator:
 
     def _list_owned_kinds(self) -> list[OwnedKind]:
         kinds: list[OwnedKind] = []
+        if self.settings.job_ingress is not None:
+            build_spec = partial(build_network_policy_spec, extra_ingress=self.settings.job_ingress)
+            kinds.append(OwnedKind(kind=NETWORK_POLICIES, name="NetworkPolicy", build_spec=build_spec))
         return kinds
 
     async def run(self, stop: asyncio.Event, started: asyncio.Event) -> None:
@@ -202,6 +210,10 @@ class Operator:
             ca=self.certificates.ca if self.certificates is not None else "",
             image=self.settings.runtime_image,
         )
+
+    def _assign(self, pod_uid: str, assignment: Assignment) -> bool:
+        key = self.certificates.secret_key if self.certificates is not None else b""  # Only tests run without TLS.
+        return self.hub.assign(pod_uid, add_job_secret(assignment, key))
 
     def _on_agent_change(self, pod: PodIdentity) -> None:
         if (key := self.cache.key_of_pod(pod.uid)) is not None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from disttrain_operator.manifests.pod import RuntimeImage
 
@@ -40,6 +43,8 @@ class Settings:
     """Nodes that are never avoided, whatever has failed on them. "*" means all."""
     allow_drills: bool = False
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
+    job_ingress: tuple[dict[str, Any], ...] | None = ()
+    """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
     log_level: str = "info"
@@ -78,6 +83,7 @@ class Settings:
             trusted_nodes=frozenset(_parse_names(env, "TRUSTED_NODES")),
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
+            job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
             lease_name=read("LEASE_NAME", "disttrain-operator"),
             log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
@@ -89,6 +95,17 @@ def _parse_names(env: Mapping[str, str], name: str) -> tuple[str, ...]:
     """Parse a comma-separated list and drop duplicates."""
     names = (n.strip() for n in env.get(PREFIX + name, "").split(","))
     return tuple(dict.fromkeys(n for n in names if n))
+
+
+def _parse_rules(name: str, text: str) -> tuple[dict[str, Any], ...] | None:
+    """Parse a JSON list of objects, or `null`."""
+    with suppress(ValueError):
+        rules = json.loads(text)
+        if rules is None:
+            return None
+        if isinstance(rules, list) and all(isinstance(rule, dict) for rule in rules):
+            return tuple(rules)
+    raise SettingsError(f"{PREFIX}{name}: {text!r} is neither a JSON list of ingress rules nor null")
 
 
 def _parse_port(name: str, text: str) -> int:

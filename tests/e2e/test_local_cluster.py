@@ -36,7 +36,7 @@ def kubectl(paths):
 def test_every_process_is_alive(paths):
     processes = Processes(paths.processes)
     names = processes.names()
-    assert {"etcd", "apiserver", "controller-manager", "scheduler", "coredns", "provisioner"} <= set(names)
+    assert {"etcd", "apiserver", "controller-manager", "scheduler", "coredns", "provisioner", "firewall"} <= set(names)
     assert [name for name in names if not processes.is_alive(name)] == []
 
 

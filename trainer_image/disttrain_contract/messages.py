@@ -353,6 +353,8 @@ class Membership:
     """The value of `Assignment.joins_survivors`, for the environment of the ranks."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
+    secret: str = field(default="", repr=False)
+    """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -94,6 +94,10 @@ class PeerGoneError(WorkerError):
     failure_class = FailureClass.NETWORK
 
 
+class UnknownPeerError(PeerGoneError):
+    """A member of the process group has not proved the job's secret. The survivors wait for the next group."""
+
+
 class TransferError(WorkerError):
     """State from another rank arrived corrupted. The next group tries again."""
 

@@ -75,6 +75,8 @@ spec:
               value: {{ join "," .Values.trustedNodes | quote }}
             - name: DISTTRAIN_ALLOW_DRILLS
               value: {{ .Values.allowDrills | quote }}
+            - name: DISTTRAIN_JOB_INGRESS
+              value: {{ ternary (toJson .Values.jobNetworkPolicy.extraIngress) "null" .Values.jobNetworkPolicy.enabled | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS
               value: {{ .Values.metrics.maxJobs | int | quote }}
             - name: DISTTRAIN_LEASE_NAME

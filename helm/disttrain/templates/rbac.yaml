@@ -18,6 +18,11 @@
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+{{- if .Values.jobNetworkPolicy.enabled }}
+- apiGroups: [networking.k8s.io]
+  resources: [networkpolicies]
+  verbs: [get, create, update, delete]
+{{- end }}
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,6 +15,7 @@ from disttrain.local.api_server import LocalApiServer
 from disttrain.local.kubelet import Kubelet
 from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
+from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.kube import recorder
@@ -73,6 +75,7 @@ class LocalController:
         self._kubelet = kubelet
         self._key: Key = (api.job["metadata"]["namespace"], api.job["metadata"]["name"])
         self._ports = RendezvousPorts()
+        self._secret_key = os.urandom(32)
         self._ended = asyncio.Event()
         self._hub = AgentHub(
             authenticate=self._authenticate, is_leader=lambda: True, on_change=lambda _: self.request_reconcile()
@@ -137,7 +140,7 @@ class LocalController:
         return is_finished(cached.job.status) or is_true(cached.job.status.conditions, ConditionType.SUSPENDED)
 
     def _assign(self, pod_uid: str, assignment: Assignment) -> bool:
-        return self._hub.assign(pod_uid, self._ports.apply(assignment))
+        return self._hub.assign(pod_uid, add_job_secret(self._ports.apply(assignment), self._secret_key))
 
     async def _authenticate(self, token: str) -> PodIdentity | None:
         pod = self._kubelet.find_pod(token)

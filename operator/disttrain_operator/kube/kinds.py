@@ -30,6 +30,7 @@ class Kind:
 JOBS = Kind(f"apis/{labels.API_VERSION}", labels.PLURAL)
 PODS = Kind("api/v1", "pods")
 SERVICES = Kind("api/v1", "services")
+NETWORK_POLICIES = Kind("apis/networking.k8s.io/v1", "networkpolicies")
 CLAIMS = Kind("api/v1", "persistentvolumeclaims")
 EVENTS = Kind("apis/events.k8s.io/v1", "events")
 LEASES = Kind("apis/coordination.k8s.io/v1", "leases")

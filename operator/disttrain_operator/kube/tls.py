@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import ssl
 from pathlib import Path
@@ -27,6 +28,8 @@ class Certificates:
         """The CA certificate in PEM format, which is passed to new worker pods."""
         self._loaded_mtimes = self._read_mtimes()
         self._load()
+        self.secret_key = hashlib.sha256((directory / "tls.key").read_bytes()).digest()
+        """The key from which the secrets of jobs are derived. It stays the same, because a group may be forming."""
 
     def refresh(self) -> bool:
         """Reload the files if they have changed and are valid, and return whether that happened.

@@ -15,6 +15,7 @@ OPERATOR: Grants = {
     ("disttrain.dev", "disttrainjobs/finalizers", "update"),
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "delete")),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
+    *(("networking.k8s.io", "networkpolicies", verb) for verb in ("get", "create", "update", "delete")),
     ("events.k8s.io", "events", "create"),
 }
 TOKENS: Grants = {("authentication.k8s.io", "tokenreviews", "create")}

@@ -45,7 +45,7 @@ _USE_CPU = "ACCELERATE_USE_CPU"
 _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
-    | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOINS_SURVIVORS, env.SPARE}
+    | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOINS_SURVIVORS, env.JOB_SECRET, env.SPARE}
 )
 """The variables in which a script's spare may differ from the rank that it becomes."""
 _VARIABLE_REFERENCE = re.compile(r"(\$)?\$\(([A-Za-z_][\w.-]*)\)")
@@ -224,7 +224,8 @@ def build_position_environment(
     position = rank_env(members, group_rank, local_rank, worker.job_uid)
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
     incarnation = {env.INCARNATION: str(members.incarnation), env.JOINS_SURVIVORS: str(int(members.joins_survivors))}
-    return position | digest | incarnation | {env.ASSIGNED_ADDRESS: members.master_addr}
+    secret = {env.JOB_SECRET: members.secret} if members.secret else {}
+    return position | digest | incarnation | secret | {env.ASSIGNED_ADDRESS: members.master_addr}
 
 
 def _build_rank_environment(

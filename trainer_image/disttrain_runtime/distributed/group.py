@@ -18,6 +18,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
@@ -211,6 +212,7 @@ def new_p2p_group() -> dist.ProcessGroup:
     with batch_scheduled_threads():
         group = dist.new_group(backend="gloo")
     assert isinstance(group, dist.ProcessGroup), "every rank is in it"
+    authenticate_peers(group)  # Its connections are new, and their addresses came through the store.
     return group
 
 

@@ -22,6 +22,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 
 from disttrain_runtime.config import RankInfo
+from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
@@ -70,13 +71,14 @@ def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
         is_cancelled: Polled while waiting. Returns True if the group is no longer wanted.
 
     Raises:
-        PeerGoneError: The rendezvous was cancelled or timed out.
+        PeerGoneError: The rendezvous was cancelled or timed out, or a peer does not have the job's secret.
     """
     device = _get_default_device(rank_info)
     if device.type == "cuda":
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     join_default_group(rank_info, is_cancelled, backend, TIMEOUT)
+    authenticate_peers()
     return Group(rank_info.rank, rank_info.world_size, device, rank_info.local_world_size)
 
 
@@ -87,7 +89,7 @@ def join_default_group(
     timeout: timedelta | None,
     **options: Any,
 ) -> None:
-    """Do the work of `form_group` with the given arguments of `init_process_group`. Collective."""
+    """Create the group with the given arguments of `init_process_group`, but do not authenticate it. Collective."""
     store = _rendezvous(rank_info, is_cancelled)
     connect_timeout = CONNECT * math.ceil(rank_info.world_size / _RANKS_PER_CONNECT)
     init_default_group(

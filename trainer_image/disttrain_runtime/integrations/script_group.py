@@ -29,6 +29,7 @@ from torch.nn.parallel import distributed as ddp_module
 
 from disttrain_contract import env
 from disttrain_runtime.config import RankInfo
+from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.group import Group, SoloGroup, new_p2p_group
 from disttrain_runtime.distributed.rendezvous import join_default_group
 from disttrain_runtime.errors import RecoveryError
@@ -236,6 +237,9 @@ def attach_group(device: torch.device) -> Group:
 
     Args:
         device: The device on which this rank trains.
+
+    Raises:
+        UnknownPeerError: A peer does not have the job's secret.
     """
     if not dist.is_initialized():
         return SoloGroup(0, 1, device)
@@ -245,6 +249,7 @@ def attach_group(device: torch.device) -> Group:
         if world not in _cpu_groups:
             _cpu_groups[world] = weakref.ref(new_p2p_group())
         cpu_group = _cpu_groups[world]()
+    authenticate_peers(cpu_group)
     local_world_size = RankInfo.from_env(os.environ).local_world_size
     return Group(dist.get_rank(), dist.get_world_size(), device, local_world_size, cpu_group, cpu_group)
 
