@@ -50,6 +50,8 @@ def _render_object(path: str, schema: Schema) -> Iterator[str]:
 def _describe_type(field: Schema) -> str:
     if field.get("x-kubernetes-int-or-string"):
         return "integer or string"
+    if "type" not in field and "pattern" in field:
+        return "number or string"
     if "items" in field:
         return f"list of {_describe_type(field['items'])}"
     if "additionalProperties" in field:
@@ -74,6 +76,5 @@ def _list_constraints(name: str, parent: Schema) -> Iterator[str]:
         subject, is_immutable, rest = rule["message"].partition(" cannot be changed after creation")
         if is_immutable and subject.endswith(f".{name}"):
             yield f"*Immutable{rest.partition('. ')[0]}.*"
-        elif rule["message"].startswith("not implemented yet"):
-            _, _, supported = rule["message"].partition(" other than ")
-            yield f"**Implemented values: {supported}.**" if supported else "**Not implemented yet.**"
+        elif condition := rule["message"].partition(" can be changed only while ")[2]:
+            yield f"*Can be changed only while {condition.partition('. ')[0]}.*"

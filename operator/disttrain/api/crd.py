@@ -111,22 +111,10 @@ def _field_rules(raw: Schema, defs: Schema, path: str) -> Iterator[Schema]:
     """
     for name, child in raw["properties"].items():
         field_path = f"{path}.{name}".lstrip(".")
-        if child.get(schema.NOT_IMPLEMENTED):
-            yield {
-                "rule": f"!has(self.{name})",
-                "message": f"not implemented yet: {field_path}",
-                "fieldPath": f".{name}",
-            }
-        if allowed := child.get(schema.IMPLEMENTED):
-            values = ", ".join(str(a) for a in allowed)
-            test = " || ".join(f"self.{name} == {_cel_literal(a)}" for a in allowed)
-            yield {
-                "rule": f"!has(self.{name}) || {test}",
-                "message": f"not implemented yet: {field_path} other than {values}",
-                "fieldPath": f".{name}",
-            }
-        if marker := child.get(schema.IMMUTABLE):
-            yield _immutability_rule(name, field_path, marker if isinstance(marker, str) else None)
+        if marker := child.get(schema.EDITABLE):
+            yield _suspension_rule(name, marker if isinstance(marker, str) else None)
+        elif child.get(schema.IMMUTABLE):
+            yield _immutability_rule(name, field_path)
         elif name not in raw.get("required", ()):
             yield from _nested_immutability_rules(name, field_path, _resolve(child, defs))
 
@@ -136,24 +124,55 @@ def _nested_immutability_rules(name: str, path: str, optional: Schema) -> Iterat
     for field, child in optional.get("properties", {}).items():
         if child.get(schema.IMMUTABLE) is True:
             new, old = (f"(has({root}.{name}) && has({root}.{name}.{field}))" for root in ("self", "oldSelf"))
-            rule = _immutability_rule(field, f"{path}.{field}", None)
+            rule = _immutability_rule(field, f"{path}.{field}")
             yield rule | {"rule": f"has(self.{name}) == has(oldSelf.{name}) || {new} == {old}", "fieldPath": f".{name}"}
 
 
-def _immutability_rule(name: str, field_path: str, without: str | None) -> Schema:
-    """Return the rule that makes a field immutable, unless the sibling field `without` is set."""
-    rule = f"has(self.{name}) == has(oldSelf.{name}) && (!has(self.{name}) || self.{name} == oldSelf.{name})"
-    unless = f" without {field_path.removesuffix(name)}{without}" if without else ""
+def _immutability_rule(name: str, field_path: str) -> Schema:
+    """Return the rule that makes a field immutable."""
     return {
-        "rule": f"has(self.{without}) || ({rule})" if without else rule,
-        "message": f"{field_path} cannot be changed after creation{unless}. Delete the job and apply it again; "
+        "rule": _is_unchanged(name),
+        "message": f"{field_path} cannot be changed after creation. Delete the job and apply it again; "
         "its checkpoints are kept (see spec.checkpoint.resume).",
         "fieldPath": f".{name}",
     }
 
 
-def _cel_literal(value: str | int) -> str:
-    return f"'{value}'" if isinstance(value, str) else str(value)
+def _is_unchanged(name: str, new: str = "self", old: str = "oldSelf") -> str:
+    return f"has({new}.{name}) == has({old}.{name}) && (!has({new}.{name}) || {new}.{name} == {old}.{name})"
+
+
+def _suspension_rule(name: str, without: str | None) -> Schema:
+    """Return the rule that lets a field of the spec change only while the job is suspended or `without` is set."""
+    exception = f"has(self.{without}) || " if without else ""
+    return {
+        "rule": f"{exception}oldSelf.suspend || ({_is_unchanged(name)})",
+        "message": f"spec.{name} can be changed only while the job is suspended"
+        f"{f' or has spec.{without}' if without else ''}. Set spec.suspend to true, change the field, and resume the "
+        "job.",
+        "fieldPath": f".{name}",
+    }
+
+
+def _suspension_observed_rule() -> Schema:
+    """Return the rule that delays edits until the operator has seen the suspension.
+
+    Otherwise a job could be suspended, edited and resumed unnoticed, and its pods would differ from each other.
+    """
+    fields = DistTrainJobSpec.model_json_schema(by_alias=True)["properties"]
+    unchanged = (
+        f"({f'has(self.spec.{marker}) || ' if isinstance(marker, str) else ''}"
+        f"{_is_unchanged(name, 'self.spec', 'oldSelf.spec')})"
+        for name, field in fields.items()
+        if (marker := field.get(schema.EDITABLE))
+    )
+    return {
+        "rule": "!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || "
+        "oldSelf.status.incarnation == 0 || (has(oldSelf.status.state) && oldSelf.status.state in "
+        f"['Suspending', 'Suspended']) || ({' && '.join(unchanged)})",
+        "message": "the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` "
+        "shows one of them.",
+    }
 
 
 def crd() -> Schema:
@@ -199,7 +218,7 @@ def _root_schema(spec: Schema, status: Schema) -> Schema:
             "spec": spec,
             "status": status,
         },
-        schema.RULES: [r.to_schema() for r in job.NAME_RULES],
+        schema.RULES: [*(r.to_schema() for r in job.NAME_RULES), _suspension_observed_rule()],
     }
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import MAX_SECONDS, ApiModel, Rule, immutable, not_implemented, only, rules
+from disttrain.api.schema import MAX_SECONDS, ApiModel, Rule, immutable, rules
 
 FailureReason = Literal[
     "CodeError",
@@ -35,8 +35,8 @@ class RecoveryRule(ApiModel):
     model_config = ConfigDict(
         json_schema_extra=rules(
             Rule(
-                "[has(self.onExitCodes), has(self.onReason), has(self.onLog)].filter(x, x).size() == 1",
-                "set exactly one of onExitCodes, onReason and onLog",
+                "has(self.onExitCodes) != has(self.onReason)",
+                "set exactly one of onExitCodes and onReason",
             )
         )
     )
@@ -46,17 +46,9 @@ class RecoveryRule(ApiModel):
     on_reason: FailureReason | None = Field(
         None, description="Matches failures of this class, as shown in status.recovery.last.class."
     )
-    on_log: str | None = Field(
-        None,
-        max_length=256,
-        description="Matches if the log contains this pattern.",
-        json_schema_extra=not_implemented(),
-    )
-    action: Literal["Fail", "RestartWorker", "RestartGroup", "Ignore"] = Field(
+    action: Literal["Fail", "RestartGroup", "Ignore"] = Field(
         description="Fail ends the job immediately. RestartGroup restarts all workers and counts the failure against "
-        "the "
-        "budget. Ignore restarts them without counting it. RestartWorker restarts only the failed worker.",
-        json_schema_extra=only("Fail", "RestartGroup", "Ignore"),
+        "the budget. Ignore restarts them without counting it."
     )
 
 

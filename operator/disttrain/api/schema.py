@@ -1,7 +1,7 @@
 """The base class of the API models, shared field types, and markers for what JSON Schema cannot express.
 
-The markers declare CEL rules, immutable fields and unimplemented fields. They are stored in pydantic's
-`json_schema_extra`, and `disttrain.api.crd` translates them into Kubernetes validation rules.
+The markers declare CEL rules and immutable fields. They are stored in pydantic's `json_schema_extra`, and
+`disttrain.api.crd` translates them into Kubernetes validation rules.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
 from pydantic.alias_generators import to_camel
 
-NOT_IMPLEMENTED = "x-disttrain-not-implemented"
-IMPLEMENTED = "x-disttrain-implemented"
 IMMUTABLE = "x-disttrain-immutable"
+EDITABLE = "x-disttrain-editable"
 RULES = "x-kubernetes-validations"
+PRESERVE = "x-kubernetes-preserve-unknown-fields"
 
 MAX_SECONDS = 2**31 - 1
 """Limit on durations, about 68 years. Larger values can overflow date arithmetic."""
@@ -48,23 +48,25 @@ def rules(*cel_rules: Rule) -> dict[str, Any]:
     return {RULES: [rule.to_schema() for rule in cel_rules]}
 
 
-def not_implemented() -> dict[str, Any]:
-    """Mark a field as not implemented, so that the API server rejects it instead of silently accepting it."""
-    return {NOT_IMPLEMENTED: True}
+def immutable() -> dict[str, Any]:
+    """Mark a field as immutable after creation."""
+    return {IMMUTABLE: True}
 
 
-def only(*values: str | int) -> dict[str, Any]:
-    """Mark all values of a field except `values` as not implemented."""
-    return {IMPLEMENTED: list(values)}
-
-
-def immutable(*, without: str | None = None) -> dict[str, Any]:
-    """Mark a field as immutable after creation.
+def editable_while_suspended(*, without: str | None = None) -> dict[str, Any]:
+    """Mark a field of the spec as immutable except while the job is suspended, when it has no pods.
 
     Args:
-        without: A sibling field that, when set, allows this field to change.
+        without: A sibling field that, when set, allows this field to change at any time.
     """
-    return {IMMUTABLE: without or True}
+    return {EDITABLE: without or True}
+
+
+def _number_to_str(value: object) -> object:
+    return str(value) if type(value) in (int, float) else value
+
+
+_QUANTITY = r"^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$"
 
 
 def _quantity_to_str(value: object) -> object:
@@ -76,13 +78,24 @@ Quantity = Annotated[
     str,
     Field(
         max_length=32,
-        pattern=r"^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$",
+        pattern=_QUANTITY,
         json_schema_extra={"x-kubernetes-int-or-string": True},
     ),
     BeforeValidator(_quantity_to_str),
 ]
 """A Kubernetes resource quantity, such as `500m`, `2` or `4Gi`."""
 
+Amount = Annotated[
+    str,
+    Field(max_length=32, pattern=_QUANTITY),
+    BeforeValidator(_number_to_str),
+    WithJsonSchema({PRESERVE: True, "maxLength": 32, "pattern": _QUANTITY}),
+]
+"""A quantity that may also be a fraction, such as `0.5`. Only a schema without a type allows that, and CEL rules cannot
+read such a field."""
+
+OpenObject = Annotated[dict[str, Any], WithJsonSchema({"type": "object", PRESERVE: True})]
+"""A part of a pod that is stored as it is."""
+
 DnsLabel = Annotated[str, Field(max_length=63, pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")]
 DnsName = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")]
-EnvName = Annotated[str, Field(max_length=256, pattern=r"^[-._a-zA-Z][-._a-zA-Z0-9]*$")]

@@ -9,17 +9,18 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume
+from disttrain.api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume, VolumeMount
 from disttrain.api.recovery import Recovery
 from disttrain.api.schema import (
     MAX_SECONDS,
     MAX_WORKERS,
     ApiModel,
     DnsName,
+    OpenObject,
     Quantity,
     Rule,
+    editable_while_suspended,
     immutable,
-    not_implemented,
     rules,
 )
 from disttrain.api.source import Pip, Source
@@ -224,30 +225,36 @@ _HAS_COMPRESSION = (
 _HAS_SERVERS = (
     "(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))"
 )
-_GPU_LIMIT = "self.resources.limits['nvidia.com/gpu']"
+_GPU_LIMIT = "self.resources.limits.nvidia__dot__com__slash__gpu"
+_AMD_GPU_LIMIT = "self.resources.limits.amd__dot__com__slash__gpu"
+_HAS_LIMITS = "has(self.resources) && has(self.resources.limits)"
 _HAS_PROCESS_COUNT = "has(self.processesPerWorker) && type(self.processesPerWorker) != string"
 _PROCESSES = (
-    f"({_HAS_PROCESS_COUNT} ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)"
-    f" && 'nvidia.com/gpu' in self.resources.limits && string({_GPU_LIMIT}).matches('^[1-9][0-9]?$')"
+    f"({_HAS_PROCESS_COUNT} ? self.processesPerWorker : {_HAS_LIMITS}"
+    f" && has({_GPU_LIMIT}) && string({_GPU_LIMIT}).matches('^[1-9][0-9]?$')"
     f" ? int(string({_GPU_LIMIT})) : 1)"
 )
 """The number of ranks per worker, with `auto` resolved from the GPU limit."""
 _IS_RANK_COUNT_KNOWN = (
-    f"({_HAS_PROCESS_COUNT} || !has(self.resources) || !has(self.resources.limits)"
-    " || self.resources.limits.all(k, k == 'nvidia.com/gpu' || !k.contains('gpu')))"
+    f"({_HAS_PROCESS_COUNT} || ({_HAS_LIMITS} && has({_GPU_LIMIT})) || !(has(self.template) || has(self.runtimeRef)"
+    f" || (has(self.resources) && has(self.resources.claims)) || ({_HAS_LIMITS} && has({_AMD_GPU_LIMIT}))))"
 )
-"""False if `auto` depends on another kind of GPU resource, so that the number of ranks is known only in the pod."""
+"""False if `auto` may depend on GPUs that the rules cannot count, so that the number of ranks is known only later."""
 _AUTO_NOTE = "auto is one per nvidia.com/gpu in resources.limits, or one without GPUs"
 _HAS_WORKER_PRIVACY = (
     "(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit)"
     " && self.strategy.privacy.unit == 'worker')"
 )
 
-# This rule is attached to its field, not to the spec. The API server skips the rules of an unchanged field, so a job
-# that was stored before the rule existed can still be suspended.
+# These rules are attached to their fields, not to the spec. The API server skips the rules of an unchanged field, so a
+# job that was stored before a rule existed can still be suspended.
 _UNIQUE_VOLUMES_RULE = Rule(
-    "self.all(v, self.exists_one(w, w.name == v.name) && self.exists_one(w, w.mountPath == v.mountPath))",
-    "spec.volumes has a duplicate name or mountPath. Give each volume its own name and mountPath.",
+    "self.all(v, self.exists_one(w, w.name == v.name))",
+    "spec.volumes has a duplicate name. Give each volume its own name.",
+)
+_UNIQUE_MOUNTS_RULE = Rule(
+    "self.all(v, self.exists_one(w, w.mountPath == v.mountPath))",
+    "spec.volumeMounts has a duplicate mountPath. Give each mount its own path.",
 )
 
 SPEC_RULES = (
@@ -335,8 +342,14 @@ SPEC_RULES = (
         "spec.checkpoint.volume, for example {size: 10Gi}.",
     ),
     Rule(
-        "!has(self.source) || !has(self.volumes) || self.volumes.all(v, v.name != 'disttrain-source')",
-        "the volume name disttrain-source is reserved in a job with spec.source. Choose another name.",
+        "has(self.image) || has(self.template) || has(self.runtimeRef)",
+        "spec.image is required, unless spec.template or a runtime sets the image of the container trainer",
+    ),
+    Rule(
+        f"!{_HAS_WORKER_PRIVACY} || (self.workers == oldSelf.workers && "
+        "self.processesPerWorker == oldSelf.processesPerWorker)",
+        "strategy.privacy.unit worker accounts for each worker's share of the data, so spec.workers and "
+        "spec.processesPerWorker cannot be changed, even while the job is suspended.",
     ),
     Rule(
         "!has(self.entrypoint) || !has(self.command) || size(self.command) == 0",
@@ -357,8 +370,8 @@ SPEC_RULES = (
         "forms one group. Remove the field.",
     ),
     Rule(
-        "!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != '/checkpoints')",
-        "spec.volumes cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. "
+        "!has(self.checkpoint) || !has(self.volumeMounts) || self.volumeMounts.all(v, v.mountPath != '/checkpoints')",
+        "spec.volumeMounts cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. "
         "Choose another mountPath.",
     ),
     Rule(
@@ -419,12 +432,14 @@ class DistTrainJobSpec(ApiModel):
 
     model_config = ConfigDict(json_schema_extra=rules(*SPEC_RULES))
 
-    image: Annotated[str, Field(min_length=1, max_length=1024)] = Field(
-        description="Any Linux image with glibc, Python 3.10 or newer and PyTorch. It needs nothing of disttrain.",
-        json_schema_extra=immutable(),
+    image: Annotated[str, Field(min_length=1, max_length=1024)] | None = Field(
+        None,
+        description="Any Linux image with glibc, Python 3.10 or newer and PyTorch. It needs nothing of disttrain. "
+        "Required unless spec.template or a runtime sets it.",
+        json_schema_extra=editable_while_suspended(),
     )
     runtime_ref: RuntimeRef | None = Field(
-        None, description="A template from which the job takes its defaults.", json_schema_extra=not_implemented()
+        None, description="A template from which the job takes its defaults.", json_schema_extra=immutable()
     )
     source: Source | None = Field(
         None,
@@ -495,13 +510,13 @@ class DistTrainJobSpec(ApiModel):
         ge=1,
         le=MAX_WORKERS,
         description="Number of worker pods in the group.",
-        json_schema_extra=immutable(without="elastic"),
+        json_schema_extra=editable_while_suspended(without="elastic"),
     )
     processes_per_worker: int | Literal["auto"] = Field(
         "auto",
         description="Number of ranks in each worker pod. auto means the number that a launcher in the command "
         "asks for, or else one per GPU, or one if there is no GPU.",
-        json_schema_extra=immutable(),
+        json_schema_extra=editable_while_suspended(),
     )
     seed: int = Field(
         0,
@@ -527,38 +542,58 @@ class DistTrainJobSpec(ApiModel):
         "workers. Can be changed at any time.",
     )
     resources: Resources | None = Field(
-        None, description="CPU, memory and GPUs of each worker, as in a container.", json_schema_extra=immutable()
+        None,
+        description="CPU, memory and GPUs of each worker, as in a container.",
+        json_schema_extra=editable_while_suspended(),
     )
     shared_memory: Quantity | None = Field(
         None,
         description="Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, "
         "or 1Gi if "
         "there is no limit.",
-        json_schema_extra=immutable(),
+        json_schema_extra=editable_while_suspended(),
     )
     volumes: list[Volume] | None = Field(
         None,
-        max_length=16,
-        description="Additional volumes for the workers, with their mount paths.",
-        json_schema_extra=immutable() | rules(_UNIQUE_VOLUMES_RULE),
+        max_length=32,
+        description="Additional volumes of the workers, as in a pod spec. Mount them with spec.volumeMounts.",
+        json_schema_extra=editable_while_suspended() | rules(_UNIQUE_VOLUMES_RULE),
+    )
+    volume_mounts: list[VolumeMount] | None = Field(
+        None,
+        max_length=32,
+        description="Where the program sees the volumes, as in a container.",
+        json_schema_extra=editable_while_suspended() | rules(_UNIQUE_MOUNTS_RULE),
+    )
+    env_from: list[OpenObject] | None = Field(
+        None,
+        max_length=32,
+        description="ConfigMaps and Secrets whose keys become environment variables, as in a container.",
+        json_schema_extra=editable_while_suspended(),
     )
     env: list[EnvVar] | None = Field(
         None,
         max_length=128,
         description="Additional environment variables for the workers.",
-        json_schema_extra=immutable(),
+        json_schema_extra=editable_while_suspended(),
     )
     node_selector: dict[str, Annotated[str, Field(max_length=63)]] | None = Field(
-        None, max_length=32, description="Labels that a worker's node must have.", json_schema_extra=immutable()
+        None,
+        max_length=32,
+        description="Labels that a worker's node must have.",
+        json_schema_extra=editable_while_suspended(),
     )
     tolerations: list[Toleration] | None = Field(
-        None, max_length=32, description="Taints that workers tolerate.", json_schema_extra=immutable()
+        None, max_length=32, description="Taints that workers tolerate.", json_schema_extra=editable_while_suspended()
     )
     priority_class_name: DnsName | None = Field(
-        None, description="PriorityClass of the workers.", json_schema_extra=immutable()
+        None, description="PriorityClass of the workers.", json_schema_extra=editable_while_suspended()
     )
-    pod_template: PodTemplate | None = Field(
-        None, description="Additional settings of the worker pods.", json_schema_extra=immutable()
+    template: PodTemplate | None = Field(
+        None,
+        description="A standard pod template for the workers. The fields image, resources, env, envFrom, volumes, "
+        "volumeMounts, nodeSelector, tolerations and priorityClassName are merged into it and take precedence.",
+        json_schema_extra=editable_while_suspended(),
     )
     strategy: Strategy | None = Field(
         None,
@@ -588,7 +623,7 @@ class DistTrainJobSpec(ApiModel):
     suspend: bool = Field(
         False,
         description="If true, the workers save a checkpoint and their pods are deleted. Set it back to false to resume "
-        "from that checkpoint.",
+        "from that checkpoint. The image, the resources, the placement and the workers can be changed meanwhile.",
     )
     active_deadline_seconds: int | None = Field(
         None, ge=1, le=MAX_SECONDS, description="The job fails if it is active (not suspended) for longer than this."
@@ -612,7 +647,7 @@ class DistTrainJobSpec(ApiModel):
         "or None.",
     )
     queue_name: DnsName | None = Field(
-        None, description="Name of the Kueue queue.", json_schema_extra=not_implemented()
+        None, description="Name of the Kueue queue.", json_schema_extra=editable_while_suspended()
     )
     managed_by: Annotated[str, Field(max_length=63)] | None = Field(
         None,

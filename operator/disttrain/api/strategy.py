@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import ApiModel, Rule, only, rules
+from disttrain.api.schema import ApiModel, Rule, rules
 from disttrain_contract.combinations import CONFLICTS, Conflict, FieldAtLeast, FieldIn
 from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig
 
@@ -62,13 +62,8 @@ class Pipeline(ApiModel):
 
 
 class Parallelism(ApiModel):
-    """How the model is partitioned over the ranks. data × tensor × pipeline.stages must equal the world size."""
+    """How the model is partitioned over the ranks. Each group of tensor × pipeline.stages ranks is one replica."""
 
-    data: int | Literal["auto"] = Field(
-        "auto",
-        description="Number of data-parallel replicas. auto derives it from the world size.",
-        json_schema_extra=only("auto"),
-    )
     tensor: int = Field(1, ge=1, le=1024, description="Number of ranks over which tensor parallelism shards a layer.")
     sequence: bool = Field(
         False,

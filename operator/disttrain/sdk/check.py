@@ -39,7 +39,7 @@ def _check_models(manifest: Mapping[str, Any]) -> list[FieldError]:
     from disttrain.api import DistTrainJob
 
     try:
-        DistTrainJob.model_validate(manifest, strict=True)
+        DistTrainJob.model_validate(manifest, strict=True, by_alias=True, by_name=False)
     except ValidationError as invalid:
         messages: dict[str, list[str]] = {}
         values: dict[str, str] = {}
@@ -117,10 +117,11 @@ def _apply_defaults(value: Any, schema: Schema) -> Any:
 def _evaluate_rules(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
     from cel import evaluate
 
+    escaped = _escape_names(value, schema) if RULES in schema else None
     for rule in schema.get(RULES, ()):
         if "oldSelf" in rule["rule"]:
             continue  # Transition rules apply only to updates.
-        if not evaluate(rule["rule"], {"self": value}):
+        if not evaluate(rule["rule"], {"self": escaped}):
             yield FieldError((path + rule.get("fieldPath", "")).lstrip("."), rule["message"])
     if isinstance(value, Mapping):
         for name, field in value.items():
@@ -130,6 +131,17 @@ def _evaluate_rules(value: Any, schema: Schema, path: str) -> Iterator[FieldErro
     elif isinstance(value, list):
         for i, item in enumerate(value):
             yield from _evaluate_rules(item, schema.get("items", {}), f"{path}[{i}]")
+
+
+def _escape_names(value: Any, schema: Schema) -> Any:
+    """Return a value as the API server presents it to CEL: with escaped field names and without unknown fields."""
+    if isinstance(value, Mapping) and "properties" in schema:
+        return {
+            name.replace(".", "__dot__").replace("/", "__slash__"): _escape_names(value[name], field)
+            for name, field in schema["properties"].items()
+            if name in value
+        }
+    return [_escape_names(item, schema.get("items", {})) for item in value] if isinstance(value, list) else value
 
 
 def add_suggestion(error: FieldError) -> FieldError:

@@ -325,6 +325,8 @@ class Job:
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict)
+    """The labels of the job that its pods inherit."""
     drill_marker: DrillMarker | None = None
     """The fault that `disttrain drill` is about to inject, from the job's annotation."""
     drill_result: DrillRecord | None = None

@@ -56,6 +56,8 @@ MAX_SPEC_SIZE = 256 * 1024
 
 All jobs are cached, and a few hundred of 1.4 MB would exhaust the memory.
 """
+_UNINHERITED_LABELS = ("kueue.x-k8s.io/", "applyset.kubernetes.io/")
+"""On a pod, these would make Kueue queue it a second time, or `kubectl apply --prune` delete it."""
 _DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 
@@ -76,6 +78,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             generation=raw.integer(meta, "generation") or 0,
             status=status.from_wire(obj.get("status")),
             deleting="deletionTimestamp" in meta,
+            labels=_parse_inherited_labels(meta),
             drill_marker=marker,
             drill_result=result,
         )
@@ -91,10 +94,15 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         deleting="deletionTimestamp" in meta,
         invalid=size_error or _validate_spec(spec),
         raw_spec=spec if size_error is None else {},
+        labels=_parse_inherited_labels(meta),
         drill_marker=marker,
         drill_result=result,
     )
     return job if job.invalid is not None else _check_pod_manifest(job)
+
+
+def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
+    return {k: v for k, v in raw.strings(meta, "labels").items() if not k.startswith(_UNINHERITED_LABELS)}
 
 
 def _check_spec_size(spec: Raw) -> str | None:
@@ -155,7 +163,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
     checkpoint = raw.obj(spec, "checkpoint")
     policy = spec.get("cleanPodPolicy")
     parallelism = raw.obj(raw.obj(spec, "strategy"), "parallelism")
-    pod_affinity = raw.obj(raw.obj(raw.obj(spec, "podTemplate"), "affinity"), "podAffinity")
+    pod_affinity = raw.obj(raw.obj(raw.obj(raw.obj(spec, "template"), "spec"), "affinity"), "podAffinity")
     return Spec(
         workers=max(1, raw.integer(spec, "workers") or 1),
         min_workers=raw.integer(raw.obj(spec, "elastic"), "minWorkers"),

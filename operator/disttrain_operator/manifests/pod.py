@@ -1,14 +1,14 @@
 """Builds the manifest of a worker pod.
 
-An init container copies the runtime from the operator's image. The agent then runs in the job's image, in a single
-container that is never restarted. The pod meets the `restricted` Pod Security Standard regardless of the job's spec.
-`run` builds the container's environment.
+`build_template` adds what disttrain needs to the template that the user has asked for, and leaves the rest unchanged.
+An init container copies the runtime from the operator's image. The agent then runs in the container `trainer`, which is
+never restarted. `run` builds that container's environment, and `security` supplies the default security settings.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any
@@ -20,13 +20,24 @@ from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
 from disttrain_operator.manifests.run import build_source_config, container_env, grace_seconds
+from disttrain_operator.manifests.security import (
+    DEFAULT_USER,
+    build_container_security_context,
+    build_security_context,
+)
+from disttrain_operator.manifests.template import (
+    TEMPLATE_PATH,
+    build_user_pod_spec,
+    build_user_template,
+    check_template,
+    get_trainer,
+    list_containers,
+)
 
 AGENT = [f"{paths.BUNDLE}/bin/sh", f"{paths.BUNDLE}/bin/start"]
 """The container's command, which finds the image's Python and runs the agent with it."""
 BUNDLE_SOURCE = "/opt/bundle"
 """The bundle in the operator's image."""
-DEFAULT_USER = 1000
-"""The UID of the user in the trainer image."""
 DEFAULT_SHARED_MEMORY = "1Gi"
 TOKEN_SECONDS = 3600
 """The lifetime of the projected token. The kubelet renews it after 80 % of that."""
@@ -35,8 +46,16 @@ DEAD_NODE_SECONDS = 300
 """The Kubernetes default for tolerating a not-ready or unreachable node."""
 MAX_WEIGHT = 100
 """The highest weight of a scheduling preference."""
-RESERVED_VOLUMES = frozenset({"checkpoints", "disttrain", "scratch", "shared-memory", "token"})
 SOURCE_VOLUME = "disttrain-source"
+_REPLACEABLE_MOUNTS = frozenset({TMP, str(paths.SHARED_MEMORY)})
+"""The runtime's mounts that a job may replace with its own."""
+_RESERVED_TRAINER_FIELDS = {
+    "command": "Move it to spec.command",
+    "args": "Move it to spec.args",
+    "restartPolicy": "Remove it, and see spec.recovery",
+    "restartPolicyRules": "Remove it, and see spec.recovery",
+    "terminationMessagePath": "Remove it",
+}
 _PYTHON = re.compile(r"(.*/)?python[\d.]*t?")
 
 
@@ -60,10 +79,6 @@ class AgentEndpoint:
     image: RuntimeImage = field(default_factory=RuntimeImage)
 
 
-_APPARMOR_PREFIX = "container.apparmor.security.beta.kubernetes.io/"
-"""Kubernetes up to 1.30 honors these annotations, which could weaken the pod's security profile."""
-
-
 def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, avoid: Sequence[str] = ()) -> Manifest:
     """Return the manifest of one worker pod.
 
@@ -77,67 +92,105 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
     Raises:
         SpecError: The spec cannot be turned into a valid pod.
     """
-    template = raw.obj(job.raw_spec, "podTemplate")
-    if any(name.startswith(_APPARMOR_PREFIX) for name in raw.strings(template, "annotations")):
-        raise SpecError(
-            "spec.podTemplate.annotations", "an AppArmor profile cannot be chosen here: remove the annotation"
-        )
+    name, template = names.pod_name(job.name, index), build_template(job, endpoint, index, avoid)
+    metadata = template["metadata"]
     return {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
-            "name": names.pod_name(job.name, index),
+            "name": name,
             "namespace": job.namespace,
-            "labels": raw.strings(template, "labels")
-            | child_labels(job)
-            | {
-                labels.WORKER_INDEX: str(index),
-                labels.INCARNATION: str(incarnation),
-                labels.COMPONENT: "worker",
-            },
-            "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER}
-            | raw.strings(template, "annotations")
+            "labels": metadata["labels"] | {labels.WORKER_INDEX: str(index), labels.INCARNATION: str(incarnation)},
+            "annotations": metadata["annotations"]
             | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation)},
             "ownerReferences": [build_owner_reference(job)],
         },
-        "spec": _build_pod_spec(job, index, endpoint, template, avoid),
+        "spec": template["spec"] | {"hostname": name, "subdomain": names.service_name(job.name)},
     }
+
+
+def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Sequence[str] = ()) -> Manifest:
+    """Return the job's effective pod template: the user's layers, and then what disttrain needs.
+
+    The trainer is the first container. Other entries of the user's lists keep their positions, so that the API server's
+    errors refer to the right ones. Only the trainer's environment depends on `index`.
+
+    Raises:
+        SpecError: The spec cannot be turned into a valid pod.
+    """
+    check_template(job.raw_spec)
+    template = build_user_template(job.raw_spec)
+    metadata = raw.obj(template, "metadata")
+    _check_reserved_fields(job, template["spec"])
+    return {
+        "metadata": {
+            "labels": {
+                **job.labels,
+                **raw.strings(metadata, "labels"),
+                **child_labels(job),
+                labels.COMPONENT: "worker",
+            },
+            "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER}
+            | raw.strings(metadata, "annotations"),
+        },
+        "spec": _build_pod_spec(job, index, endpoint, template["spec"], avoid),
+    }
+
+
+def _check_reserved_fields(job: Job, requested: Mapping[str, Any]) -> None:
+    """Reject the settings that disttrain would otherwise have to overwrite."""
+    trainer, trainer_path = get_trainer(requested), f"{TEMPLATE_PATH}.containers[{names.CONTAINER}]"
+    if not raw.text(trainer, "image"):
+        raise SpecError("spec.image", f"is missing. Set it, or the image of the container named {names.CONTAINER}")
+    if requested.get("restartPolicy", "Never") != "Never":
+        problem = "must be Never, because disttrain restarts the workers. Remove it, and see spec.recovery"
+        raise SpecError(f"{TEMPLATE_PATH}.restartPolicy", problem)
+    for name in ("hostname", "hostnameOverride", "subdomain"):
+        if name in requested:
+            raise SpecError(f"{TEMPLATE_PATH}.{name}", "is set by disttrain for each worker. Remove it")
+    for name, fix in _RESERVED_TRAINER_FIELDS.items():
+        if trainer.get(name) and (name, trainer[name]) != ("terminationMessagePath", str(paths.TERMINATION_LOG)):
+            raise SpecError(f"{trainer_path}.{name}", f"is set by disttrain, whose agent starts the program. {fix}")
+    reserved = {mount["mountPath"] for mount in _list_runtime_mounts(job, set())} - _REPLACEABLE_MOUNTS
+    if taken := sorted(reserved & _list_mount_paths(trainer)):
+        raise SpecError("spec.volumeMounts", f"disttrain mounts its own volume at {taken[0]}. Choose another mountPath")
 
 
 def _build_pod_spec(
-    job: Job, index: int, endpoint: AgentEndpoint, template: Mapping[str, Any], avoid: Sequence[str]
+    job: Job, index: int, endpoint: AgentEndpoint, requested: Mapping[str, Any], avoid: Sequence[str]
 ) -> Manifest:
-    name = names.pod_name(job.name, index)
-    spec: Manifest = {
-        "restartPolicy": "Never",
-        "hostname": name,
-        "subdomain": names.service_name(job.name),
-        "automountServiceAccountToken": False,
-        "enableServiceLinks": False,
-        "terminationGracePeriodSeconds": grace_seconds(job),
-        "securityContext": build_security_context(raw.obj(template, "securityContext")),
-        "initContainers": [_build_init_container(job, endpoint.image)],
-        "containers": [_build_container(job, name, index, endpoint, template)],
-        "volumes": [*_list_runtime_volumes(job), *(_build_user_volume(v, i) for i, v in _list_user_volumes(job))],
+    context, wanted = build_security_context(raw.obj(requested, "securityContext")), get_trainer(requested)
+
+    def secure(container: Mapping[str, Any]) -> Manifest:
+        own = raw.obj(container, "securityContext")
+        return {**container, "securityContext": build_container_security_context(own, context)}
+
+    trainer = secure(_build_container(job, index, endpoint, requested))
+    installer = _build_init_container(job, endpoint.image, trainer, context)
+    volumes, mounts = _build_runtime_storage(job, requested)
+    trainer["volumeMounts"] = [*raw.items(wanted, "volumeMounts"), *mounts]
+    installer["volumeMounts"] = [dict(mount) for mount in mounts if mount["mountPath"] == str(paths.BUNDLE)]
+    defaults: Manifest = {"enableServiceLinks": False, "terminationGracePeriodSeconds": grace_seconds(job)}
+    if not (requested.get("serviceAccountName") or requested.get("serviceAccount")):
+        defaults["automountServiceAccountToken"] = False  # An account that the job names decides for itself.
+    if requested.get("hostNetwork"):
+        defaults["dnsPolicy"] = "ClusterFirstWithHostNet"  # Otherwise the agent could not resolve the operator.
+    secrets = raw.items(requested, "imagePullSecrets")
+    extended = {
+        "imagePullSecrets": [*secrets, *(s for n in endpoint.image.pull_secrets if (s := {"name": n}) not in secrets)],
+        "tolerations": _build_tolerations(raw.items(requested, "tolerations")),
+        "affinity": _add_node_avoidance(_add_volume_affinity(job, raw.obj(requested, "affinity")), avoid),
     }
-    if secrets := dict.fromkeys((*map(str, raw.items(template, "imagePullSecrets")), *endpoint.image.pull_secrets)):
-        spec["imagePullSecrets"] = [{"name": secret} for secret in secrets]
-    return spec | dict(_list_scheduling_fields(job, template, avoid))
-
-
-def _list_scheduling_fields(job: Job, template: Mapping[str, Any], avoid: Sequence[str]) -> Iterator[tuple[str, Any]]:
-    """Yield the scheduling fields of the pod spec that have a value."""
-    if selector := raw.strings(job.raw_spec, "nodeSelector"):
-        yield "nodeSelector", selector
-    if tolerations := _build_tolerations([dict(t) for t in raw.objects(job.raw_spec, "tolerations")]):
-        yield "tolerations", tolerations
-    if priority := raw.text(job.raw_spec, "priorityClassName"):
-        yield "priorityClassName", priority
-    if affinity := _add_node_avoidance(_add_volume_affinity(job, raw.obj(template, "affinity")), avoid):
-        yield "affinity", affinity
-    for key in ("schedulerName", "runtimeClassName", "serviceAccountName"):
-        if value := raw.text(template, key):
-            yield key, value
+    return {
+        **defaults,
+        **requested,
+        **{name: value for name, value in extended.items() if value},
+        "restartPolicy": "Never",
+        "securityContext": context,
+        "initContainers": [*map(secure, raw.items(requested, "initContainers")), installer],
+        "containers": [trainer, *(secure(c) for c in requested["containers"] if c is not wanted)],
+        "volumes": [*raw.items(requested, "volumes"), *volumes],
+    }
 
 
 def _add_volume_affinity(job: Job, requested: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -185,30 +238,9 @@ def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> M
     return {**requested, "nodeAffinity": {**nodes, preferred: [*raw.items(nodes, preferred), term]}}
 
 
-def build_security_context(requested: Mapping[str, Any]) -> Manifest:
-    """Return a pod's security context for `spec.podTemplate.securityContext`."""
-    user = raw.integer(requested, "runAsUser") or DEFAULT_USER
-    group, volumes = raw.integer(requested, "runAsGroup"), raw.integer(requested, "fsGroup")
-    context: Manifest = {
-        "runAsNonRoot": True,
-        "runAsUser": user,
-        "runAsGroup": group if group is not None else user,
-        "fsGroup": volumes if volumes is not None else DEFAULT_USER,
-        # Changing the owner of every file of a large volume at each pod start takes minutes.
-        "fsGroupChangePolicy": "OnRootMismatch",
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
-    if groups := raw.items(requested, "supplementalGroups"):
-        context["supplementalGroups"] = list(groups)
-    return context
-
-
-def build_container_security_context() -> Manifest:
-    """Return what the `restricted` Pod Security Standard requires of a container."""
-    return {"allowPrivilegeEscalation": False, "runAsNonRoot": True, "capabilities": {"drop": ["ALL"]}}
-
-
-def _build_init_container(job: Job, image: RuntimeImage) -> Manifest:
+def _build_init_container(
+    job: Job, image: RuntimeImage, trainer: Mapping[str, Any], pod_context: Mapping[str, Any]
+) -> Manifest:
     """Return the container that copies the bundle.
 
     It has the trainer's CPU and memory settings. Kubernetes takes the maximum of the two, so the pod's size and QoS
@@ -223,13 +255,16 @@ def _build_init_container(job: Job, image: RuntimeImage) -> Manifest:
         "imagePullPolicy": image.pull_policy,
         "command": ["cp", "-R", *(f"{BUNDLE_SOURCE}/{part}" for part in parts), str(paths.BUNDLE)],
         "workingDir": "/",
-        "volumeMounts": [{"name": "disttrain", "mountPath": str(paths.BUNDLE)}],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": build_container_security_context() | {"readOnlyRootFilesystem": True},
     }
+    user = trainer["securityContext"].get("runAsUser", pod_context.get("runAsUser")) or DEFAULT_USER
+    if user != pod_context.get("runAsUser"):  # The trainer must own the files, unless it is root.
+        container["securityContext"]["runAsUser"] = user
     resources = {
         kind: {name: amount for name, amount in amounts.items() if name in ("cpu", "memory", "ephemeral-storage")}
-        for kind, amounts in _build_resources(job).items()
+        for kind, amounts in raw.obj(trainer, "resources").items()
+        if kind in ("requests", "limits")
     }
     if any(resources.values()):
         container["resources"] = {kind: amounts for kind, amounts in resources.items() if amounts}
@@ -242,35 +277,18 @@ def _find_explicit_python(job: Job) -> str | None:
     return program if _PYTHON.fullmatch(program) and program not in ("python", "python3") else None
 
 
-def _build_container(
-    job: Job, pod_name: str, index: int, endpoint: AgentEndpoint, template: Mapping[str, Any]
-) -> Manifest:
+def _build_container(job: Job, index: int, endpoint: AgentEndpoint, requested: Mapping[str, Any]) -> Manifest:
+    pod_name = names.pod_name(job.name, index)
     container: Manifest = {
-        "name": names.CONTAINER,
-        "image": raw.required(job.raw_spec, "image", "spec"),
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # An agent that cannot start writes no message.
+        **get_trainer(requested),
         "command": list(AGENT),
         "env": container_env(job, pod_name, index, operator_url=endpoint.url, operator_ca=endpoint.ca),
-        "volumeMounts": [*_list_runtime_mounts(job), *(_build_user_mount(v, i) for i, v in _list_user_volumes(job))],
         "terminationMessagePath": str(paths.TERMINATION_LOG),
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # An agent that cannot start writes no message.
-        "securityContext": build_container_security_context(),
     }
     if python := _find_explicit_python(job):
         container["args"] = [python]
-    if policy := raw.text(template, "imagePullPolicy"):
-        container["imagePullPolicy"] = policy
-    if resources := _build_resources(job):
-        container["resources"] = resources
     return container
-
-
-def _build_resources(job: Job) -> Manifest:
-    resources = raw.obj(job.raw_spec, "resources")
-    return {
-        kind: {str(k): str(v) for k, v in raw.obj(resources, kind).items()}
-        for kind in ("requests", "limits")
-        if raw.obj(resources, kind)
-    }
 
 
 def shared_memory_size(job: Job) -> str:
@@ -281,8 +299,27 @@ def shared_memory_size(job: Job) -> str:
     size = job.raw_spec.get("sharedMemory")
     if isinstance(size, str | int):
         return str(size)
-    limit = quantity.parse(raw.obj(raw.obj(job.raw_spec, "resources"), "limits").get("memory"))
+    resources = raw.obj(get_trainer(build_user_pod_spec(job.raw_spec)), "resources")
+    limit = quantity.parse(raw.obj(resources, "limits").get("memory"))
     return quantity.format_mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
+
+
+def _build_runtime_storage(job: Job, requested: Mapping[str, Any]) -> tuple[list[Manifest], list[Manifest]]:
+    """Return the runtime's volumes and the trainer's mounts of them. A name that the job uses itself gets a prefix."""
+    user_mounts = _list_mount_paths(get_trainer(requested))
+    mounts = [mount for mount in _list_runtime_mounts(job, user_mounts) if mount["mountPath"] not in user_mounts]
+    used = {m.get("name") for c in list_containers(requested) for m in raw.objects(c, "volumeMounts")}
+    taken = {volume.get("name") for volume in raw.objects(requested, "volumes")}
+    needed = {mount["name"] for mount in mounts} | (used - taken)
+    volumes = [volume for volume in _list_runtime_volumes(job) if volume["name"] in needed]
+    for entry in (*volumes, *mounts):
+        if entry["name"] in taken:
+            entry["name"] = f"disttrain-{entry['name']}"
+    return volumes, mounts
+
+
+def _list_mount_paths(container: Mapping[str, Any]) -> set[str]:
+    return {str(PurePosixPath("/", mount.get("mountPath", ""))) for mount in raw.objects(container, "volumeMounts")}
 
 
 def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
@@ -307,7 +344,7 @@ def _build_source_volume(job: Job) -> Manifest | None:
     return None
 
 
-def _list_runtime_mounts(job: Job) -> Iterator[Manifest]:
+def _list_runtime_mounts(job: Job, user_mounts: Set[str]) -> Iterator[Manifest]:
     if job.spec.claim is not None:
         yield {"name": "checkpoints", "mountPath": str(paths.CHECKPOINT_MOUNT)}
     if _build_source_volume(job) is not None:
@@ -315,7 +352,7 @@ def _list_runtime_mounts(job: Job) -> Iterator[Manifest]:
     yield {"name": "disttrain", "mountPath": str(paths.BUNDLE)}
     yield {"name": "scratch", "mountPath": str(paths.SCRATCH)}
     yield {"name": "scratch", "mountPath": TMP, "subPath": "tmp"}
-    user_paths = {PurePosixPath(str(volume.get("mountPath", ""))) for _, volume in _list_user_volumes(job)}
+    user_paths = {PurePosixPath(path) for path in user_mounts}
     parents_in_scratch = {folder for mount in user_paths for folder in mount.parents if paths.SCRATCH in folder.parents}
     # The container runtime would create these parents of a user's mount as root, making them unwritable.
     for folder in sorted(parents_in_scratch):
@@ -323,30 +360,3 @@ def _list_runtime_mounts(job: Job) -> Iterator[Manifest]:
             yield {"name": "scratch", "mountPath": str(folder), "subPath": str(folder.relative_to(paths.SCRATCH))}
     yield {"name": "shared-memory", "mountPath": str(paths.SHARED_MEMORY)}
     yield {"name": "token", "mountPath": str(paths.TOKEN_DIR), "readOnly": True}
-
-
-def _list_user_volumes(job: Job) -> Iterator[tuple[int, Mapping[str, Any]]]:
-    return enumerate(raw.objects(job.raw_spec, "volumes"))
-
-
-def _build_user_volume(spec: Mapping[str, Any], i: int) -> Manifest:
-    path = f"spec.volumes[{i}]"
-    name = raw.required(spec, "name", path)
-    if name in RESERVED_VOLUMES:
-        raise SpecError(path, f"the volume name {name} is reserved by the runtime. Choose another")
-    for source in ("persistentVolumeClaim", "configMap", "secret", "emptyDir"):
-        if isinstance(spec.get(source), Mapping):
-            return {"name": name, source: dict(spec[source])}
-    raise SpecError(path, "needs one of persistentVolumeClaim, configMap, secret, emptyDir")
-
-
-def _build_user_mount(spec: Mapping[str, Any], i: int) -> Manifest:
-    path = f"spec.volumes[{i}]"
-    mount: Manifest = {
-        "name": raw.required(spec, "name", path),
-        "mountPath": raw.required(spec, "mountPath", path),
-        "readOnly": spec.get("readOnly") is True,
-    }
-    if sub_path := raw.text(spec, "subPath"):
-        mount["subPath"] = sub_path
-    return mount

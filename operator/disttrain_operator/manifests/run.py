@@ -26,6 +26,7 @@ from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.strategy import strategy_config
+from disttrain_operator.manifests.template import build_user_pod_spec, get_trainer
 
 DEFAULT_EVERY_SECONDS = 60.0
 """The checkpoint interval of a job that sets none, so that a failure costs at most a minute."""
@@ -136,12 +137,15 @@ def _build_evaluation_config(spec: Mapping[str, Any]) -> EvaluationConfig:
 
 def grace_seconds(job: Job) -> int:
     """Return the time between SIGTERM and SIGKILL."""
-    result = raw.integer(raw.obj(job.raw_spec, "podTemplate"), "terminationGracePeriodSeconds")
+    result = raw.integer(raw.obj(raw.obj(job.raw_spec, "template"), "spec"), "terminationGracePeriodSeconds")
     return result if result is not None else DEFAULT_GRACE_SECONDS
 
 
 def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, operator_ca: str) -> list[dict[str, Any]]:
     """Return the container's `env`. `spec.env` can override defaults such as HOME, but not the runtime's variables."""
+    pod_spec = build_user_pod_spec(job.raw_spec)
+    trainer = get_trainer(pod_spec)
+    requested = _check_user_env(trainer)
     contract = WorkerEnv(
         job=job.name,
         job_uid=job.uid,
@@ -161,38 +165,37 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     fixed |= {name: _from_field(name, path) for name, path in _DOWNWARD_API_ENV.items()}
     if job.spec.claim is not None:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
-        fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
-    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job)), "PYTHONUNBUFFERED": "1"}
-    overridable = {name: _literal(name, value) for name, value in defaults.items()} | _parse_user_env(job)
-    return [*fixed.values(), *overridable.values()]
+        fixed |= {name: _literal(name, value) for name, value in _build_record_env(job, trainer).items()}
+    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job, trainer)), "PYTHONUNBUFFERED": "1"}
+    overridden = {variable["name"] for variable in requested}
+    return [*fixed.values(), *(_literal(k, v) for k, v in defaults.items() if k not in overridden), *requested]
 
 
-def _build_record_env(job: Job) -> dict[str, str]:
+def _build_record_env(job: Job, trainer: Mapping[str, Any]) -> dict[str, str]:
     """Return the image and the hashes of the literal `spec.env` values, for the run record."""
     hashes = {
         name: hashlib.sha256(json.dumps([job.name, name, variable.get("value") or ""]).encode()).hexdigest()
-        for name, variable in _parse_user_env(job).items()
+        for name, variable in {v["name"]: v for v in raw.objects(trainer, "env")}.items()
         if not variable.get("valueFrom")
     }
-    return {env.IMAGE: raw.text(job.raw_spec, "image") or "", env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
+    return {env.IMAGE: raw.text(trainer, "image") or "", env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
 
 
-def _parse_user_env(job: Job) -> dict[str, dict[str, Any]]:
-    result = {}
-    for i, variable in enumerate(raw.objects(job.raw_spec, "env")):
+def _check_user_env(trainer: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the variables that the job sets. Raises `SpecError` if one is reserved."""
+    for i, variable in enumerate(raw.objects(trainer, "env")):
         name = raw.required(variable, "name", f"spec.env[{i}]")
         if name in env.RESERVED or name.startswith(env.PREFIX):
             raise SpecError(f"spec.env[{i}]", f"{name} is set by the runtime: remove it")
-        result[name] = dict(variable)
-    return result
+    return raw.items(trainer, "env")
 
 
-def _count_threads(job: Job) -> int:
+def _count_threads(job: Job, trainer: Mapping[str, Any]) -> int:
     """Return the CPU threads per rank: its share of the CPU limit or else the request, rounded down, and at least 1.
 
     Without either it is 1. The pod then shares its cores, and one thread per core of the node would only contend.
     """
-    resources = raw.obj(job.raw_spec, "resources")
+    resources = raw.obj(trainer, "resources")
     limits, requests = raw.obj(resources, "limits"), raw.obj(resources, "requests")
     gpus = quantity.parse(limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
     cpus = quantity.parse(limits.get("cpu")) or quantity.parse(requests.get("cpu")) or 1

@@ -82,8 +82,6 @@ spec:
             type: object
           spec:
             description: The program to train, its workers, and how the job responds to failures.
-            required:
-            - image
             type: object
             x-kubernetes-validations:
             - message: strategy.privacy needs spec.entrypoint, because the runtime must draw the samples, and spec.checkpoint,
@@ -113,53 +111,64 @@ spec:
             - message: "tensor \xD7 pipeline.stages must divide workers \xD7 processesPerWorker, the number of ranks (auto\
                 \ is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))
-                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
-                || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.workers * (has(self.processesPerWorker)
+                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template) || has(self.runtimeRef)
+                || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.amd__dot__com__slash__gpu)))) || self.workers * (has(self.processesPerWorker)
                 && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)
-                && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
-                ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) % (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
-                ? self.strategy.parallelism.pipeline.stages : 1)) == 0'
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu) && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'')
+                ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu)) : 1) % (self.strategy.parallelism.tensor
+                * (has(self.strategy.parallelism.pipeline) ? self.strategy.parallelism.pipeline.stages : 1)) == 0'
             - message: "strategy.parallelism.tensor \xD7 pipeline.stages uses all ranks, so there are no replicas to shard\
                 \ over with shard: full, or to compress gradients between. Remove shard and compression, or add ranks (auto\
                 \ is one per nvidia.com/gpu in resources.limits, or one without GPUs)"
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && (self.strategy.parallelism.tensor > 1 || has(self.strategy.parallelism.pipeline)))
-                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
-                || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || !((has(self.strategy)
-                && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
-                == ''full'') || (has(self.strategy) && has(self.strategy.compression) && has(self.strategy.compression.method)
-                && self.strategy.compression.method != ''none'')) || (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
-                ? self.strategy.parallelism.pipeline.stages : 1)) == 1 || self.workers * (has(self.processesPerWorker) &&
-                type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)
-                && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
-                ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) != (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline)
-                ? self.strategy.parallelism.pipeline.stages : 1))'
+                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template) || has(self.runtimeRef)
+                || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.amd__dot__com__slash__gpu)))) || !((has(self.strategy) && has(self.strategy.parallelism)
+                && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard == ''full'') || (has(self.strategy)
+                && has(self.strategy.compression) && has(self.strategy.compression.method) && self.strategy.compression.method
+                != ''none'')) || (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline) ? self.strategy.parallelism.pipeline.stages
+                : 1)) == 1 || self.workers * (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker
+                : has(self.resources) && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)
+                && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'') ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu))
+                : 1) != (self.strategy.parallelism.tensor * (has(self.strategy.parallelism.pipeline) ? self.strategy.parallelism.pipeline.stages
+                : 1))'
             - message: strategy.synchronization.servers is larger than the world size, and each server is one of the ranks.
                 Use fewer servers, or remove the field to make every rank a server (auto is one per nvidia.com/gpu in resources.limits,
                 or one without GPUs)
               rule: '!(has(self.strategy) && has(self.strategy.synchronization) && has(self.strategy.synchronization.servers))
-                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources) || !has(self.resources.limits)
-                || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu''))) || self.strategy.synchronization.servers
-                <= (has(self.elastic) ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
-                != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && ''nvidia.com/gpu''
-                in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'') ?
-                int(string(self.resources.limits[''nvidia.com/gpu''])) : 1)'
+                || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template) || has(self.runtimeRef)
+                || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.amd__dot__com__slash__gpu)))) || self.strategy.synchronization.servers <= (has(self.elastic)
+                ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
+                != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)
+                && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'') ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu))
+                : 1)'
             - message: "strategy.parallelism.shard: hybrid shards the model across the ranks of one worker. Set processesPerWorker\
                 \ to at least 2 \xD7 tensor (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs), or\
                 \ use shard: full."
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
-                == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
-                || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
-                || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
-                && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
-                ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) >= 2 * self.strategy.parallelism.tensor'
+                == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources)
+                && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template)
+                || has(self.runtimeRef) || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) &&
+                has(self.resources.limits) && has(self.resources.limits.amd__dot__com__slash__gpu)))) || (has(self.processesPerWorker)
+                && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu) && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'')
+                ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu)) : 1) >= 2 * self.strategy.parallelism.tensor'
             - message: 'with strategy.parallelism.shard: hybrid, each worker holds a full model or stage, so tensor must divide
                 processesPerWorker (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
-                == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
-                || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
-                || (has(self.processesPerWorker) && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources)
-                && has(self.resources.limits) && ''nvidia.com/gpu'' in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'')
-                ? int(string(self.resources.limits[''nvidia.com/gpu''])) : 1) % self.strategy.parallelism.tensor == 0'
+                == ''hybrid'') || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources)
+                && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template)
+                || has(self.runtimeRef) || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) &&
+                has(self.resources.limits) && has(self.resources.limits.amd__dot__com__slash__gpu)))) || (has(self.processesPerWorker)
+                && type(self.processesPerWorker) != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits)
+                && has(self.resources.limits.nvidia__dot__com__slash__gpu) && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'')
+                ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu)) : 1) % self.strategy.parallelism.tensor
+                == 0'
             - message: 'with strategy.parallelism.shard: hybrid, each worker is one pipeline stage, so pipeline.stages must
                 divide workers'
               rule: '!(has(self.strategy) && has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && self.strategy.parallelism.shard
@@ -177,8 +186,12 @@ spec:
             - message: 'spec.pip needs a volume, on which the packages are installed once for all pods of the job. Add spec.checkpoint.volume,
                 for example {size: 10Gi}.'
               rule: '!has(self.pip) || has(self.checkpoint)'
-            - message: the volume name disttrain-source is reserved in a job with spec.source. Choose another name.
-              rule: '!has(self.source) || !has(self.volumes) || self.volumes.all(v, v.name != ''disttrain-source'')'
+            - message: spec.image is required, unless spec.template or a runtime sets the image of the container trainer
+              rule: has(self.image) || has(self.template) || has(self.runtimeRef)
+            - message: strategy.privacy.unit worker accounts for each worker's share of the data, so spec.workers and spec.processesPerWorker
+                cannot be changed, even while the job is suspended.
+              rule: '!(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit) && self.strategy.privacy.unit
+                == ''worker'') || (self.workers == oldSelf.workers && self.processesPerWorker == oldSelf.processesPerWorker)'
             - message: set exactly one of entrypoint (package.module:build) and command (a torchrun-style program)
               rule: '!has(self.entrypoint) || !has(self.command) || size(self.command) == 0'
             - message: torchrun --standalone supports only one node, so each worker would train a separate model. Remove --standalone
@@ -191,9 +204,9 @@ spec:
                 forms one group. Remove the field.
               rule: '!has(self.entrypoint) || ((!has(self.launch) || self.launch == ''Auto'') && (!has(self.independentWorkers)
                 || !self.independentWorkers))'
-            - message: spec.volumes cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. Choose
-                another mountPath.
-              rule: '!has(self.checkpoint) || !has(self.volumes) || self.volumes.all(v, v.mountPath != ''/checkpoints'')'
+            - message: spec.volumeMounts cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there.
+                Choose another mountPath.
+              rule: '!has(self.checkpoint) || !has(self.volumeMounts) || self.volumeMounts.all(v, v.mountPath != ''/checkpoints'')'
             - message: spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process.
                 Remove the field.
               rule: '!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.inProcess) || self.recovery.inProcess'
@@ -204,12 +217,14 @@ spec:
               rule: '!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != ''partition'')'
             - message: "spec.drill targets a rank that does not exist. Use a rank from 0 to workers \xD7 processesPerWorker\
                 \ - 1 (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)."
-              rule: '!has(self.drill) || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || !has(self.resources)
-                || !has(self.resources.limits) || self.resources.limits.all(k, k == ''nvidia.com/gpu'' || !k.contains(''gpu'')))
-                || [(has(self.elastic) ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
-                != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && ''nvidia.com/gpu''
-                in self.resources.limits && string(self.resources.limits[''nvidia.com/gpu'']).matches(''^[1-9][0-9]?$'') ?
-                int(string(self.resources.limits[''nvidia.com/gpu''])) : 1)].all(ranks, self.drill.all(d, d.rank < ranks))'
+              rule: '!has(self.drill) || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources)
+                && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template)
+                || has(self.runtimeRef) || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) &&
+                has(self.resources.limits) && has(self.resources.limits.amd__dot__com__slash__gpu)))) || [(has(self.elastic)
+                ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
+                != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)
+                && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'') ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu))
+                : 1)].all(ranks, self.drill.all(d, d.rank < ranks))'
             - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
                 Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
@@ -230,12 +245,13 @@ spec:
                 ''GROUP_WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''MASTER_ADDR'', ''MASTER_PORT'', ''PET_MASTER_ADDR'',
                 ''PET_MASTER_PORT'', ''PET_NNODES'', ''PET_NODE_RANK'', ''PET_NPROC_PER_NODE'', ''RANK'', ''ROLE_RANK'', ''ROLE_WORLD_SIZE'',
                 ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'', ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE'']))'
-            - rule: has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image)
-              message: spec.image cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image))
+              message: spec.image can be changed only while the job is suspended. Set spec.suspend to true, change the field,
+                and resume the job.
               fieldPath: .image
-            - rule: '!has(self.runtimeRef)'
-              message: 'not implemented yet: spec.runtimeRef'
+            - rule: has(self.runtimeRef) == has(oldSelf.runtimeRef) && (!has(self.runtimeRef) || self.runtimeRef == oldSelf.runtimeRef)
+              message: spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume).
               fieldPath: .runtimeRef
             - rule: has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source == oldSelf.source)
               message: spec.source cannot be changed after creation. Delete the job and apply it again; its checkpoints are
@@ -275,55 +291,69 @@ spec:
               message: spec.workingDir cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .workingDir
-            - rule: has(self.elastic) || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers) || self.workers
-                == oldSelf.workers))
-              message: spec.workers cannot be changed after creation without spec.elastic. Delete the job and apply it again;
-                its checkpoints are kept (see spec.checkpoint.resume).
+            - rule: has(self.elastic) || oldSelf.suspend || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers)
+                || self.workers == oldSelf.workers))
+              message: spec.workers can be changed only while the job is suspended or has spec.elastic. Set spec.suspend to
+                true, change the field, and resume the job.
               fieldPath: .workers
-            - rule: has(self.processesPerWorker) == has(oldSelf.processesPerWorker) && (!has(self.processesPerWorker) || self.processesPerWorker
-                == oldSelf.processesPerWorker)
-              message: spec.processesPerWorker cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.processesPerWorker) == has(oldSelf.processesPerWorker) && (!has(self.processesPerWorker)
+                || self.processesPerWorker == oldSelf.processesPerWorker))
+              message: spec.processesPerWorker can be changed only while the job is suspended. Set spec.suspend to true, change
+                the field, and resume the job.
               fieldPath: .processesPerWorker
             - rule: has(self.seed) == has(oldSelf.seed) && (!has(self.seed) || self.seed == oldSelf.seed)
               message: spec.seed cannot be changed after creation. Delete the job and apply it again; its checkpoints are
                 kept (see spec.checkpoint.resume).
               fieldPath: .seed
-            - rule: has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources == oldSelf.resources)
-              message: spec.resources cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources
+                == oldSelf.resources))
+              message: spec.resources can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job.
               fieldPath: .resources
-            - rule: has(self.sharedMemory) == has(oldSelf.sharedMemory) && (!has(self.sharedMemory) || self.sharedMemory ==
-                oldSelf.sharedMemory)
-              message: spec.sharedMemory cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.sharedMemory) == has(oldSelf.sharedMemory) && (!has(self.sharedMemory) ||
+                self.sharedMemory == oldSelf.sharedMemory))
+              message: spec.sharedMemory can be changed only while the job is suspended. Set spec.suspend to true, change
+                the field, and resume the job.
               fieldPath: .sharedMemory
-            - rule: has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-              message: spec.volumes cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes ==
+                oldSelf.volumes))
+              message: spec.volumes can be changed only while the job is suspended. Set spec.suspend to true, change the field,
+                and resume the job.
               fieldPath: .volumes
-            - rule: has(self.env) == has(oldSelf.env) && (!has(self.env) || self.env == oldSelf.env)
-              message: spec.env cannot be changed after creation. Delete the job and apply it again; its checkpoints are kept
-                (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.volumeMounts) == has(oldSelf.volumeMounts) && (!has(self.volumeMounts) ||
+                self.volumeMounts == oldSelf.volumeMounts))
+              message: spec.volumeMounts can be changed only while the job is suspended. Set spec.suspend to true, change
+                the field, and resume the job.
+              fieldPath: .volumeMounts
+            - rule: oldSelf.suspend || (has(self.envFrom) == has(oldSelf.envFrom) && (!has(self.envFrom) || self.envFrom ==
+                oldSelf.envFrom))
+              message: spec.envFrom can be changed only while the job is suspended. Set spec.suspend to true, change the field,
+                and resume the job.
+              fieldPath: .envFrom
+            - rule: oldSelf.suspend || (has(self.env) == has(oldSelf.env) && (!has(self.env) || self.env == oldSelf.env))
+              message: spec.env can be changed only while the job is suspended. Set spec.suspend to true, change the field,
+                and resume the job.
               fieldPath: .env
-            - rule: has(self.nodeSelector) == has(oldSelf.nodeSelector) && (!has(self.nodeSelector) || self.nodeSelector ==
-                oldSelf.nodeSelector)
-              message: spec.nodeSelector cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.nodeSelector) == has(oldSelf.nodeSelector) && (!has(self.nodeSelector) ||
+                self.nodeSelector == oldSelf.nodeSelector))
+              message: spec.nodeSelector can be changed only while the job is suspended. Set spec.suspend to true, change
+                the field, and resume the job.
               fieldPath: .nodeSelector
-            - rule: has(self.tolerations) == has(oldSelf.tolerations) && (!has(self.tolerations) || self.tolerations == oldSelf.tolerations)
-              message: spec.tolerations cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.tolerations) == has(oldSelf.tolerations) && (!has(self.tolerations) || self.tolerations
+                == oldSelf.tolerations))
+              message: spec.tolerations can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job.
               fieldPath: .tolerations
-            - rule: has(self.priorityClassName) == has(oldSelf.priorityClassName) && (!has(self.priorityClassName) || self.priorityClassName
-                == oldSelf.priorityClassName)
-              message: spec.priorityClassName cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+            - rule: oldSelf.suspend || (has(self.priorityClassName) == has(oldSelf.priorityClassName) && (!has(self.priorityClassName)
+                || self.priorityClassName == oldSelf.priorityClassName))
+              message: spec.priorityClassName can be changed only while the job is suspended. Set spec.suspend to true, change
+                the field, and resume the job.
               fieldPath: .priorityClassName
-            - rule: has(self.podTemplate) == has(oldSelf.podTemplate) && (!has(self.podTemplate) || self.podTemplate == oldSelf.podTemplate)
-              message: spec.podTemplate cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
-              fieldPath: .podTemplate
+            - rule: oldSelf.suspend || (has(self.template) == has(oldSelf.template) && (!has(self.template) || self.template
+                == oldSelf.template))
+              message: spec.template can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job.
+              fieldPath: .template
             - rule: has(self.strategy) == has(oldSelf.strategy) && (!has(self.strategy) || self.strategy == oldSelf.strategy)
               message: spec.strategy cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
@@ -345,8 +375,10 @@ spec:
               message: spec.drill cannot be changed after creation. Delete the job and apply it again; its checkpoints are
                 kept (see spec.checkpoint.resume).
               fieldPath: .drill
-            - rule: '!has(self.queueName)'
-              message: 'not implemented yet: spec.queueName'
+            - rule: oldSelf.suspend || (has(self.queueName) == has(oldSelf.queueName) && (!has(self.queueName) || self.queueName
+                == oldSelf.queueName))
+              message: spec.queueName can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job.
               fieldPath: .queueName
             - rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
               message: spec.managedBy cannot be changed after creation. Delete the job and apply it again; its checkpoints
@@ -354,10 +386,11 @@ spec:
               fieldPath: .managedBy
             properties:
               image:
-                description: Any Linux image with glibc, Python 3.10 or newer and PyTorch. It needs nothing of disttrain.
                 maxLength: 1024
                 minLength: 1
                 type: string
+                description: Any Linux image with glibc, Python 3.10 or newer and PyTorch. It needs nothing of disttrain.
+                  Required unless spec.template or a runtime sets it.
               runtimeRef:
                 description: A template from which the job takes its defaults.
                 required:
@@ -569,27 +602,87 @@ spec:
                 type: object
                 properties:
                   requests:
-                    maxProperties: 16
+                    description: Resources to reserve on the node, by name.
                     type: object
-                    description: Resources to reserve on the node.
-                    additionalProperties:
-                      pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
-                      maxLength: 32
-                      x-kubernetes-int-or-string: true
-                      anyOf:
-                      - type: integer
-                      - type: string
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      cpu:
+                        maxLength: 32
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        x-kubernetes-preserve-unknown-fields: true
+                        description: CPU cores, such as 4, 0.5 or 500m.
+                      memory:
+                        maxLength: 32
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        x-kubernetes-preserve-unknown-fields: true
+                        description: Memory, such as 16Gi.
+                      nvidia.com/gpu:
+                        description: Number of NVIDIA GPUs.
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        maxLength: 32
+                        x-kubernetes-int-or-string: true
+                        anyOf:
+                        - type: integer
+                        - type: string
+                      amd.com/gpu:
+                        description: Number of AMD GPUs.
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        maxLength: 32
+                        x-kubernetes-int-or-string: true
+                        anyOf:
+                        - type: integer
+                        - type: string
                   limits:
-                    maxProperties: 16
+                    description: Maximum resources that the worker may use, by name. Request GPUs and other devices here.
                     type: object
-                    description: Maximum resources that the worker may use. Request GPUs here.
-                    additionalProperties:
-                      pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
-                      maxLength: 32
-                      x-kubernetes-int-or-string: true
-                      anyOf:
-                      - type: integer
-                      - type: string
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      cpu:
+                        maxLength: 32
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        x-kubernetes-preserve-unknown-fields: true
+                        description: CPU cores, such as 4, 0.5 or 500m.
+                      memory:
+                        maxLength: 32
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        x-kubernetes-preserve-unknown-fields: true
+                        description: Memory, such as 16Gi.
+                      nvidia.com/gpu:
+                        description: Number of NVIDIA GPUs.
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        maxLength: 32
+                        x-kubernetes-int-or-string: true
+                        anyOf:
+                        - type: integer
+                        - type: string
+                      amd.com/gpu:
+                        description: Number of AMD GPUs.
+                        pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                        maxLength: 32
+                        x-kubernetes-int-or-string: true
+                        anyOf:
+                        - type: integer
+                        - type: string
+                  claims:
+                    maxItems: 32
+                    type: array
+                    description: Devices that are allocated by Dynamic Resource Allocation.
+                    items:
+                      description: A reference to an entry of spec.template.spec.resourceClaims.
+                      required:
+                      - name
+                      type: object
+                      properties:
+                        name:
+                          description: Name of the entry.
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        request:
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                          description: The request of the claim to use. Defaults to all of them.
               sharedMemory:
                 description: Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, or
                   1Gi if there is no limit.
@@ -600,28 +693,160 @@ spec:
                 - type: integer
                 - type: string
               volumes:
-                maxItems: 16
+                maxItems: 32
                 type: array
-                description: Additional volumes for the workers, with their mount paths.
+                description: Additional volumes of the workers, as in a pod spec. Mount them with spec.volumeMounts.
                 x-kubernetes-validations:
-                - message: spec.volumes has a duplicate name or mountPath. Give each volume its own name and mountPath.
-                  rule: self.all(v, self.exists_one(w, w.name == v.name) && self.exists_one(w, w.mountPath == v.mountPath))
+                - message: spec.volumes has a duplicate name. Give each volume its own name.
+                  rule: self.all(v, self.exists_one(w, w.name == v.name))
                 items:
-                  description: A volume and its mount point. hostPath volumes are not supported.
+                  description: A volume, as in a pod spec.
+                  required:
+                  - name
+                  type: object
+                  properties:
+                    name:
+                      description: Name of the volume, by which spec.volumeMounts refers to it.
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                    persistentVolumeClaim:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    configMap:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    secret:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    emptyDir:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    projected:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    downwardAPI:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    ephemeral:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    csi:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    image:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    nfs:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    hostPath:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    awsElasticBlockStore:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    azureDisk:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    azureFile:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    cephfs:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    cinder:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    fc:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    flexVolume:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    flocker:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    gcePersistentDisk:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    gitRepo:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    glusterfs:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    iscsi:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    photonPersistentDisk:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    portworxVolume:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    quobyte:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    rbd:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    scaleIO:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    storageos:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+                    vsphereVolume:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: As in a pod's volume.
+              volumeMounts:
+                maxItems: 32
+                type: array
+                description: Where the program sees the volumes, as in a container.
+                x-kubernetes-validations:
+                - message: spec.volumeMounts has a duplicate mountPath. Give each mount its own path.
+                  rule: self.all(v, self.exists_one(w, w.mountPath == v.mountPath))
+                items:
+                  description: A mount of a volume, as in a container.
                   required:
                   - name
                   - mountPath
                   type: object
                   x-kubernetes-validations:
-                  - message: set exactly one of persistentVolumeClaim, configMap, secret and emptyDir
-                    rule: '[has(self.persistentVolumeClaim), has(self.configMap), has(self.secret), has(self.emptyDir)].filter(x,
-                      x).size() == 1'
-                  - message: mountPath cannot be /dev/shm, /disttrain, /scratch, /tmp or /var/run/secrets/disttrain, because
-                      the runtime mounts its own volumes there. Choose another mountPath. To resize /dev/shm, set spec.sharedMemory.
-                    rule: '!(self.mountPath in [''/dev/shm'', ''/disttrain'', ''/scratch'', ''/tmp'', ''/var/run/secrets/disttrain''])'
-                  - message: checkpoints, disttrain, scratch, shared-memory and token are reserved for the runtime's volumes.
-                      Choose another name.
-                    rule: '!(self.name in [''checkpoints'', ''disttrain'', ''scratch'', ''shared-memory'', ''token''])'
+                  - message: mountPath cannot be /disttrain, /scratch or /var/run/secrets/disttrain, because the runtime mounts
+                      its own volumes there. Choose another mountPath.
+                    rule: '!(self.mountPath in [''/disttrain'', ''/scratch'', ''/var/run/secrets/disttrain''])'
                   properties:
                     name:
                       description: Name of the volume.
@@ -631,66 +856,40 @@ spec:
                     mountPath:
                       description: Path in the container at which the volume is mounted.
                       maxLength: 512
-                      pattern: ^/[^:]*$
+                      minLength: 1
                       type: string
                     readOnly:
                       type: boolean
                       description: If true, the volume is mounted read-only.
+                    recursiveReadOnly:
+                      enum:
+                      - Disabled
+                      - IfPossible
+                      - Enabled
+                      type: string
+                      description: Whether readOnly also applies to the mounts below the volume.
                     subPath:
                       maxLength: 512
                       type: string
                       description: Path within the volume to mount instead of its root.
-                    persistentVolumeClaim:
-                      description: An existing PersistentVolumeClaim.
-                      required:
-                      - claimName
-                      type: object
-                      properties:
-                        claimName:
-                          description: Name of the claim.
-                          maxLength: 253
-                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                          type: string
-                    configMap:
-                      description: A ConfigMap.
-                      required:
-                      - name
-                      type: object
-                      properties:
-                        name:
-                          description: Name of the ConfigMap.
-                          maxLength: 253
-                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                          type: string
-                    secret:
-                      description: A Secret.
-                      required:
-                      - secretName
-                      type: object
-                      properties:
-                        secretName:
-                          description: Name of the Secret.
-                          maxLength: 253
-                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                          type: string
-                    emptyDir:
-                      description: A temporary directory that is deleted with the pod.
-                      type: object
-                      properties:
-                        medium:
-                          enum:
-                          - ''
-                          - Memory
-                          type: string
-                          description: Set to Memory to use a tmpfs.
-                        sizeLimit:
-                          description: Maximum size of the directory.
-                          pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
-                          maxLength: 32
-                          x-kubernetes-int-or-string: true
-                          anyOf:
-                          - type: integer
-                          - type: string
+                    subPathExpr:
+                      maxLength: 512
+                      type: string
+                      description: Like subPath, but $(NAME) is replaced by the value of that variable.
+                    mountPropagation:
+                      enum:
+                      - None
+                      - HostToContainer
+                      - Bidirectional
+                      type: string
+                      description: How mounts are propagated between the host and the container.
+              envFrom:
+                maxItems: 32
+                type: array
+                description: ConfigMaps and Secrets whose keys become environment variables, as in a container.
+                items:
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
               env:
                 maxItems: 128
                 type: array
@@ -700,14 +899,11 @@ spec:
                   required:
                   - name
                   type: object
-                  x-kubernetes-validations:
-                  - message: set value or valueFrom, not both
-                    rule: '!(has(self.value) && has(self.valueFrom))'
                   properties:
                     name:
                       description: Name of the variable.
                       maxLength: 256
-                      pattern: ^[-._a-zA-Z][-._a-zA-Z0-9]*$
+                      pattern: ^[ -<>-~]+$
                       type: string
                     value:
                       maxLength: 32768
@@ -716,10 +912,6 @@ spec:
                     valueFrom:
                       description: Source of the value. Cannot be combined with value.
                       type: object
-                      x-kubernetes-validations:
-                      - message: set exactly one of configMapKeyRef, secretKeyRef and fieldRef
-                        rule: '[has(self.configMapKeyRef), has(self.secretKeyRef), has(self.fieldRef)].filter(x, x).size()
-                          == 1'
                       properties:
                         configMapKeyRef:
                           description: A key of a ConfigMap.
@@ -758,15 +950,17 @@ spec:
                               type: boolean
                               description: If true, the pod starts even if the object or the key does not exist.
                         fieldRef:
-                          description: A field of the pod.
-                          required:
-                          - fieldPath
                           type: object
-                          properties:
-                            fieldPath:
-                              description: Path of the field, such as metadata.name or status.podIP.
-                              maxLength: 253
-                              type: string
+                          x-kubernetes-preserve-unknown-fields: true
+                          description: 'A field of the pod, such as {fieldPath: status.podIP}.'
+                        resourceFieldRef:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                          description: 'A resource, such as {resource: limits.cpu}.'
+                        fileKeyRef:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                          description: A key of a file in an emptyDir volume.
               nodeSelector:
                 maxProperties: 32
                 type: object
@@ -788,16 +982,20 @@ spec:
                       description: The taint key. If unset and operator is Exists, all keys match.
                     operator:
                       enum:
+                      - ''
                       - Exists
                       - Equal
+                      - Lt
+                      - Gt
                       type: string
-                      description: Exists or Equal. Defaults to Equal.
+                      description: How the value is compared. Defaults to Equal.
                     value:
                       maxLength: 63
                       type: string
                       description: The taint's value.
                     effect:
                       enum:
+                      - ''
                       - NoSchedule
                       - PreferNoSchedule
                       - NoExecute
@@ -811,682 +1009,37 @@ spec:
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                 type: string
                 description: PriorityClass of the workers.
-              podTemplate:
-                description: Additional settings of the worker pods.
+              template:
+                description: A standard pod template for the workers. The fields image, resources, env, envFrom, volumes,
+                  volumeMounts, nodeSelector, tolerations and priorityClassName are merged into it and take precedence.
                 type: object
                 properties:
-                  labels:
-                    maxProperties: 32
-                    type: object
-                    description: Additional pod labels.
-                    additionalProperties:
-                      maxLength: 63
-                      type: string
-                  annotations:
-                    maxProperties: 32
-                    type: object
-                    description: Additional pod annotations.
-                    additionalProperties:
-                      maxLength: 8192
-                      type: string
-                  imagePullSecrets:
-                    maxItems: 8
-                    type: array
-                    description: Names of the Secrets used to pull the image.
-                    items:
-                      maxLength: 253
-                      pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                      type: string
-                  imagePullPolicy:
-                    enum:
-                    - Always
-                    - IfNotPresent
-                    - Never
-                    type: string
-                    description: Image pull policy. If unset, the Kubernetes default applies.
-                  serviceAccountName:
-                    maxLength: 253
-                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                    type: string
-                    description: Service account of the workers. Its API token is not mounted. Workers get only a token for
-                      connecting to the operator.
-                  affinity:
-                    description: Scheduling constraints, as in a pod spec.
+                  metadata:
+                    description: Labels and annotations of the pods.
                     type: object
                     properties:
-                      nodeAffinity:
-                        description: Rules for the nodes on which workers run.
+                      name:
+                        maxLength: 253
+                        type: string
+                        description: Ignored, as in a Job. Pods are named JOB-INDEX.
+                      labels:
+                        maxProperties: 64
                         type: object
-                        properties:
-                          requiredDuringSchedulingIgnoredDuringExecution:
-                            description: The pod is scheduled only on matching nodes.
-                            required:
-                            - nodeSelectorTerms
-                            type: object
-                            properties:
-                              nodeSelectorTerms:
-                                description: The terms, of which one must match.
-                                maxItems: 32
-                                type: array
-                                items:
-                                  description: Selects nodes that meet all of the given requirements.
-                                  type: object
-                                  properties:
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on node labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: &id002
-                                        - key
-                                        - operator
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                    matchFields:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on node fields.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                          preferredDuringSchedulingIgnoredDuringExecution:
-                            maxItems: 32
-                            type: array
-                            description: The scheduler prefers matching nodes.
-                            items:
-                              description: A weighted preference for certain nodes.
-                              required:
-                              - weight
-                              - preference
-                              type: object
-                              properties:
-                                weight:
-                                  description: Weight of the preference, from 1 to 100.
-                                  maximum: 100
-                                  minimum: 1
-                                  type: integer
-                                preference:
-                                  description: The preferred nodes.
-                                  type: object
-                                  properties:
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on node labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                    matchFields:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on node fields.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                      podAffinity:
-                        description: Rules that place workers near other pods.
+                        description: Labels of the pods, in addition to those of the job.
+                        additionalProperties:
+                          maxLength: 63
+                          type: string
+                      annotations:
+                        maxProperties: 64
                         type: object
-                        properties:
-                          requiredDuringSchedulingIgnoredDuringExecution:
-                            maxItems: 32
-                            type: array
-                            description: Terms that the scheduler must satisfy.
-                            items:
-                              description: Selects the topology domains in which certain pods run.
-                              required: &id003
-                              - topologyKey
-                              type: object
-                              properties:
-                                topologyKey:
-                                  description: The node label that defines a topology domain.
-                                  maxLength: 317
-                                  type: string
-                                labelSelector:
-                                  description: Selects the pods.
-                                  type: object
-                                  properties:
-                                    matchLabels:
-                                      maxProperties: 64
-                                      type: object
-                                      description: Labels that must have exactly these values.
-                                      additionalProperties:
-                                        maxLength: 253
-                                        type: string
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                namespaceSelector:
-                                  description: Selects the namespaces of the pods by label.
-                                  type: object
-                                  properties:
-                                    matchLabels:
-                                      maxProperties: 64
-                                      type: object
-                                      description: Labels that must have exactly these values.
-                                      additionalProperties:
-                                        maxLength: 253
-                                        type: string
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                namespaces:
-                                  maxItems: 64
-                                  type: array
-                                  description: Selects the namespaces of the pods by name.
-                                  items:
-                                    maxLength: 253
-                                    type: string
-                                matchLabelKeys:
-                                  maxItems: 32
-                                  type: array
-                                  description: Labels whose values must equal those of this pod.
-                                  items:
-                                    maxLength: 317
-                                    type: string
-                                mismatchLabelKeys:
-                                  maxItems: 32
-                                  type: array
-                                  description: Labels whose values must differ from those of this pod.
-                                  items:
-                                    maxLength: 317
-                                    type: string
-                          preferredDuringSchedulingIgnoredDuringExecution:
-                            maxItems: 32
-                            type: array
-                            description: Terms that the scheduler tries to satisfy.
-                            items:
-                              description: A weighted pod affinity term.
-                              required: &id004
-                              - weight
-                              - podAffinityTerm
-                              type: object
-                              properties:
-                                weight:
-                                  description: Weight of the preference, from 1 to 100.
-                                  maximum: 100
-                                  minimum: 1
-                                  type: integer
-                                podAffinityTerm:
-                                  description: The term that the weight applies to.
-                                  required: *id003
-                                  type: object
-                                  properties:
-                                    topologyKey:
-                                      description: The node label that defines a topology domain.
-                                      maxLength: 317
-                                      type: string
-                                    labelSelector:
-                                      description: Selects the pods.
-                                      type: object
-                                      properties:
-                                        matchLabels:
-                                          maxProperties: 64
-                                          type: object
-                                          description: Labels that must have exactly these values.
-                                          additionalProperties:
-                                            maxLength: 253
-                                            type: string
-                                        matchExpressions:
-                                          maxItems: 64
-                                          type: array
-                                          description: Requirements on labels.
-                                          items:
-                                            description: A selector requirement on a label or field.
-                                            required: *id002
-                                            type: object
-                                            properties:
-                                              key:
-                                                description: The label or field that the requirement applies to.
-                                                maxLength: 317
-                                                type: string
-                                              operator:
-                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
-                                                  Gt and Lt.
-                                                maxLength: 16
-                                                type: string
-                                              values:
-                                                maxItems: 256
-                                                type: array
-                                                description: The values to compare with.
-                                                items:
-                                                  maxLength: 253
-                                                  type: string
-                                    namespaceSelector:
-                                      description: Selects the namespaces of the pods by label.
-                                      type: object
-                                      properties:
-                                        matchLabels:
-                                          maxProperties: 64
-                                          type: object
-                                          description: Labels that must have exactly these values.
-                                          additionalProperties:
-                                            maxLength: 253
-                                            type: string
-                                        matchExpressions:
-                                          maxItems: 64
-                                          type: array
-                                          description: Requirements on labels.
-                                          items:
-                                            description: A selector requirement on a label or field.
-                                            required: *id002
-                                            type: object
-                                            properties:
-                                              key:
-                                                description: The label or field that the requirement applies to.
-                                                maxLength: 317
-                                                type: string
-                                              operator:
-                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
-                                                  Gt and Lt.
-                                                maxLength: 16
-                                                type: string
-                                              values:
-                                                maxItems: 256
-                                                type: array
-                                                description: The values to compare with.
-                                                items:
-                                                  maxLength: 253
-                                                  type: string
-                                    namespaces:
-                                      maxItems: 64
-                                      type: array
-                                      description: Selects the namespaces of the pods by name.
-                                      items:
-                                        maxLength: 253
-                                        type: string
-                                    matchLabelKeys:
-                                      maxItems: 32
-                                      type: array
-                                      description: Labels whose values must equal those of this pod.
-                                      items:
-                                        maxLength: 317
-                                        type: string
-                                    mismatchLabelKeys:
-                                      maxItems: 32
-                                      type: array
-                                      description: Labels whose values must differ from those of this pod.
-                                      items:
-                                        maxLength: 317
-                                        type: string
-                      podAntiAffinity:
-                        description: Rules that keep workers away from other pods.
-                        type: object
-                        properties:
-                          requiredDuringSchedulingIgnoredDuringExecution:
-                            maxItems: 32
-                            type: array
-                            description: Terms that the scheduler must satisfy.
-                            items:
-                              description: Selects the topology domains in which certain pods run.
-                              required: *id003
-                              type: object
-                              properties:
-                                topologyKey:
-                                  description: The node label that defines a topology domain.
-                                  maxLength: 317
-                                  type: string
-                                labelSelector:
-                                  description: Selects the pods.
-                                  type: object
-                                  properties:
-                                    matchLabels:
-                                      maxProperties: 64
-                                      type: object
-                                      description: Labels that must have exactly these values.
-                                      additionalProperties:
-                                        maxLength: 253
-                                        type: string
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                namespaceSelector:
-                                  description: Selects the namespaces of the pods by label.
-                                  type: object
-                                  properties:
-                                    matchLabels:
-                                      maxProperties: 64
-                                      type: object
-                                      description: Labels that must have exactly these values.
-                                      additionalProperties:
-                                        maxLength: 253
-                                        type: string
-                                    matchExpressions:
-                                      maxItems: 64
-                                      type: array
-                                      description: Requirements on labels.
-                                      items:
-                                        description: A selector requirement on a label or field.
-                                        required: *id002
-                                        type: object
-                                        properties:
-                                          key:
-                                            description: The label or field that the requirement applies to.
-                                            maxLength: 317
-                                            type: string
-                                          operator:
-                                            description: In, NotIn, Exists or DoesNotExist. Node selectors also accept Gt
-                                              and Lt.
-                                            maxLength: 16
-                                            type: string
-                                          values:
-                                            maxItems: 256
-                                            type: array
-                                            description: The values to compare with.
-                                            items:
-                                              maxLength: 253
-                                              type: string
-                                namespaces:
-                                  maxItems: 64
-                                  type: array
-                                  description: Selects the namespaces of the pods by name.
-                                  items:
-                                    maxLength: 253
-                                    type: string
-                                matchLabelKeys:
-                                  maxItems: 32
-                                  type: array
-                                  description: Labels whose values must equal those of this pod.
-                                  items:
-                                    maxLength: 317
-                                    type: string
-                                mismatchLabelKeys:
-                                  maxItems: 32
-                                  type: array
-                                  description: Labels whose values must differ from those of this pod.
-                                  items:
-                                    maxLength: 317
-                                    type: string
-                          preferredDuringSchedulingIgnoredDuringExecution:
-                            maxItems: 32
-                            type: array
-                            description: Terms that the scheduler tries to satisfy.
-                            items:
-                              description: A weighted pod affinity term.
-                              required: *id004
-                              type: object
-                              properties:
-                                weight:
-                                  description: Weight of the preference, from 1 to 100.
-                                  maximum: 100
-                                  minimum: 1
-                                  type: integer
-                                podAffinityTerm:
-                                  description: The term that the weight applies to.
-                                  required: *id003
-                                  type: object
-                                  properties:
-                                    topologyKey:
-                                      description: The node label that defines a topology domain.
-                                      maxLength: 317
-                                      type: string
-                                    labelSelector:
-                                      description: Selects the pods.
-                                      type: object
-                                      properties:
-                                        matchLabels:
-                                          maxProperties: 64
-                                          type: object
-                                          description: Labels that must have exactly these values.
-                                          additionalProperties:
-                                            maxLength: 253
-                                            type: string
-                                        matchExpressions:
-                                          maxItems: 64
-                                          type: array
-                                          description: Requirements on labels.
-                                          items:
-                                            description: A selector requirement on a label or field.
-                                            required: *id002
-                                            type: object
-                                            properties:
-                                              key:
-                                                description: The label or field that the requirement applies to.
-                                                maxLength: 317
-                                                type: string
-                                              operator:
-                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
-                                                  Gt and Lt.
-                                                maxLength: 16
-                                                type: string
-                                              values:
-                                                maxItems: 256
-                                                type: array
-                                                description: The values to compare with.
-                                                items:
-                                                  maxLength: 253
-                                                  type: string
-                                    namespaceSelector:
-                                      description: Selects the namespaces of the pods by label.
-                                      type: object
-                                      properties:
-                                        matchLabels:
-                                          maxProperties: 64
-                                          type: object
-                                          description: Labels that must have exactly these values.
-                                          additionalProperties:
-                                            maxLength: 253
-                                            type: string
-                                        matchExpressions:
-                                          maxItems: 64
-                                          type: array
-                                          description: Requirements on labels.
-                                          items:
-                                            description: A selector requirement on a label or field.
-                                            required: *id002
-                                            type: object
-                                            properties:
-                                              key:
-                                                description: The label or field that the requirement applies to.
-                                                maxLength: 317
-                                                type: string
-                                              operator:
-                                                description: In, NotIn, Exists or DoesNotExist. Node selectors also accept
-                                                  Gt and Lt.
-                                                maxLength: 16
-                                                type: string
-                                              values:
-                                                maxItems: 256
-                                                type: array
-                                                description: The values to compare with.
-                                                items:
-                                                  maxLength: 253
-                                                  type: string
-                                    namespaces:
-                                      maxItems: 64
-                                      type: array
-                                      description: Selects the namespaces of the pods by name.
-                                      items:
-                                        maxLength: 253
-                                        type: string
-                                    matchLabelKeys:
-                                      maxItems: 32
-                                      type: array
-                                      description: Labels whose values must equal those of this pod.
-                                      items:
-                                        maxLength: 317
-                                        type: string
-                                    mismatchLabelKeys:
-                                      maxItems: 32
-                                      type: array
-                                      description: Labels whose values must differ from those of this pod.
-                                      items:
-                                        maxLength: 317
-                                        type: string
-                  schedulerName:
-                    maxLength: 253
-                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                    type: string
-                    description: Scheduler to use instead of the default one.
-                  runtimeClassName:
-                    maxLength: 253
-                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
-                    type: string
-                    description: RuntimeClass of the pods, such as nvidia.
-                  terminationGracePeriodSeconds:
-                    default: 30
-                    description: Seconds between SIGTERM and SIGKILL. Workers save a checkpoint in this time.
-                    maximum: 86400
-                    minimum: 2
-                    type: integer
-                  securityContext:
-                    description: User and groups of the container.
+                        description: Annotations of the pods.
+                        additionalProperties:
+                          type: string
+                  spec:
                     type: object
-                    properties:
-                      runAsUser:
-                        minimum: 1
-                        type: integer
-                        description: User ID of the container. Cannot be 0.
-                      runAsGroup:
-                        minimum: 0
-                        type: integer
-                        description: Group ID of the container.
-                      fsGroup:
-                        minimum: 0
-                        type: integer
-                        description: Group that owns mounted volumes.
-                      supplementalGroups:
-                        maxItems: 32
-                        type: array
-                        description: Additional group IDs.
-                        items:
-                          type: integer
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: A pod spec; see `kubectl explain pod.spec`. The program runs in the container named trainer,
+                      which is added if it is missing. The API server validates the spec when the pods are created.
               strategy:
                 description: How the model is parallelized and how its replicas are synchronized (entrypoint jobs).
                 type: object
@@ -1638,13 +1191,6 @@ spec:
                     description: How the model is partitioned over the ranks.
                     type: object
                     properties:
-                      data:
-                        description: Number of data-parallel replicas. auto derives it from the world size.
-                        pattern: ^(auto)$
-                        x-kubernetes-int-or-string: true
-                        anyOf:
-                        - type: integer
-                        - type: string
                       tensor:
                         default: 1
                         description: Number of ranks over which tensor parallelism shards a layer.
@@ -1712,10 +1258,6 @@ spec:
                         - full
                         - hybrid
                         type: string
-                    x-kubernetes-validations:
-                    - rule: '!has(self.data) || self.data == ''auto'''
-                      message: 'not implemented yet: spec.strategy.parallelism.data other than auto'
-                      fieldPath: .data
                   synchronization:
                     description: How the replicas are synchronized.
                     type: object
@@ -2021,15 +1563,8 @@ spec:
                       - action
                       type: object
                       x-kubernetes-validations:
-                      - message: set exactly one of onExitCodes, onReason and onLog
-                        rule: '[has(self.onExitCodes), has(self.onReason), has(self.onLog)].filter(x, x).size() == 1'
-                      - rule: '!has(self.onLog)'
-                        message: 'not implemented yet: spec.recovery.rules[].onLog'
-                        fieldPath: .onLog
-                      - rule: '!has(self.action) || self.action == ''Fail'' || self.action == ''RestartGroup'' || self.action
-                          == ''Ignore'''
-                        message: 'not implemented yet: spec.recovery.rules[].action other than Fail, RestartGroup, Ignore'
-                        fieldPath: .action
+                      - message: set exactly one of onExitCodes and onReason
+                        rule: has(self.onExitCodes) != has(self.onReason)
                       properties:
                         onExitCodes:
                           maxItems: 64
@@ -2061,17 +1596,11 @@ spec:
                           - PackageError
                           type: string
                           description: Matches failures of this class, as shown in status.recovery.last.class.
-                        onLog:
-                          maxLength: 256
-                          type: string
-                          description: Matches if the log contains this pattern.
                         action:
                           description: Fail ends the job immediately. RestartGroup restarts all workers and counts the failure
-                            against the budget. Ignore restarts them without counting it. RestartWorker restarts only the
-                            failed worker.
+                            against the budget. Ignore restarts them without counting it.
                           enum:
                           - Fail
-                          - RestartWorker
                           - RestartGroup
                           - Ignore
                           type: string
@@ -2200,7 +1729,7 @@ spec:
               suspend:
                 default: false
                 description: If true, the workers save a checkpoint and their pods are deleted. Set it back to false to resume
-                  from that checkpoint.
+                  from that checkpoint. The image, the resources, the placement and the workers can be changed meanwhile.
                 type: boolean
               activeDeadlineSeconds:
                 maximum: 2147483647
@@ -2868,3 +2397,24 @@ spec:
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
           message: metadata.name must start with a letter and contain only a-z, 0-9 and '-', because it is also the name of
             a Service.
+        - rule: '!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation
+            == 0 || (has(oldSelf.status.state) && oldSelf.status.state in [''Suspending'', ''Suspended'']) || ((has(self.spec.image)
+            == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.elastic)
+            || has(self.spec.workers) == has(oldSelf.spec.workers) && (!has(self.spec.workers) || self.spec.workers == oldSelf.spec.workers))
+            && (has(self.spec.processesPerWorker) == has(oldSelf.spec.processesPerWorker) && (!has(self.spec.processesPerWorker)
+            || self.spec.processesPerWorker == oldSelf.spec.processesPerWorker)) && (has(self.spec.resources) == has(oldSelf.spec.resources)
+            && (!has(self.spec.resources) || self.spec.resources == oldSelf.spec.resources)) && (has(self.spec.sharedMemory)
+            == has(oldSelf.spec.sharedMemory) && (!has(self.spec.sharedMemory) || self.spec.sharedMemory == oldSelf.spec.sharedMemory))
+            && (has(self.spec.volumes) == has(oldSelf.spec.volumes) && (!has(self.spec.volumes) || self.spec.volumes == oldSelf.spec.volumes))
+            && (has(self.spec.volumeMounts) == has(oldSelf.spec.volumeMounts) && (!has(self.spec.volumeMounts) || self.spec.volumeMounts
+            == oldSelf.spec.volumeMounts)) && (has(self.spec.envFrom) == has(oldSelf.spec.envFrom) && (!has(self.spec.envFrom)
+            || self.spec.envFrom == oldSelf.spec.envFrom)) && (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env)
+            || self.spec.env == oldSelf.spec.env)) && (has(self.spec.nodeSelector) == has(oldSelf.spec.nodeSelector) && (!has(self.spec.nodeSelector)
+            || self.spec.nodeSelector == oldSelf.spec.nodeSelector)) && (has(self.spec.tolerations) == has(oldSelf.spec.tolerations)
+            && (!has(self.spec.tolerations) || self.spec.tolerations == oldSelf.spec.tolerations)) && (has(self.spec.priorityClassName)
+            == has(oldSelf.spec.priorityClassName) && (!has(self.spec.priorityClassName) || self.spec.priorityClassName ==
+            oldSelf.spec.priorityClassName)) && (has(self.spec.template) == has(oldSelf.spec.template) && (!has(self.spec.template)
+            || self.spec.template == oldSelf.spec.template)) && (has(self.spec.queueName) == has(oldSelf.spec.queueName) &&
+            (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
+          message: the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` shows one
+            of them.

@@ -16,7 +16,7 @@ from disttrain.sdk.installation import Installation
 from disttrain.sdk.transport import Request, Transport
 from disttrain.sdk.volume.manifest import COMPONENT
 from disttrain_contract import labels
-from disttrain_operator.manifests.pod import build_container_security_context, build_security_context
+from disttrain_operator.manifests.security import build_container_security_context, build_security_context
 
 POD_SECONDS = 120
 _MOUNT = "/secret"

@@ -9,7 +9,8 @@ from typing import Any
 from disttrain.sdk.volume.protocol import IDLE_SECONDS
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from disttrain_operator.manifests.pod import RuntimeImage, build_container_security_context, build_security_context
+from disttrain_operator.manifests.pod import RuntimeImage
+from disttrain_operator.manifests.security import build_container_security_context, build_security_context
 
 Raw = Mapping[str, Any]
 
