@@ -35,6 +35,7 @@ from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import build_authenticator
+from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests.network_policy import build_network_policy_spec
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
@@ -85,6 +86,7 @@ class Operator:
             authenticate=build_authenticator(priority_api), is_leader=self.leader, on_change=self._on_agent_change
         )
         self._now = now
+        self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint)
         self.reconciler = self._build_reconciler(priority_api, now)
         self.queue: WorkQueue[Key] = WorkQueue(
             self.reconciler.reconcile,
@@ -116,6 +118,7 @@ class Operator:
             is_leader=self.leader,
             now=now,
             owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds()),
+            workloads=self.workloads,
             trusted_nodes=self.settings.trusted_nodes,
             may_drill=self.settings.allow_drills,
         )
@@ -184,6 +187,9 @@ class Operator:
         leading = {
             asyncio.create_task(self.leader.keep_renewing(), name="lease"),
             asyncio.create_task(self._process_queue(), name="queue"),
+            asyncio.create_task(
+                self.workloads.watch(self.cluster.watch_metadata, self.resync.namespaces, self._now), name="workloads"
+            ),
         }
         try:
             done, _ = await asyncio.wait(leading, return_when=asyncio.FIRST_COMPLETED)
@@ -214,6 +220,9 @@ class Operator:
     def _assign(self, pod_uid: str, assignment: Assignment) -> bool:
         key = self.certificates.secret_key if self.certificates is not None else b""  # Only tests run without TLS.
         return self.hub.assign(pod_uid, add_job_secret(assignment, key))
+
+    def _add_job(self, key: Key) -> None:
+        self.queue.add(key)
 
     def _on_agent_change(self, pod: PodIdentity) -> None:
         if (key := self.cache.key_of_pod(pod.uid)) is not None:

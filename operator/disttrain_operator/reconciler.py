@@ -23,6 +23,7 @@ from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.group import member_indices
 from disttrain_operator.core.model import AgentView, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.queueing import list_changes
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
@@ -35,6 +36,7 @@ from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
 from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
+from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.workqueue import backoff
@@ -94,6 +96,7 @@ class Reconciler:
         leading_seconds: Returns `AgentHub.leading_seconds`.
         accepting_seconds: Returns `AgentHub.accepting_seconds`.
         owned: Maintains the objects beside the pods. A local run has none.
+        workloads: The connection to Kueue, or None without a cluster.
         trusted_nodes: Nodes that are never avoided.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
@@ -112,6 +115,7 @@ class Reconciler:
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
     owned: OwnedObjects | None = None
+    workloads: Workloads | None = None
     trusted_nodes: frozenset[str] = frozenset()
     may_drill: bool = False
     is_local: bool = False
@@ -130,8 +134,7 @@ class Reconciler:
         """
         cached = self.cache.job(key)
         if cached is None:
-            self._memory.pop(key, None)
-            self.lookups.forget(key)
+            self._forget(key)
             return None
         job = cached.job
         if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
@@ -140,6 +143,7 @@ class Reconciler:
         now = self.now()
         self._require_leadership()
 
+        queue = await self.workloads.observe(job, now) if self.workloads is not None else None
         pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
@@ -147,7 +151,10 @@ class Reconciler:
         if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
             memory.owned = self.owned.start_record(job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
-        decision = plan(self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now)
+        snapshot = replace(
+            self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), queue=queue
+        )
+        decision = plan(snapshot, now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
         memory.steps_per_second = pacing.steps_per_second(memory.speed_window, decision.status, now)
 
@@ -168,18 +175,35 @@ class Reconciler:
                 return REQUEUE_NOW
 
         self._require_leadership()
-        if await self._execute(job, decision, children, memory, now):
-            return REQUEUE_NOW
+        try:
+            if await self._execute(job, decision, children, memory, now):
+                return REQUEUE_NOW
+        finally:  # A refused action must not keep the quota from being given back.
+            await self._sync_workloads(snapshot, now)
         requeue_at = earliest(
             decision.requeue_at,
             write_at,
             self._get_reconnect_deadline(now),
             self.lookups.next_expiry(key),
+            self.workloads.next_retry(key) if self.workloads is not None else None,
             memory.pod_timers.next_deadline,
             memory.owned.next_check if memory.owned is not None else None,
             *(retry_at for _, retry_at in memory.pod_retries.values()),
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
+
+    def _forget(self, key: Key) -> None:
+        self._memory.pop(key, None)
+        self.lookups.forget(key)
+        if self.workloads is not None:
+            self.workloads.forget(key)
+
+    async def _sync_workloads(self, snapshot: JobSnapshot, now: datetime) -> None:
+        if self.workloads is None or snapshot.queue is None:
+            return
+        self._require_leadership()
+        if (error := await self.workloads.apply(snapshot.job, list_changes(snapshot), now)) is not None:
+            await self.recorder.record_warning(snapshot.job, "ActionRefused", error, now)
 
     def _require_leadership(self) -> None:
         if not self.is_leader():

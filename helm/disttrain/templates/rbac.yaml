@@ -23,6 +23,19 @@
   resources: [networkpolicies]
   verbs: [get, create, update, delete]
 {{- end }}
+# Kueue. The operator updates a job only to set its queue label.
+- apiGroups: [kueue.x-k8s.io]
+  resources: [workloads]
+  verbs: [get, watch, create, update, delete]
+- apiGroups: [kueue.x-k8s.io]
+  resources: [workloads/status]
+  verbs: [update]
+- apiGroups: [kueue.x-k8s.io]
+  resources: [localqueues]
+  verbs: [get]
+- apiGroups: [disttrain.dev]
+  resources: [disttrainjobs]
+  verbs: [update]
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]
@@ -55,6 +68,34 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $global }}-token-review
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+---
+# A Workload needs the value of its priority class, and its pods need the node labels of its flavors.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-queueing
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [kueue.x-k8s.io]
+    resources: [resourceflavors, workloadpriorityclasses]
+    verbs: [get]
+  - apiGroups: [scheduling.k8s.io]
+    resources: [priorityclasses]
+    verbs: [get, list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-queueing
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-queueing
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---

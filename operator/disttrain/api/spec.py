@@ -646,8 +646,11 @@ class DistTrainJobSpec(ApiModel):
         "Running (terminated pods are kept for their logs), All "
         "or None.",
     )
-    queue_name: DnsName | None = Field(
-        None, description="Name of the Kueue queue.", json_schema_extra=editable_while_suspended()
+    queue_name: Annotated[str, Field(max_length=63, pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")] | None = Field(
+        None,
+        description="Name of the Kueue LocalQueue in which the job waits for quota. It takes precedence over the "
+        "label kueue.x-k8s.io/queue-name, which the operator sets to this value.",
+        json_schema_extra=editable_while_suspended(),
     )
     managed_by: Annotated[str, Field(max_length=63)] | None = Field(
         None,

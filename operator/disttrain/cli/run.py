@@ -95,6 +95,7 @@ Format = Annotated[
     _option("--output", "-o", metavar="json|yaml|name", help="Print the job on stdout, and the logs on stderr."),
 ]
 Gpus = Annotated[int | None, _option("--gpus", metavar="N", help="NVIDIA GPUs of each worker.")]
+Queue = Annotated[str | None, _option("--queue", metavar="NAME", help="Kueue LocalQueue in which the job waits.")]
 Cpus = Annotated[str | None, _option("--cpus", metavar="N", help="CPUs that each worker requests.")]
 Memory = Annotated[str | None, _option("--memory", metavar="SIZE", help="Memory of each worker, such as 16Gi.")]
 Image = Annotated[
@@ -167,6 +168,7 @@ def run(
     gpus: Gpus = None,
     cpus: Cpus = None,
     memory: Memory = None,
+    queue: Queue = None,
     processes_per_worker: Processes = None,
     image: Image = None,
     pip: Pip = None,
@@ -228,6 +230,7 @@ def run(
         processes_per_worker=processes_per_worker,
         gpus=gpus,
         cpus=cpus,
+        queue=queue,
         memory=_check_size("--memory", memory),
         env=tuple(env or ()),
         secrets=tuple(secrets or ()),

@@ -33,7 +33,7 @@ _PROBLEMS = (
     ("RemoteCopied", "False"),
 )
 _ROUTINE_REASONS = frozenset(
-    {"WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
+    {"Stopped", "WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
 )
 
 
@@ -142,6 +142,8 @@ def _list_notices(entry: JobEntry) -> list[Json]:
 
 
 def _get_level(condition: str, reason: str) -> str:
+    if condition == "Admitted" and reason in ("Queued", "Preempted", "Evicted"):
+        return "info" if reason == "Queued" else "warning"
     if condition in ("Failed", "Admitted") or reason == "NonFiniteWeights":
         return "error"
     return "info" if condition in ("Succeeded", "Suspended") or reason in _ROUTINE_REASONS else "warning"

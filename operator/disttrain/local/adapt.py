@@ -21,7 +21,7 @@ from disttrain_contract.env import LOCAL_IMAGE
 
 Manifest = dict[str, Any]
 
-_IGNORED_FIELDS = ("resources", "sharedMemory", "nodeSelector", "tolerations", "priorityClassName")
+_IGNORED_FIELDS = ("resources", "sharedMemory", "nodeSelector", "tolerations", "priorityClassName", "queueName")
 _REMOVED_FIELDS = ("suspend", "managedBy", "ttlSecondsAfterFinished")
 """These would keep the job from starting or delete its result."""
 _USED_TEMPLATE_FIELDS = frozenset({"terminationGracePeriodSeconds", "labels", "annotations"})

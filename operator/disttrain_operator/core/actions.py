@@ -12,6 +12,7 @@ from typing import assert_never
 
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core.model import ClaimSpec, Status
+from disttrain_operator.core.workload import Placement
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,7 @@ class CreatePod:
     index: int
     incarnation: int
     avoid: tuple[str, ...] = ()
+    placement: Placement | None = None
 
 
 @dataclass(frozen=True, slots=True)

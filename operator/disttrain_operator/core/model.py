@@ -20,6 +20,7 @@ from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
+from disttrain_operator.core.workload import QueueState
 
 MAX_CAUSE_LENGTH = 1000
 """The number of characters of a failure's cause that the status stores."""
@@ -329,6 +330,8 @@ class Job:
     raw_spec: Mapping[str, object] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""
+    kueue_labels: Mapping[str, str] = field(default_factory=dict)
+    """The few labels that say how Kueue should queue the job."""
     drill_marker: DrillMarker | None = None
     """The fault that `disttrain drill` is about to inject, from the job's annotation."""
     drill_result: DrillRecord | None = None
@@ -437,6 +440,8 @@ class JobSnapshot:
     claim: Claim | None = None
     """None if the claim does not exist or the job needs none."""
     service_exists: bool = False
+    queue: QueueState | None = None
+    """None if the job has nothing to do with Kueue, or runs without a cluster."""
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
     claim_create_error: str | None = None

@@ -38,6 +38,7 @@ from disttrain_operator.core import (
     launch,
     program,
     progress,
+    queueing,
     restart,
     script_health,
     standby,
@@ -77,7 +78,7 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     Returns:
         The status to write, the actions to execute after that, the events to record, and when to plan again.
     """
-    decision = _decide(snapshot, now)
+    decision = queueing.apply_admission(snapshot, _decide(queueing.limit_to_quota(snapshot), now), now)
     status = _update_derived_fields(snapshot, decision.status, now)
     return replace(decision, status=status, events=decision.events + list_events(snapshot.job.status, status))
 
@@ -91,18 +92,24 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
-    if waiting.is_waiting(status):
-        return waiting.resume_when_due(snapshot, now)
-    if finish.was_suspended(status) and status.incarnation > 0:
-        return finish.resume(snapshot, status, now)
     if status.incarnation == 0:
         return _admit(snapshot, now)
+    if (decision := queueing.wait_for_admission(snapshot, status, now) or _resume(snapshot, now)) is not None:
+        return decision
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:
         message = f"active for longer than spec.activeDeadlineSeconds ({_to_seconds(job.spec.active_deadline)} s)"
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, "DeadlineExceeded", message)
     if (pod := etcd_rollback.find_pod_ahead(snapshot)) is not None:
         return etcd_rollback.skip_incarnations(snapshot, pod, now)
     return _recover(snapshot, now) or _reconcile_group(snapshot, now)
+
+
+def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+    """Start a job again that has given up its pods. Return None for any other job."""
+    status = snapshot.job.status
+    if waiting.is_waiting(status):
+        return waiting.resume_when_due(snapshot, now)
+    return finish.resume(snapshot, status, now) if finish.was_suspended(status) else None
 
 
 def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
@@ -129,6 +136,8 @@ def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
         reason, message = rejection.reason, rejection.message
         status = set_job_condition(snapshot, status, ConditionType.ADMITTED, False, reason, message, now)
         return Plan(status=status, requeue_at=now + timing.CLAIM_RETRY if rejection.retryable else None, reason=message)
+    if (decision := queueing.wait_for_admission(snapshot, status, now)) is not None:
+        return decision
     workers = format_count(job.spec.workers, "worker")
     placement = admission.describe_placement(admission.apply_claim_access_modes(job, snapshot.claim))
     message = f"accepted: {workers}; {placement}" if placement else f"accepted: {workers}"

@@ -58,8 +58,10 @@ def _is_outdated(snapshot: JobSnapshot, request: Request, workload: Workload) ->
         return True
     if not workload.has_quota:
         return False
-    if _has_topology(workload):  # Kueue would assign new places to the running pods.
-        return workload.request.count < request.count
+    if _has_topology(workload) and workload.request.count < request.count:
+        return True  # For a larger Workload, Kueue would assign new places to the running pods.
+    if not _is_started(snapshot):
+        return workload.granted < (request.min_count or request.count)
     return snapshot.job.spec.min_workers is None and workload.granted < snapshot.job.spec.workers
 
 
@@ -192,7 +194,7 @@ def _maintain_admitted(
     count = max(request.count, in_use, admitted.request.min_count or 0)
     if count < admitted.granted:
         yield ShrinkWorkload(admitted, count)
-    elif (reason := _select_pods_ready(snapshot, admitted.pods_ready)) != admitted.pods_ready:
+    elif (reason := _select_pods_ready(snapshot, admitted.pods_ready)) and reason != admitted.pods_ready:
         yield SetPodsReady(admitted, reason)
 
 
@@ -203,11 +205,11 @@ def _is_surplus(other: Workload, wanted: Request | None) -> bool:
     return other.is_admitted if other.has_quota else wanted is None
 
 
-def _select_pods_ready(snapshot: JobSnapshot, previous: str | None) -> str:
+def _select_pods_ready(snapshot: JobSnapshot, previous: str | None) -> str | None:
     """Return the reason for PodsReady. The members count, so an elastic job that has shrunk is ready."""
     status = snapshot.job.status
     alive = (pod for pod in group.member_pods(snapshot).values() if pod.exit is None and pod.lost is None)
     running = {pod.index for pod in alive if pod.running_seconds is not None or group.is_ready(pod)}
     if _is_started(snapshot) and running.union(status.finished).issuperset(group.member_indices(snapshot.job)):
         return "Recovered" if previous in ("WaitForRecovery", "Recovered") else "Started"
-    return "WaitForRecovery" if previous in READY_REASONS else previous or "WaitForStart"
+    return "WaitForRecovery" if previous in READY_REASONS else previous

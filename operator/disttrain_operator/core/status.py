@@ -134,11 +134,13 @@ def has_started_over(status: Status) -> bool:
 
 def list_events(old: Status, new: Status) -> tuple[Event, ...]:
     """Return an event for each condition whose status or reason has changed, except routine changes."""
-    return tuple(
-        Event(c.reason, c.message, warning=(c.type, c.status) in _WARNING_TRANSITIONS or c.reason in _WARNING_REASONS)
-        for c in new.conditions
-        if _needs_event(find(old.conditions, c.type), c)
-    )
+    changed = (c for c in new.conditions if _needs_event(find(old.conditions, c.type), c))
+    return tuple(Event(c.reason, c.message, warning=_is_warning(c)) for c in changed)
+
+
+def _is_warning(condition: Condition) -> bool:
+    is_abnormal = (condition.type, condition.status) in _WARNING_TRANSITIONS and condition.reason != "Queued"
+    return is_abnormal or condition.reason in _WARNING_REASONS
 
 
 def _needs_event(old: Condition | None, new: Condition) -> bool:

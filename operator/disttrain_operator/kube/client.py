@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 import aiohttp
+from aiohttp.http_exceptions import HttpProcessingError
 from kubernetes.aio import config as kube_config
 from kubernetes.aio.client.configuration import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
@@ -40,6 +41,9 @@ MAX_WAIT = 10.0
 PAGE_SIZE = 20
 """The page size of lists. One object's metadata can be a megabyte of JSON, and 15 times that in memory."""
 METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json"
+WATCH_MEDIA_TYPE = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"
+WATCH_TIMEOUT = aiohttp.ClientTimeout(sock_connect=10, sock_read=180)
+"""The API server sends a bookmark about once a minute, so a connection that is silent for longer is broken."""
 TOKEN_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 
 RequestCounter = Callable[[str, str, int], None]
@@ -138,6 +142,30 @@ class KubeClient:
                     meta.get("namespace", ""), meta["name"], meta.get("uid", ""), meta.get("resourceVersion", "")
                 )
             token = response.get("metadata", {}).get("continue") or None
+
+    async def watch_metadata(self, kind: Kind, namespace: str | None, selector: str) -> AsyncIterator[Raw | None]:
+        """Yield None once the watch has started, and then the metadata of each existing, changed or deleted object.
+
+        The iterator ends when the server closes the watch. It has its own connection, so it delays no other request.
+        """
+        query = urlencode({"watch": "true", "allowWatchBookmarks": "true", "labelSelector": selector})
+        description, rest = f"watch {kind.path(namespace)}", RESTClientObject(self._configuration)
+        url = f"{self._configuration.host}{kind.path(namespace)}?{query}"
+        try:
+            token = (await self.credentials()).token
+            headers = {"Accept": WATCH_MEDIA_TYPE} | ({"Authorization": f"Bearer {token}"} if token else {})
+            reply = (await rest.request("GET", url, headers, _request_timeout=WATCH_TIMEOUT)).response  # type: ignore[no-untyped-call]
+            if reply.status >= 400:
+                _parse_response(reply.status, await reply.read(), None, description)
+            yield None
+            async for line in reply.content:
+                event = json.loads(line)
+                if event["type"] in ("ADDED", "MODIFIED", "DELETED"):
+                    yield event["object"]
+        except (aiohttp.ClientError, HttpProcessingError, TimeoutError, OSError, ValueError) as error:
+            raise errors.NoResponse(f"{description}: {str(error) or type(error).__name__}") from error
+        finally:
+            await rest.close()
 
     async def _request(
         self, verb: str, kind: Kind, path: str, body: Raw | None = None, accept: str = "application/json"

@@ -33,7 +33,7 @@ from disttrain_operator.core.model import (
     RuleAction,
     Spec,
 )
-from disttrain_operator.manifests import drills, quantity, raw, status
+from disttrain_operator.manifests import drills, quantity, raw, status, workload
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
@@ -72,9 +72,13 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     name = raw.text(meta, "name") or ""
     annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
     marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
+    kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
+    queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     if previous is not None and previous.uid == meta.get("uid") and previous.raw_spec == spec:
         return replace(
             previous,
+            spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
+            kueue_labels=kueue_labels,
             generation=raw.integer(meta, "generation") or 0,
             status=status.from_wire(obj.get("status")),
             deleting="deletionTimestamp" in meta,
@@ -89,7 +93,8 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
-        spec=_parse_spec(spec, name),
+        spec=replace(_parse_spec(spec, name), queue=queue),
+        kueue_labels=kueue_labels,
         status=status.from_wire(obj.get("status")),
         deleting="deletionTimestamp" in meta,
         invalid=size_error or _validate_spec(spec),

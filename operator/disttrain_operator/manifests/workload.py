@@ -22,8 +22,10 @@ Raw = Mapping[str, Any]
 GROUP = "kueue.x-k8s.io"
 API_VERSION = f"{GROUP}/v1beta2"
 POD_SET = "workers"
+QUEUE_LABEL = f"{GROUP}/queue-name"
 PRIORITY_LABEL = f"{GROUP}/priority-class"
 MAX_SECONDS_LABEL = f"{GROUP}/max-exec-time-seconds"
+JOB_LABELS = (QUEUE_LABEL, PRIORITY_LABEL, MAX_SECONDS_LABEL)
 MAX_MESSAGE_LENGTH = 1000
 _REQUEST = f"{labels.GROUP}/request"
 _SLICE_NAME = f"{GROUP}/workload-slice-name"
@@ -71,8 +73,8 @@ def build_request(job: Job, queue: str, template: Raw) -> Request:
         count=count,
         min_count=spec.min_workers if is_divisible else None,
         pod_digest=hashlib.sha256(text.encode()).hexdigest()[:16],
-        priority_class=job.labels.get(PRIORITY_LABEL),
-        max_seconds=job.labels.get(MAX_SECONDS_LABEL),
+        priority_class=job.kueue_labels.get(PRIORITY_LABEL),
+        max_seconds=job.kueue_labels.get(MAX_SECONDS_LABEL),
     )
 
 
@@ -108,7 +110,12 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
     spec = {"queueName": request.queue, "podSets": [pod_set], "active": is_active, **priority}
     if request.max_seconds is not None:
         spec["maximumExecutionTimeSeconds"] = _parse_count(request.max_seconds, f"label {MAX_SECONDS_LABEL}")
-    return {"apiVersion": API_VERSION, "kind": "Workload", "metadata": {**meta, "annotations": annotations}, "spec": spec}
+    return {
+        "apiVersion": API_VERSION,
+        "kind": "Workload",
+        "metadata": {**meta, "annotations": annotations},
+        "spec": spec,
+    }
 
 
 def _reduce_template(template: Raw) -> Manifest:
@@ -121,7 +128,10 @@ def _reduce_template(template: Raw) -> Manifest:
             {field: c[field] for field in ("name", "image", "restartPolicy") if field in c} | _convert_resources(c)
             for c in raw.objects(spec, key)
         ]
-    return {"metadata": {"annotations": {k: v for k, v in annotations.items() if k in _TOPOLOGY_FIELDS}}, "spec": reduced}
+    return {
+        "metadata": {"annotations": {k: v for k, v in annotations.items() if k in _TOPOLOGY_FIELDS}},
+        "spec": reduced,
+    }
 
 
 def _convert_resources(owner: Raw) -> Manifest:
@@ -218,9 +228,7 @@ def parse_workload(obj: Raw, flavors: Sequence[Raw]) -> Workload:
         has_quota=has_quota,
         is_admitted=has_quota and bool(_get_true(conditions, "Admitted")),
         granted=min(count, raw.integer(assignment, "count") or count) if has_quota else 0,
-        cluster_queue=raw.text(raw.obj(raw.obj(obj, "status"), "admission"), "clusterQueueName")
-        or raw.text(raw.obj(raw.obj(obj, "status"), "admission"), "clusterQueue")
-        or "",
+        cluster_queue=raw.text(raw.obj(raw.obj(obj, "status"), "admission"), "clusterQueue") or "",
         placement=_parse_placement(obj, flavors) if has_quota else None,
         eviction=(evicted["reason"], evicted.get("message", "")[:MAX_MESSAGE_LENGTH]) if evicted else None,
         pending_message=_describe_pending(obj, conditions)[:MAX_MESSAGE_LENGTH],

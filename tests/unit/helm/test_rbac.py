@@ -16,9 +16,17 @@ OPERATOR: Grants = {
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "delete")),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
     *(("networking.k8s.io", "networkpolicies", verb) for verb in ("get", "create", "update", "delete")),
+    *(("kueue.x-k8s.io", "workloads", verb) for verb in ("get", "watch", "create", "update", "delete")),
+    ("kueue.x-k8s.io", "workloads/status", "update"),
+    ("kueue.x-k8s.io", "localqueues", "get"),
+    ("disttrain.dev", "disttrainjobs", "update"),
     ("events.k8s.io", "events", "create"),
 }
 TOKENS: Grants = {("authentication.k8s.io", "tokenreviews", "create")}
+QUEUEING: Grants = {
+    *(("kueue.x-k8s.io", resource, "get") for resource in ("resourceflavors", "workloadpriorityclasses")),
+    *(("scheduling.k8s.io", "priorityclasses", verb) for verb in ("get", "list")),
+}
 LEASE: Grants = {("coordination.k8s.io", "leases", verb) for verb in ("create", "get", "update")}
 
 
@@ -52,14 +60,14 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
 
 def test_cluster_wide_permissions(render: Render) -> None:
     assert collect_bound_grants(render()) == {
-        ("ClusterRoleBinding", ""): OPERATOR | TOKENS,
+        ("ClusterRoleBinding", ""): OPERATOR | TOKENS | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE,
     }
 
 
 def test_namespaced_permissions(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["team-a", "team-b"])) == {
-        ("ClusterRoleBinding", ""): TOKENS,
+        ("ClusterRoleBinding", ""): TOKENS | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE,
         ("RoleBinding", "team-a"): OPERATOR,
         ("RoleBinding", "team-b"): OPERATOR,
@@ -68,7 +76,7 @@ def test_namespaced_permissions(render: Render) -> None:
 
 def test_operator_namespace_can_be_watched(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["disttrain-system"])) == {
-        ("ClusterRoleBinding", ""): TOKENS,
+        ("ClusterRoleBinding", ""): TOKENS | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE | OPERATOR,
     }
 

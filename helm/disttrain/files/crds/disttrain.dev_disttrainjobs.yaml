@@ -1756,10 +1756,11 @@ spec:
                 - None
                 type: string
               queueName:
-                maxLength: 253
+                maxLength: 63
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                 type: string
-                description: Name of the Kueue queue.
+                description: Name of the Kueue LocalQueue in which the job waits for quota. It takes precedence over the label
+                  kueue.x-k8s.io/queue-name, which the operator sets to this value.
               managedBy:
                 maxLength: 63
                 type: string

@@ -56,6 +56,8 @@ def describe_objects(job: Job) -> Iterator[str]:
         yield _describe_pods(job, indices)
     if placement := admission.describe_placement(job):
         yield placement
+    if job.spec.queue is not None:
+        yield f"a Workload in Kueue's queue {job.spec.queue}; the pods exist only while it is admitted"
     if job.spec.suspend:
         yield "nothing yet, because spec.suspend is true; start it with disttrain resume"
     if job.spec.claim is not None and job.spec.claim.size is None:

@@ -6,6 +6,7 @@ TONES = {"good": "green", "bad": "yellow", "": ""}
 STATES = {
     "Succeeded": "green", "Running": "cyan", "Failed": "red", "Restarting": "yellow", "Suspended": "magenta",
     "Suspending": "magenta", "Pending": "dim", "Starting": "dim", "Deleting": "dim", "Preparing": "dim",
+    "Queued": "dim",
 }  # fmt: skip
 RANKS = (
     "cyan",

@@ -105,7 +105,9 @@ class ProgressLog:
 def _from_condition(condition: Condition) -> LogEntry:
     key = (condition.type, condition.status)
     tone = "bad" if key in BAD or condition.reason in BAD_REASONS else "good" if key in GOOD else ""
-    if condition.type == "WorkersReady" and condition.status == "False" and condition.reason != "Preparing":
+    if condition.reason in ("Queued", "Stopped"):
+        tone = ""
+    elif condition.type == "WorkersReady" and condition.status == "False" and condition.reason != "Preparing":
         tone = "bad"  # The other routine waiting reasons are in QUIET, so this is a real problem.
     return LogEntry(parse_time(condition.last_transition_time), condition.reason, condition.message, tone)
 

@@ -45,7 +45,9 @@ export function toNotice(error, reason = "", level = "error") {
 const TONES = {
   active: ["Running"],
   good: ["Succeeded", "Completed"],
-  neutral: ["Pending", "Starting", "Preparing", "Suspending", "Suspended", "Deleting", "ContainerCreating", "Gone"],
+  neutral: [
+    "Pending", "Queued", "Starting", "Preparing", "Suspending", "Suspended", "Deleting", "ContainerCreating", "Gone",
+  ],
   bad: ["Failed", "SucceededWithNaN", "NonFiniteWeights"],
 };
 
