@@ -264,6 +264,8 @@ bench-corruption: setup ## check that none of 100,000 randomly damaged checkpoin
 .PHONY: crd
 crd: setup ## regenerate crds/, which links to the chart
 	@$(PY) -m disttrain.api.crd > crds/disttrain.dev_disttrainjobs.yaml
+	@$(PY) -m disttrain.api.crd TrainRuntime > crds/disttrain.dev_trainruntimes.yaml
+	@$(PY) -m disttrain.api.crd ClusterTrainRuntime > crds/disttrain.dev_clustertrainruntimes.yaml
 
 .PHONY: format
 format: setup ## format the code and apply ruff's automatic fixes

@@ -7,6 +7,8 @@ KIND = "DistTrainJob"
 PLURAL = "disttrainjobs"
 SINGULAR = "disttrainjob"
 SHORT_NAME = "dtj"
+RUNTIME, CLUSTER_RUNTIME = "TrainRuntime", "ClusterTrainRuntime"
+RUNTIME_PLURALS = {RUNTIME: "trainruntimes", CLUSTER_RUNTIME: "clustertrainruntimes"}
 
 JOB = f"{GROUP}/job"
 """Label on every child object, with the job's name. The operator watches only pods that have it."""

@@ -19,6 +19,9 @@ rules:
   - apiGroups: [disttrain.dev]
     resources: [disttrainjobs/status]
     verbs: [get]
+  - apiGroups: [disttrain.dev]
+    resources: [trainruntimes]
+    verbs: [get, list]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch]
@@ -49,6 +52,9 @@ rules:
     resources: [disttrainjobs/status]
     verbs: [get]
   - apiGroups: [disttrain.dev]
+    resources: [trainruntimes]
+    verbs: [get, list]
+  - apiGroups: [disttrain.dev]
     resources: [disttrainjobs/scale]
     verbs: [get, update, patch]
   # `run`, `ls`, `cp`, `checkpoints` and `logs` reach a claim through a short-lived pod.
@@ -72,6 +78,52 @@ rules:
   - apiGroups: [""]
     resources: [resourcequotas, limitranges]
     verbs: [list]
+---
+# For those who write runtimes. A RoleBinding covers the TrainRuntimes of one namespace.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-runtime-admin
+  labels:
+    {{- include "disttrain.labels" . | nindent 4 }}
+    {{- if $aggregate }}
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+    {{- end }}
+rules:
+  - apiGroups: [disttrain.dev]
+    resources: [trainruntimes, clustertrainruntimes]
+    verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+{{- if .Values.rbac.clientGroups }}
+---
+# A RoleBinding cannot grant this. It reveals little, because a job shows its runtime in its status and its pods.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-runtime-viewer
+  labels:
+    {{- include "disttrain.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [disttrain.dev]
+    resources: [clustertrainruntimes]
+    verbs: [get, list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}-runtime-viewer
+  labels:
+    {{- include "disttrain.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $name }}-runtime-viewer
+subjects:
+  {{- range .Values.rbac.clientGroups }}
+  - apiGroup: rbac.authorization.k8s.io
+    kind: Group
+    name: {{ . | quote }}
+  {{- end }}
+{{- end }}
 ---
 # Optional, with a ClusterRoleBinding. It lets `doctor` check GPUs and storage, and `run` choose a StorageClass.
 apiVersion: rbac.authorization.k8s.io/v1

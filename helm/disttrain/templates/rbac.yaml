@@ -11,6 +11,10 @@
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs/finalizers]
   verbs: [update]
+# The runtime that a job refers to.
+- apiGroups: [disttrain.dev]
+  resources: [trainruntimes]
+  verbs: [get]
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
@@ -50,6 +54,31 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $global }}-token-review
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+---
+# Jobs in every namespace can refer to a ClusterTrainRuntime.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [disttrain.dev]
+    resources: [clustertrainruntimes]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-runtimes
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---

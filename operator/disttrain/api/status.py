@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from disttrain.api.runtime import RuntimeStatus
 from disttrain.api.schema import MAX_WORKERS, ApiModel
 from disttrain_contract.drill import Fault
 
@@ -368,6 +369,9 @@ class DistTrainJobStatus(ApiModel):
     workers: Workers | None = Field(None, description="Counts of worker pods.")
     progress: ProgressStatus | None = Field(None, description="Training progress.")
     source: SourceStatus | None = Field(None, description="The code that the job runs. Absent until it is unpacked.")
+    runtime: RuntimeStatus | None = Field(
+        None, description="The runtime of spec.runtimeRef as it was when the job was accepted. Later edits are ignored."
+    )
     instrumentation: InstrumentationStatus | None = Field(
         None, description="What is attached to the program. Absent until a rank has reported it."
     )

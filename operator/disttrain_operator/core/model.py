@@ -73,6 +73,37 @@ class ClaimSpec:
     access_modes: tuple[str, ...] = ("ReadWriteMany",)
 
 
+@dataclass(frozen=True, slots=True)
+class RuntimeRef:
+    """The kind and name of a TrainRuntime or a ClusterTrainRuntime."""
+
+    kind: str
+    name: str
+
+    def describe(self) -> str:
+        """Return the kind and the name, for messages."""
+        return f"{self.kind} {self.name}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Runtime:
+    """One generation of a runtime."""
+
+    ref: RuntimeRef
+    generation: int
+    template: str
+    """The pod template as JSON, which is cheaper than an object to cache, to compare and to write with each status."""
+    allowed_overrides: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeProblem:
+    """Why a runtime cannot be used."""
+
+    message: str
+    is_missing: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
     """The spec fields that affect decisions. The `manifests` package reads the others from `Job.raw_spec`."""
@@ -98,6 +129,7 @@ class Spec:
     claim: ClaimSpec | None = None
     has_pod_affinity: bool = False
     """Whether the job requires a pod affinity of its own."""
+    runtime: RuntimeRef | None = None
     keep: int = 3
     checkpoint_settings: tuple[str, ...] = ()
     """The fields of `spec.checkpoint`, besides the volume, that the user has set to other than their default."""
@@ -295,6 +327,8 @@ class Status:
     """What is attached to the program while it trains. None until a rank has reported it."""
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
+    runtime: Runtime | None = None
+    """The job's copy of the runtime in `spec.runtimeRef`."""
     joins_survivors: bool = False
     """Whether the new ranks of a command join surviving ones in this incarnation. See `in_process`."""
     startup_seconds: float | None = None
@@ -432,6 +466,8 @@ class JobSnapshot:
     pods: tuple[Pod, ...] = ()
     claim: Claim | None = None
     """None if the claim does not exist or the job needs none."""
+    runtime: Runtime | RuntimeProblem | None = None
+    """The current state of the job's runtime. It is read only if `runtime.is_needed`."""
     service_exists: bool = False
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""

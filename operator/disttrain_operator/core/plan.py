@@ -39,6 +39,7 @@ from disttrain_operator.core import (
     program,
     progress,
     restart,
+    runtime,
     script_health,
     standby,
     timing,
@@ -91,6 +92,8 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
+    if (decision := runtime.record_copy(snapshot, now)) is not None:
+        return decision
     if waiting.is_waiting(status):
         return waiting.resume_when_due(snapshot, now)
     if finish.was_suspended(status) and status.incarnation > 0:

@@ -34,7 +34,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
     WorkerCounts,
 )
-from disttrain_operator.manifests import drills, raw
+from disttrain_operator.manifests import drills, raw, runtime
 from disttrain_operator.manifests.meta import parse_time, rfc3339
 
 Wire = dict[str, Any]
@@ -69,6 +69,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         workers=_write_workers(status.workers),
         progress=_write_progress(status.progress, eta_seconds) if status.progress else None,
         source=_omit_none(digest=source.digest, commit=source.commit or None) if (source := status.source) else None,
+        runtime=runtime.to_wire(status.runtime) if status.runtime else None,
         instrumentation=_write_instrumentation(status.instrumentation),
         checkpoint=_omit_none(
             lastCommitted=_write_checkpoint(status.checkpoint) if status.checkpoint else None,
@@ -124,6 +125,7 @@ def from_wire(wire: object) -> Status:
         lost_steps=raw.integer(raw.obj(data, "checkpoint"), "lostSteps"),
         resized_at_step=raw.integer(raw.obj(data, "checkpoint"), "resizedAtStep"),
         source=_read_source(raw.obj(data, "source")),
+        runtime=runtime.from_wire(raw.obj(data, "runtime")),
         instrumentation=_read_instrumentation(raw.obj(data, "instrumentation")),
         joins_survivors=recovery.get("joinsSurvivors") is True,
         startup_seconds=raw.number(recovery, "startupSeconds"),

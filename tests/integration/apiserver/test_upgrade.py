@@ -1,20 +1,24 @@
-"""Tests an upgrade and a rollback of the operator in the middle of a recovery."""
+"""Tests an upgrade and a rollback of the chart under a running job, and of the operator during a recovery."""
 
 from __future__ import annotations
 
+import asyncio
 import io
 import subprocess
 import tarfile
 from pathlib import Path
 
 import pytest
+import yaml
 
 from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
-from support.harness.apiserver import REPOSITORY
+from support.harness import apiserver
+from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import OperatorProcess
+from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
@@ -30,7 +34,7 @@ def older(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     if commit == OLDEST and read_linked_version(current_paths()) == PREBUILT_VERSION:
         pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; make test-release runs it")
     packed = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image"], capture_output=True, check=False
+        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image", "helm"], capture_output=True, check=False
     )
     if packed.returncode:
         pytest.skip(f"the history does not reach back to {commit[:8]}: git fetch --unshallow")
@@ -65,3 +69,52 @@ async def test_upgrade_and_rollback_charge_each_failure_once(harness: OperatorHa
     status = (await harness.driver.job("mnist"))["status"]
     assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2)
     assert {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")} == uids
+
+
+class ReleaseServer(ApiServer):
+    """A server on which the operator uses the service account of the installed release."""
+
+    def kubeconfig(self, user: str) -> Path:
+        file = super().kubeconfig(user)
+        if user == OPERATOR:
+            config = yaml.safe_load(file.read_text())
+            token = self.kubectl("create", "token", "disttrain", "-n", "disttrain-system")
+            config["users"][0]["user"]["token"] = token.strip()
+            file.write_text(yaml.safe_dump(config))
+        return file
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("older", [PREVIOUS], ids=["previous"], indirect=True)
+async def test_chart_upgrade_and_rollback_keep_the_group(older: Path, tmp_path: Path) -> None:
+    apiserver.require_binaries()
+    with apiserver.run_empty_server(tmp_path) as empty:
+        server = ReleaseServer(empty.folder, empty.port, empty.members, empty.api)
+        helm, harness = Helm(server.kubeconfig("admin"), "disttrain-system"), OperatorHarness(server, tmp_path)
+        helm("install", "disttrain", str(older / "helm" / "disttrain"), "--create-namespace")
+        apiserver.create_job_namespace(server)
+        certificate = helm.read_secret("disttrain-tls")
+        try:
+            await replace_operator(harness, older)
+            agents = await harness.run_job("mnist")
+            uids = {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")}
+            changes = ((("upgrade", "disttrain", str(CHART)), REPOSITORY), (("rollback", "disttrain"), older))
+            for incarnation, (command, code) in enumerate(changes, start=1):
+                await asyncio.to_thread(helm, *command)
+                for agent in agents:
+                    agent.assignment = None
+                await replace_operator(harness, code)
+                await harness.form_group("mnist", agents, incarnation)
+                assert not any(agent.assignment is None or agent.assignment.stop for agent in agents)
+                assert (await harness.driver.job("mnist"))["status"]["incarnation"] == incarnation
+                assert helm.read_secret("disttrain-tls") == certificate
+                harness.fail_rank(agents[incarnation % 2], incarnation)
+                await harness.form_group("mnist", agents, incarnation + 1)
+            assert {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")} == uids
+            assert "clustertrainruntimes" in server.kubectl("get", "crd"), "a rollback keeps the administrator's work"
+        finally:
+            for agent in harness.agents:
+                await agent.stop()
+            for operator in harness.operators:
+                operator.end()
+            await harness.driver.api.__aexit__()

@@ -1,0 +1,1 @@
+../helm/disttrain/files/crds/disttrain.dev_clustertrainruntimes.yaml

@@ -1,0 +1,35 @@
+"""Copies the runtime that a job refers to into the job's status.
+
+`plan` does this in a pass of its own, before anything else. From then on the job is parsed together with that copy, so
+editing or deleting the runtime does not affect it. A job that is rejected keeps following the runtime, because the
+administrator may correct it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+
+from disttrain_operator.core import admission, finish, waiting
+from disttrain_operator.core.actions import Plan
+from disttrain_operator.core.model import JobSnapshot, RuntimeProblem
+
+
+def is_needed(snapshot: JobSnapshot) -> bool:
+    """Return whether `JobSnapshot.runtime` must be read before the job is planned."""
+    job = snapshot.job
+    if job.spec.runtime is None or job.spec.suspend or finish.is_finished(job.status):
+        return False
+    return job.status.runtime is None or (job.status.incarnation == 0 and bool(admission.find_rejection(snapshot)))
+
+
+def record_copy(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+    """Record the observed runtime, or why there is none. Return None if the job's copy needs no change."""
+    observed, status = snapshot.runtime, snapshot.job.status
+    if observed is None or observed == status.runtime:
+        return None
+    if isinstance(observed, RuntimeProblem):
+        status = replace(status, runtime=None, observed_generation=snapshot.job.generation)
+        reason = "RuntimeNotFound" if observed.is_missing else "RuntimeUnusable"
+        return waiting.wait(snapshot, status, reason, f"spec.runtimeRef: {observed.message}", now)
+    return Plan(status=replace(status, runtime=observed), requeue_at=now, reason=f"use {observed.ref.describe()}")

@@ -1,0 +1,92 @@
+"""Submits 10,000 generated manifests to a real API server and operator, while a job of another namespace recovers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections import Counter
+
+import pytest
+
+from disttrain_contract import labels
+from disttrain_operator.kube.errors import ClusterError
+from disttrain_operator.kube.kinds import JOBS, Kind, Raw
+from support.generated_manifests import RUNTIMES, generate_job, generate_runtime
+from support.harness.operator_harness import OperatorHarness
+
+pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(3600)]
+
+MANIFESTS = int(os.environ.get("DISTTRAIN_GENERATED_MANIFESTS", "10000"))
+BATCH = 500
+NAMESPACE = "generated"
+REFUSED = "refused by the API server"
+
+
+def find_outcome(job: Raw) -> str | None:
+    """Return the state of a job for which the operator has created pods or given a reason, and otherwise None."""
+    status = job.get("status", {})
+    conditions = {condition["type"]: condition for condition in status.get("conditions", ())}
+    for kind, value in (("Failed", "True"), ("Suspended", "True"), ("Admitted", "False"), ("WorkersReady", "False")):
+        if (condition := conditions.get(kind, {})).get("status") == value:
+            assert condition["reason"] and condition["message"], job
+            return str(condition["reason"])
+    return None
+
+
+async def submit(harness: OperatorHarness, kind: Kind, manifest: Raw) -> bool:
+    """Return whether the API server accepts a manifest. A refusal must name a field."""
+    try:
+        await harness.driver.api.create(kind, manifest)
+    except ClusterError as error:
+        assert error.code in (400, 422) and ("spec" in str(error) or "metadata" in str(error)), (error, manifest)
+        return False
+    return True
+
+
+async def wait_for_outcomes(harness: OperatorHarness) -> list[str]:
+    """Return the outcomes of the namespace's jobs, once each has one."""
+    for _ in range(120):
+        jobs = (await harness.driver.api.get(JOBS, NAMESPACE, ""))["items"]
+        outcomes = {job["metadata"]["name"]: find_outcome(job) for job in jobs}
+        if all(outcomes.values()):
+            return list(filter(None, outcomes.values()))
+        await asyncio.sleep(1)
+    stuck = [job for job in jobs if outcomes[job["metadata"]["name"]] is None]
+    raise AssertionError(f"{len(stuck)} jobs have no outcome, such as {json.dumps(stuck[0])[-4000:]}")
+
+
+def delete_all(harness: OperatorHarness) -> None:
+    """Delete the jobs and their objects. This server has no garbage collector."""
+    kinds = (JOBS, *(Kind("api/v1", plural) for plural in ("pods", "services", "persistentvolumeclaims")))
+    for kind in kinds:
+        harness.server.kubectl("delete", "--raw", kind.path(NAMESPACE))
+
+
+async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) -> None:
+    operator = harness.start_operator()
+    harness.server.kubectl("create", "namespace", NAMESPACE)
+    harness.server.kubectl("create", "serviceaccount", "default", "-n", NAMESPACE)
+    runtimes = Kind(JOBS.root, labels.RUNTIME_PLURALS[labels.RUNTIME])
+    for number in range(RUNTIMES):
+        await submit(harness, runtimes, generate_runtime(number, NAMESPACE))
+    agents = await harness.run_job("neighbor", recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}]})
+
+    outcomes: Counter[str] = Counter()
+    for incarnation, first in enumerate(range(0, MANIFESTS, BATCH), start=1):
+        jobs = [generate_job(number, NAMESPACE) for number in range(first, min(first + BATCH, MANIFESTS))]
+        batch = asyncio.gather(*(submit(harness, JOBS, job) for job in jobs))
+        harness.fail_rank(agents[0], incarnation)
+        await harness.form_group("neighbor", agents, incarnation + 1)
+        accepted = sum(await batch)
+        outcomes[REFUSED] += len(jobs) - accepted
+        outcomes.update(await wait_for_outcomes(harness))
+        await asyncio.to_thread(delete_all, harness)
+        errors = [line for line in operator.log.read_text().splitlines() if "Traceback" in line]
+        assert not errors, errors[0]
+
+    print(outcomes)
+    assert operator.process.poll() is None and operator.is_leader
+    assert outcomes.total() == MANIFESTS
+    assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > MANIFESTS // 20, "both kinds must be generated"
+    assert (await harness.driver.job("neighbor"))["status"]["recovery"]["count"] == incarnation
