@@ -44,6 +44,16 @@ trustedNodes: []
 # Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false
 
+# All pods of a job or none (docs/admin/gangs.md)
+gang:
+  scheduler: kubernetes  # Or volcano, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.
+  schedulerName: ""  # Defaults to default-scheduler, volcano or scheduler-plugins-scheduler.
+  timeoutSeconds: 60  # A job that cannot get all its pods releases the others after this time. 0 means never.
+  recoveryTimeoutSeconds: 300  # The same for a job that has been training and cannot replace a lost pod.
+
+jobDisruptionBudget:
+  enabled: true  # A PodDisruptionBudget for each running job, so that a drain evicts one worker at a time.
+
 # CustomResourceDefinitions
 crds:
   enabled: true

@@ -11,11 +11,12 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 
 from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.core import node_health
-from disttrain_operator.core.model import Job
+from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache, Key
@@ -23,6 +24,7 @@ from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.job_metrics import JobCollector
+from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, POD_GROUPS
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
@@ -31,6 +33,7 @@ from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import build_authenticator
+from disttrain_operator.manifests import disruption_budget, pod_group
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
 from disttrain_operator.settings import Settings
@@ -110,12 +113,26 @@ class Operator:
             is_leader=self.leader,
             now=now,
             owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds()),
+            gang=self.settings.gang,
             trusted_nodes=self.settings.trusted_nodes,
             may_drill=self.settings.allow_drills,
         )
 
     def _list_owned_kinds(self) -> list[OwnedKind]:
         kinds: list[OwnedKind] = []
+        if self.settings.disruption_budgets:
+            budget = disruption_budget.build_spec
+            kinds.append(OwnedKind(kind=DISRUPTION_BUDGETS, name="PodDisruptionBudget", build_spec=budget))
+        if (gang := self.settings.gang).scheduler in POD_GROUPS:
+            kinds.append(
+                OwnedKind(
+                    kind=POD_GROUPS[gang.scheduler],
+                    name="PodGroup",
+                    build_spec=partial(pod_group.build_spec, policy=gang),
+                    precedes_pods=True,
+                    is_optional=gang.scheduler is GangScheduler.KUBERNETES,
+                )
+            )
         return kinds
 
     async def run(self, stop: asyncio.Event, started: asyncio.Event) -> None:

@@ -16,19 +16,20 @@ from http import HTTPStatus
 
 from disttrain_contract import labels
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
+from disttrain_operator.core.actions import Action, CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
 from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
+from disttrain_operator.core.gang import may_join_pod_group
 from disttrain_operator.core.group import member_indices
-from disttrain_operator.core.model import AgentView, Job, JobSnapshot, Pod
+from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key
 from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected
-from disttrain_operator.kube.kinds import JOBS, Api, Raw
+from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
@@ -94,6 +95,7 @@ class Reconciler:
         leading_seconds: Returns `AgentHub.leading_seconds`.
         accepting_seconds: Returns `AgentHub.accepting_seconds`.
         owned: Maintains the objects beside the pods. A local run has none.
+        gang: How jobs get all their pods or none.
         trusted_nodes: Nodes that are never avoided.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
@@ -112,6 +114,7 @@ class Reconciler:
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
     owned: OwnedObjects | None = None
+    gang: GangPolicy = field(default_factory=GangPolicy)
     trusted_nodes: frozenset[str] = frozenset()
     may_drill: bool = False
     is_local: bool = False
@@ -143,9 +146,7 @@ class Reconciler:
         pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
-        children, memory = await self._get_children(key, job, now), self._memory.setdefault(key, JobMemory())
-        if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
-            memory.owned = self.owned.start_record(job)
+        children, memory = await self._get_children(key, job, now), self._get_memory(key, job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
         decision = plan(self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
@@ -180,6 +181,12 @@ class Reconciler:
             *(retry_at for _, retry_at in memory.pod_retries.values()),
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
+
+    def _get_memory(self, key: Key, job: Job) -> JobMemory:
+        memory = self._memory.setdefault(key, JobMemory())
+        if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
+            memory.owned = self.owned.start_record(job)
+        return memory
 
     def _require_leadership(self) -> None:
         if not self.is_leader():
@@ -216,6 +223,7 @@ class Reconciler:
             pod_create_error=memory.pod_create_error,
             claim_create_error=memory.claim_create_error,
             other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
+            gang=self.gang,
             trusted_nodes=self.trusted_nodes,
             may_drill=self.may_drill,
             is_local=self.is_local,
@@ -270,10 +278,7 @@ class Reconciler:
         events.add_done_callback(self._event_tasks.discard)
         claim = children.claim if children is not None else None
         planned = replace(job, status=decision.status)
-        creations, failed = [a for a in actions if isinstance(a, CreatePod)], tuple[FailedAction, ...]()
-        if creations and (error := await self._sync_owned(planned, memory, now, before_pods=True)) is not None:
-            actions = [a for a in actions if not isinstance(a, CreatePod)]
-            failed = tuple(FailedAction(action, error) for action in creations)
+        actions, failed = await self._prepare_pods(planned, actions, memory, now)
         failed += await self.applier.apply(apply_claim_access_modes(job, claim), actions, now)
         await self._sync_owned(planned, memory, now, before_pods=False)
         await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
@@ -287,6 +292,21 @@ class Reconciler:
         # No watch event may follow for a pod that turned out to be gone already.
         removed_pod = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)
         return bool(postponed) or removed_pod
+
+    async def _prepare_pods(
+        self, job: Job, actions: list[Action], memory: JobMemory, now: datetime
+    ) -> tuple[list[Action], tuple[FailedAction, ...]]:
+        """Write the PodGroup if pods are to be created. Return the actions that can go ahead, and those that cannot."""
+        creations = [a for a in actions if isinstance(a, CreatePod)]
+        if not creations or memory.owned is None:
+            return actions, ()
+        others: list[Action] = [a for a in actions if not isinstance(a, CreatePod)]
+        if (error := await self._sync_owned(job, memory, now, before_pods=True)) is not None:
+            return others, tuple(FailedAction(action, error) for action in creations)
+        kind, pods = POD_GROUPS.get(self.gang.scheduler), self.cache.pods((job.namespace, job.name), job.uid)
+        if kind is not None and memory.owned.has_object(kind) and may_join_pod_group(pods, self.gang.scheduler):
+            return [*others, *(replace(action, gang=self.gang) for action in creations)], ()
+        return actions, ()
 
     async def _sync_owned(
         self, job: Job, memory: JobMemory, now: datetime, *, before_pods: bool

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 
+from disttrain_operator.core.model import GangPolicy, GangScheduler
 from disttrain_operator.manifests.pod import RuntimeImage
 
 PREFIX = "DISTTRAIN_"
@@ -42,6 +44,9 @@ class Settings:
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
+    gang: GangPolicy = field(default_factory=GangPolicy)
+    disruption_budgets: bool = True
+    """Whether running jobs get a PodDisruptionBudget."""
     log_level: str = "info"
     log_format: str = "json"
 
@@ -79,6 +84,18 @@ class Settings:
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
+            gang=GangPolicy(
+                scheduler=GangScheduler(
+                    _parse_choice("GANG_SCHEDULER", read("GANG_SCHEDULER", "kubernetes"), tuple(GangScheduler))
+                ),
+                scheduler_name=read("GANG_SCHEDULER_NAME", ""),
+                timeout=_parse_seconds("GANG_TIMEOUT", read("GANG_TIMEOUT", "60")),
+                recovery_timeout=_parse_seconds("GANG_RECOVERY_TIMEOUT", read("GANG_RECOVERY_TIMEOUT", "300")),
+            ),
+            disruption_budgets=_parse_choice(
+                "DISRUPTION_BUDGETS", read("DISRUPTION_BUDGETS", "true"), ("true", "false")
+            )
+            == "true",
             lease_name=read("LEASE_NAME", "disttrain-operator"),
             log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
             log_format=_parse_choice("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
@@ -101,6 +118,10 @@ def _parse_count(name: str, text: str) -> int:
     if not text.isdecimal():
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a non-negative integer")
     return int(text)
+
+
+def _parse_seconds(name: str, text: str) -> timedelta:
+    return timedelta(seconds=_parse_count(name, text))
 
 
 def _parse_choice(name: str, text: str, allowed: tuple[str, ...]) -> str:

@@ -75,6 +75,16 @@ spec:
               value: {{ join "," .Values.trustedNodes | quote }}
             - name: DISTTRAIN_ALLOW_DRILLS
               value: {{ .Values.allowDrills | quote }}
+            - name: DISTTRAIN_GANG_SCHEDULER
+              value: {{ .Values.gang.scheduler | quote }}
+            - name: DISTTRAIN_GANG_SCHEDULER_NAME
+              value: {{ .Values.gang.schedulerName | quote }}
+            - name: DISTTRAIN_GANG_TIMEOUT
+              value: {{ .Values.gang.timeoutSeconds | int | quote }}
+            - name: DISTTRAIN_GANG_RECOVERY_TIMEOUT
+              value: {{ .Values.gang.recoveryTimeoutSeconds | int | quote }}
+            - name: DISTTRAIN_DISRUPTION_BUDGETS
+              value: {{ .Values.jobDisruptionBudget.enabled | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS
               value: {{ .Values.metrics.maxJobs | int | quote }}
             - name: DISTTRAIN_LEASE_NAME

@@ -18,6 +18,17 @@
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+{{- if .Values.jobDisruptionBudget.enabled }}
+- apiGroups: [policy]
+  resources: [poddisruptionbudgets]
+  verbs: [get, create, update, delete]
+{{- end }}
+{{- $groups := dict "kubernetes" "scheduling.k8s.io" "volcano" "scheduling.volcano.sh" "coscheduling" "scheduling.x-k8s.io" }}
+{{- with get $groups .Values.gang.scheduler }}
+- apiGroups: [{{ . }}]
+  resources: [podgroups]
+  verbs: [get, create, update, delete]
+{{- end }}
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]

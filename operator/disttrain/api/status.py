@@ -320,6 +320,13 @@ class DrillResult(ApiModel):
     )
 
 
+class GangStatus(ApiModel):
+    """The attempts of a job that cannot get all the pods that it needs."""
+
+    release_at: Time | None = Field(None, description="When the job releases its pods unless it gets the missing ones.")
+    releases: int | None = Field(None, description="How often the job has released its pods since it last ran.")
+
+
 class DistTrainJobStatus(ApiModel):
     """The state of the job, as observed by the operator."""
 
@@ -365,6 +372,7 @@ class DistTrainJobStatus(ApiModel):
         "while other workers still run.",
     )
     standby: StandbyStatus | None = Field(None, description="Recent failures of standby pods. Usually absent.")
+    gang: GangStatus | None = Field(None, description="Present only while the job cannot get all its pods.")
     workers: Workers | None = Field(None, description="Counts of worker pods.")
     progress: ProgressStatus | None = Field(None, description="Training progress.")
     source: SourceStatus | None = Field(None, description="The code that the job runs. Absent until it is unpacked.")

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import assert_never
 
 from disttrain_contract.messages import Assignment
-from disttrain_operator.core.model import ClaimSpec, Status
+from disttrain_operator.core.model import ClaimSpec, GangPolicy, Status
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class CreatePod:
     index: int
     incarnation: int
     avoid: tuple[str, ...] = ()
+    gang: GangPolicy | None = None
+    """Set by the reconciler if the pod joins the job's PodGroup."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -241,6 +241,7 @@ def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
         members=group.default_members(snapshot.job),
         joins_survivors=False,
         standby_failures=None,
+        gang=replace(status.gang, release_at=None),
         lost_steps=None,
         resized_at_step=None if program.knows_checkpoints(snapshot.job.spec, status) else _get_last_step(status),
     )

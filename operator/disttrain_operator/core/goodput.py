@@ -14,7 +14,7 @@ from disttrain_operator.core import program
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import MAX_TIMELINE_ENTRIES, GoodputLedger, Recovery, Spec, Status, TimeBucket
 
-_UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated"})
+_UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
 
 
 def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:

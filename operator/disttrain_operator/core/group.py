@@ -197,6 +197,13 @@ def is_resizing(status: Status) -> bool:
     return running is not None and (running.status, running.reason) == ("False", "Resized")
 
 
+def is_reforming(status: Status) -> bool:
+    """Return whether a group that has run is between two incarnations, so that its pods may have the training state."""
+    running = find(status.conditions, ConditionType.RUNNING)
+    is_restarting = running is not None and (running.status, running.reason) == ("False", "Restarting")
+    return status.first_run is not None and (is_restarting or is_planned_restart(status))
+
+
 def describe_process_mismatch(snapshot: JobSnapshot) -> str | None:
     """Return a message if the ready members have different numbers of ranks and so cannot form a group."""
     counts = {p.name: p.report.processes for p in member_pods(snapshot).values() if p.report and is_ready(p)}

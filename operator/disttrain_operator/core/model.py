@@ -45,6 +45,39 @@ class CleanPodPolicy(StrEnum):
     NONE = "None"
 
 
+class GangScheduler(StrEnum):
+    """The scheduler for which PodGroups are written."""
+
+    KUBERNETES = "kubernetes"
+    """The Kubernetes scheduler, if the cluster serves its PodGroup API."""
+    VOLCANO = "volcano"
+    COSCHEDULING = "coscheduling"
+    NONE = "none"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GangPolicy:
+    """How the administrator wants jobs to get all their pods or none. A timeout of zero never expires."""
+
+    scheduler: GangScheduler = GangScheduler.NONE
+    scheduler_name: str = ""
+    """The pods' `schedulerName`, or empty for the scheduler's usual one."""
+    timeout: timedelta = timedelta(0)
+    """How long a job may hold some of its pods while it cannot get the others."""
+    recovery_timeout: timedelta = timedelta(0)
+    """The same for a job that has lost a pod, whose other pods may have the training state."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GangStatus:
+    """The contents of `status.gang`."""
+
+    release_at: datetime | None = None
+    """When the job releases its pods unless it gets the missing ones."""
+    releases: int = 0
+    """How often it has done so since it last ran."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
     """An entry of `spec.recovery.rules`, which matches a failure by exit code or by class."""
@@ -280,6 +313,7 @@ class Status:
     finished: tuple[int, ...] = ()
     """The worker indices of members that have succeeded in this incarnation. Their pods may be removed."""
     standby_failures: StandbyFailures | None = None
+    gang: GangStatus = GangStatus()
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
@@ -370,6 +404,10 @@ class Pod:
     """The incarnation for which the pod was created. The pod can take part in later ones."""
     ip: str | None = None
     node: str | None = None
+    created: datetime | None = None
+    """Recorded only for the pods of a PodGroup."""
+    gang: str | None = None
+    """The `GangScheduler` whose PodGroup the pod is in."""
     deleting: bool = False
     has_finalizers: bool = False
     grace_seconds: float = 0.0
@@ -439,6 +477,7 @@ class JobSnapshot:
     """Why the API server last rejected the claim."""
     other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
     """The node failures recorded by the other jobs, one tuple per job."""
+    gang: GangPolicy = GangPolicy()
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
     is_local: bool = False

@@ -31,6 +31,7 @@ from disttrain_operator.core import (
     etcd_rollback,
     failure,
     finish,
+    gang,
     goodput,
     graceful_stop,
     group,
@@ -52,6 +53,7 @@ from disttrain_operator.core.status import (
     compute_state,
     list_events,
     next_connect_warning,
+    next_scheduler_warning,
     next_volume_warning,
     set_job_condition,
     update_committed,
@@ -149,7 +151,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     existing = {pod.uid for pod in snapshot.pods}
     status = replace(status, replacing=tuple(uid for uid in status.replacing if uid in existing))
     status = standby.record_failures(snapshot, status, now)
-    status = update_conditions(snapshot, status, now)
+    status = gang.update_timeout(snapshot, update_conditions(snapshot, status, now), now)
 
     if len(status.finished) == len(group.member_indices(job)):
         return finish.succeed(snapshot, status, now)
@@ -159,6 +161,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     resize = None if observe_only else elastic.propose_resize(snapshot, status, now)
     if resize is not None and resize.at <= now:
         return elastic.start_resize(snapshot, status, resize.members, now)
+    if not observe_only and status.gang.release_at is not None and status.gang.release_at <= now:
+        return gang.release_pods(snapshot, status, now)
     if not observe_only and (next_drill := drill.find_due_drill(snapshot, status)) is not None:
         status = replace(status, drills=(*status.drills, next_drill))
         return Plan(status=status, requeue_at=now, reason=f"drill: {next_drill.fault}, {next_drill.where}")
@@ -181,11 +185,13 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         status.restart_after if backing_off else None,
         timing.active_deadline(job),
         startup_deadline,
+        None if observe_only else status.gang.release_at,
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
         in_process.find_deadline(snapshot, now),
         next_connect_warning(snapshot, now),
         next_volume_warning(snapshot, status, now),
+        next_scheduler_warning(snapshot, status, now),
         resize.at if resize is not None else None,
     )
     reason = _describe_group(status, backing_off, saving)

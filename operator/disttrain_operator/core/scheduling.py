@@ -1,4 +1,7 @@
-"""Recognizes what the scheduler reports while a new claim is provisioned. The operator and the SDK both use it."""
+"""Recognizes why pods are not scheduled. The operator and the SDK both use it."""
+
+PODS_RELEASED = "PodsReleased"
+"""The reason of the Admitted condition of a job that has given up its pods because it could not get all of them."""
 
 _VOLUME_WAIT_MESSAGES = (
     "unbound immediate PersistentVolumeClaims",

@@ -27,6 +27,9 @@ AGENT_CONNECT_SECONDS = 30.0
 POD_START_TIME = timedelta(minutes=5)
 """How long a scheduled pod may take to start, which allows for large images. The periodic reconcile checks it."""
 
+SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
+"""How long a gang scheduler may say nothing about a job's pods before that is reported."""
+
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 MAX_STACK_LENGTH = 2500
@@ -167,6 +170,7 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
         _check_volume(snapshot, status, members, now)
+        or _check_pod_group(snapshot, status, members, now)
         or _check_pods(snapshot, status, members, now)
         or _check_preparation(snapshot)
         or _check_agents(snapshot, members)
@@ -220,6 +224,42 @@ def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int]
     if not is_binding or timing.wait_end(ready.since, timing.VOLUME_PROVISION_TIME, now) > now:
         return None
     return "WaitingForVolume", f"claim {claim.name} has no volume yet. See kubectl describe pvc {claim.name}"
+
+
+def _check_pod_group(snapshot: JobSnapshot, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
+    """Explain why a gang scheduler places none of the pods. Most of them show no reason, or only that others wait."""
+    pods = _list_unplaced_gang_pods(snapshot, members)
+    if not pods or any(_is_waiting_for_volume(snapshot, pod) for pod in pods):
+        return None
+    spec = snapshot.job.spec
+    rule = f"PodGroup {snapshot.job.name} needs {format_count(spec.min_workers or spec.workers, 'pod')} at once"
+    if snapshot.pod_create_error is not None and members.intersection(group.missing_indices(snapshot)):
+        return "PodRefused", f"{snapshot.pod_create_error} ({rule})"
+    reported = [(pod.name, *pod.waiting) for pod in pods if pod.waiting is not None]
+    if reported:
+        name, reason, message = min(reported, key=lambda entry: "nodes are" not in entry[2])
+        job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+        clauses = (message.rstrip(". ") or reason, rule, admission.describe_placement(job))
+        reason = reason if reason in ("SchedulingGated", "SchedulerError") else "Unschedulable"
+        return reason, f"pod {name}: {'; '.join(filter(None, clauses))}"
+    if next_scheduler_warning(snapshot, status, now) is not None:
+        return None
+    return "WaitingForScheduler", (
+        f"{rule}, and the scheduler ({pods[0].gang}) has neither placed nor rejected pod {pods[0].name}. Check that "
+        "it is running, and see the status of the PodGroup"
+    )
+
+
+def _list_unplaced_gang_pods(snapshot: JobSnapshot, members: frozenset[int]) -> list[Pod]:
+    unplaced = (p for p in snapshot.pods if p.gang is not None and p.node is None and p.index in members)
+    return sorted((p for p in unplaced if not p.foreign and not p.deleting), key=lambda p: p.index)
+
+
+def next_scheduler_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+    """Return when the youngest unplaced pod of the PodGroup exceeds `SCHEDULER_RESPONSE_TIME`, if in the future."""
+    pods = _list_unplaced_gang_pods(snapshot, frozenset(status.members))
+    created = max((pod.created for pod in pods if pod.created is not None), default=None)
+    return created + SCHEDULER_RESPONSE_TIME if created and now < created + SCHEDULER_RESPONSE_TIME else None
 
 
 def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], now: datetime) -> Blocker | None:

@@ -32,7 +32,7 @@ from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.observe_pod import parse_pod
-from disttrain_operator.manifests import claim, pod, service
+from disttrain_operator.manifests import claim, pod, pod_group, service
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
 from disttrain_operator.manifests.pod import AgentEndpoint
@@ -143,6 +143,8 @@ class Applier:
         index = request.index
         try:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
+            if request.gang is not None:
+                body = pod_group.add_to_group(body, job, request.gang)
             created = await self.api.create(PODS, body)
         except AlreadyExists:
             created = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from disttrain_contract import labels
+from disttrain_operator.core.model import GangScheduler
 
 Raw = dict[str, Any]
 
@@ -31,6 +32,12 @@ JOBS = Kind(f"apis/{labels.API_VERSION}", labels.PLURAL)
 PODS = Kind("api/v1", "pods")
 SERVICES = Kind("api/v1", "services")
 CLAIMS = Kind("api/v1", "persistentvolumeclaims")
+DISRUPTION_BUDGETS = Kind("apis/policy/v1", "poddisruptionbudgets")
+POD_GROUPS = {
+    GangScheduler.KUBERNETES: Kind("apis/scheduling.k8s.io/v1beta1", "podgroups"),
+    GangScheduler.VOLCANO: Kind("apis/scheduling.volcano.sh/v1beta1", "podgroups"),
+    GangScheduler.COSCHEDULING: Kind("apis/scheduling.x-k8s.io/v1alpha1", "podgroups"),
+}
 EVENTS = Kind("apis/events.k8s.io/v1", "events")
 LEASES = Kind("apis/coordination.k8s.io/v1", "leases")
 TOKEN_REVIEWS = Kind("apis/authentication.k8s.io/v1", "tokenreviews")

@@ -37,7 +37,7 @@ def parse_pod(obj: Raw) -> Pod:
     pod_labels = raw.obj(meta, "labels")
     index = _parse_number(pod_labels.get(labels.WORKER_INDEX))
     name = raw.text(meta, "name") or ""
-    terminated = _parse_exit(status)
+    terminated, gang = _parse_exit(status), raw.text(pod_labels, labels.GANG)
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -45,6 +45,8 @@ def parse_pod(obj: Raw) -> Pod:
         incarnation=_parse_number(pod_labels.get(labels.INCARNATION)) or 0,
         ip=raw.text(status, "podIP"),
         node=raw.text(raw.obj(obj, "spec"), "nodeName"),
+        created=parse_time(meta.get("creationTimestamp")) if gang is not None else None,
+        gang=gang,
         deleting="deletionTimestamp" in meta,
         has_finalizers=bool(meta.get("finalizers")),
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,

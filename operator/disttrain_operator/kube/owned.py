@@ -27,6 +27,7 @@ SPEC_DIGEST = f"{labels.GROUP}/spec-digest"
 """The annotation that identifies the spec as the operator wrote it, before defaults and admission changed it."""
 RECHECK_INTERVAL = timedelta(minutes=5)
 RETRY_INTERVAL = timedelta(seconds=2)
+TERMINATING_INTERVAL = timedelta(seconds=5)
 REJECTED_RETRY_INTERVAL = timedelta(seconds=30)
 
 
@@ -39,7 +40,8 @@ class OwnedKind:
         name: The `kind` field of its manifest.
         build_spec: Returns the object's spec, or None if the job should not have the object now. An update keeps the
             top-level fields that the result omits, because the server may have set them. Use None to remove one.
-        precedes_pods: Whether no pod may be created without the object. Otherwise it is written after the pods.
+        precedes_pods: Whether the object is created just before the first pod, which waits for it. Otherwise it is
+            written after the pods.
         is_optional: Whether jobs do without the object if the cluster does not serve its API.
     """
 
@@ -66,6 +68,11 @@ class OwnedRecord:
 
     job_uid: str
     states: dict[Kind, OwnedState] = field(default_factory=dict)
+
+    def has_object(self, kind: Kind) -> bool:
+        """Return whether the job's object of this kind exists and is up to date."""
+        state = self.states.get(kind)
+        return state is not None and state.digest is not None and state.error is None
 
     @property
     def next_check(self) -> datetime | None:
@@ -97,7 +104,8 @@ class OwnedObjects:
         """
         errors = []
         for owned in self._kinds:
-            if owned.precedes_pods or not before_pods:
+            is_unneeded = owned.precedes_pods and record.states.get(owned.kind) is _ABSENT
+            if owned.precedes_pods if before_pods else not is_unneeded:
                 state = record.states[owned.kind] = await self._sync_object(job, owned, record, now)
                 errors += [state.error] if state.error is not None else []
         return errors
@@ -113,35 +121,46 @@ class OwnedObjects:
             if spec is None:
                 await self._delete(job, owned)
                 return _ABSENT
-            await self._write(job, owned, build_owned_object(job, owned, spec), is_absent=known is _ABSENT)
+            stored = await self._write(job, owned, build_owned_object(job, owned, spec), is_absent=known is _ABSENT)
         except ClusterError as error:
             is_lasting = isinstance(error, Rejected | NotFound)
             message = f"cannot {'delete' if spec is None else 'write'} {owned.name} {job.name}: {error}"
+            if isinstance(error, NotFound):
+                message += f". Check that the cluster serves {owned.kind.root.partition('/')[2]}"
             failure = (Rejected if is_lasting else ClusterError)(message, code=error.code)
             return OwnedState(digest, now + (REJECTED_RETRY_INTERVAL if is_lasting else RETRY_INTERVAL), failure)
-        return OwnedState(digest, now + RECHECK_INTERVAL)
+        # A PodGroup that was deleted remains, and works, for as long as pods refer to it.
+        is_terminating = "deletionTimestamp" in stored["metadata"]
+        return OwnedState(digest, now + (TERMINATING_INTERVAL if is_terminating else RECHECK_INTERVAL))
 
-    async def _write(self, job: Job, owned: OwnedKind, desired: Manifest, *, is_absent: bool) -> None:
+    async def _write(self, job: Job, owned: OwnedKind, desired: Manifest, *, is_absent: bool) -> Raw:
+        """Create or update the object, and return it as stored."""
         if is_absent:
             with suppress(AlreadyExists):
-                await self._api.create(owned.kind, desired)
-                return
+                return await self._api.create(owned.kind, desired)
         current = await self._get(job, owned)
         if current is None:
-            await self._api.create(owned.kind, desired)
-            return
-        metadata = current["metadata"]
-        if controller_uid(current) != job.uid and observe.get_job_label(current) != job.name:
+            return await self._api.create(owned.kind, desired)
+        if controller_uid(current) == job.uid:
+            return await self._update(owned, current, desired)
+        if observe.get_job_label(current) != job.name:
             raise Rejected("it exists but does not belong to this job. Delete it or rename the job")
-        if controller_uid(current) != job.uid:
-            await self._delete_object(owned, current)
-        if controller_uid(current) != job.uid or "deletionTimestamp" in metadata:
-            raise Conflict("its predecessor is still being deleted")
-        annotations = raw.strings(metadata, "annotations")
-        if annotations.get(SPEC_DIGEST) != desired["metadata"]["annotations"][SPEC_DIGEST]:
-            metadata = metadata | {"annotations": annotations | desired["metadata"]["annotations"]}
-            spec = {**raw.obj(current, "spec"), **desired["spec"]}
-            await self._api.replace(owned.kind, current | {"metadata": metadata, "spec": spec})
+        await self._delete_object(owned, current)  # It belongs to an earlier job of this name.
+        return await self._api.create(owned.kind, desired)
+
+    async def _update(self, owned: OwnedKind, current: Raw, desired: Manifest) -> Raw:
+        annotations = raw.strings(current["metadata"], "annotations")
+        if annotations.get(SPEC_DIGEST) == desired["metadata"]["annotations"][SPEC_DIGEST]:
+            return current
+        metadata = current["metadata"] | {"annotations": annotations | desired["metadata"]["annotations"]}
+        spec = {**raw.obj(current, "spec"), **desired["spec"]}
+        try:
+            return await self._api.replace(owned.kind, current | {"metadata": metadata, "spec": spec})
+        except Rejected as error:
+            if "immutable" not in str(error):
+                raise
+        await self._delete_object(owned, current)  # For example, the priority was edited during a short suspension.
+        return await self._api.create(owned.kind, desired)
 
     async def _delete(self, job: Job, owned: OwnedKind) -> None:
         current = await self._get(job, owned)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core import program
-from disttrain_operator.core.model import Status
+from disttrain_operator.core.model import GangStatus, Status
 from disttrain_operator.manifests.status import to_wire
 
 PROGRESS_INTERVAL = timedelta(seconds=5)
@@ -68,6 +68,7 @@ def _strip_volatile_fields(status: Status) -> Status:
         inherited_path=None,
         first_run=None,
         finished=(),
+        gang=GangStatus(),
         drills=planned,
         conditions=without_messages,
     )

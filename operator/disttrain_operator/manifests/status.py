@@ -26,6 +26,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.core.conditions import Condition, ConditionType
 from disttrain_operator.core.model import (
+    GangStatus,
     GoodputLedger,
     NodeFailure,
     Recovery,
@@ -66,6 +67,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         members=list(status.members) or None,
         finished=list(status.finished) or None,
         standby=_write_standby(status.standby_failures),
+        gang=_write_gang(status.gang),
         workers=_write_workers(status.workers),
         progress=_write_progress(status.progress, eta_seconds) if status.progress else None,
         source=_omit_none(digest=source.digest, commit=source.commit or None) if (source := status.source) else None,
@@ -116,6 +118,7 @@ def from_wire(wire: object) -> Status:
         members=_read_indices(raw.items(data, "members")),
         finished=_read_indices(raw.items(data, "finished")),
         standby_failures=_read_standby(raw.obj(data, "standby")),
+        gang=_read_gang(raw.obj(data, "gang")),
         workers=_read_workers(raw.obj(data, "workers")),
         progress=_read_progress(raw.obj(data, "progress")),
         checkpoint=_read_checkpoint(raw.obj(raw.obj(data, "checkpoint"), "lastCommitted")),
@@ -198,6 +201,15 @@ def _read_standby(wire: Mapping[str, Any]) -> StandbyFailures | None:
     if failures is None or failed_at is None:
         return None
     return StandbyFailures(failures=failures, failed_at=failed_at, cause=raw.text(wire, "cause") or "")
+
+
+def _write_gang(gang: GangStatus) -> Wire | None:
+    release_at = rfc3339(gang.release_at, fraction=True) if gang.release_at else None
+    return _omit_none(releaseAt=release_at, releases=gang.releases or None) or None
+
+
+def _read_gang(wire: Mapping[str, Any]) -> GangStatus:
+    return GangStatus(release_at=parse_time(wire.get("releaseAt")), releases=max(0, raw.integer(wire, "releases") or 0))
 
 
 def _write_workers(counts: WorkerCounts) -> Wire:

@@ -2350,6 +2350,17 @@ spec:
                     maxLength: 32768
                     type: string
                     description: The cause of the last failure.
+              gang:
+                description: Present only while the job cannot get all its pods.
+                type: object
+                properties:
+                  releaseAt:
+                    format: date-time
+                    type: string
+                    description: When the job releases its pods unless it gets the missing ones.
+                  releases:
+                    type: integer
+                    description: How often the job has released its pods since it last ran.
               workers:
                 description: Counts of worker pods.
                 type: object

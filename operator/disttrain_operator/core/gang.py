@@ -1,0 +1,106 @@
+"""Keeps a job from holding some of its pods while it cannot get the others.
+
+Two such jobs could wait for each other's nodes or quota forever. A job that has been partial for a timeout therefore
+releases all its pods and tries again after a back-off. Both times have jitter, so that competing jobs do not act in
+step. A gang scheduler prevents most partial jobs, but not those caused by a ResourceQuota or by a lost pod, so the
+timeout applies with one too. Kueue has its own timeout for the jobs in its queues.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from disttrain_operator.core import group, timing, waiting
+from disttrain_operator.core.actions import Plan
+from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.model import GangScheduler, GangStatus, Job, JobSnapshot, Pod, Status
+from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
+from disttrain_operator.core.wording import format_count
+
+TIMEOUT_JITTER = 0.25
+"""The timeout is extended by up to this fraction. The first job to release its pods often completes another."""
+BACKOFF, MAX_BACKOFF = timedelta(seconds=20), timedelta(minutes=2)
+"""The back-off doubles with each release, and its jitter is 50 % in each direction.
+
+The maximum is well below the ten minutes after which the Cluster Autoscaler removes the nodes that it added for a job.
+"""
+_UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated"})
+
+
+def count_required_pods(job: Job) -> int:
+    """Return the number of pods without which the job cannot train."""
+    return job.spec.min_workers or job.spec.workers
+
+
+def may_join_pod_group(pods: Iterable[Pod], scheduler: GangScheduler) -> bool:
+    """Return whether new pods may join the job's PodGroup.
+
+    The scheduler counts only the pods in the group. If others were created before gang scheduling was enabled, a
+    replacement in the group would never reach the minimum.
+    """
+    return all(pod.gang == scheduler for pod in pods if _is_alive(pod))
+
+
+def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Start the timeout when the job becomes partial, and cancel it when it no longer is."""
+    if is_true(status.conditions, ConditionType.RUNNING):
+        return replace(status, gang=GangStatus())
+    policy, release_at = snapshot.gang, status.gang.release_at
+    timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
+    if not timeout or snapshot.job.spec.queue is not None or not _is_partial(snapshot):
+        release_at = None
+    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout:
+        release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(snapshot.job, "timeout"))
+    return replace(status, gang=replace(status.gang, release_at=release_at))
+
+
+def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
+    """Record that the job gives up its pods, and when it tries again."""
+    job, releases = snapshot.job, status.gang.releases + 1
+    delay = min(MAX_BACKOFF, BACKOFF * (1 << min(releases - 1, 10))) * (0.5 + _compute_jitter(job, "back-off"))
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
+    cause = snapshot.pod_create_error or (ready.message if ready is not None else "unknown")
+    message = (
+        f"the job could not get all of the {format_count(count_required_pods(job), 'pod')} that it needs, so it "
+        f"releases the others and tries again after {round(delay.total_seconds())} s (attempt {releases + 1}): {cause}"
+    )
+    status = replace(status, gang=GangStatus(releases=releases), restart_after=now + delay)
+    return waiting.wait(snapshot, status, PODS_RELEASED, message, now)
+
+
+def _is_partial(snapshot: JobSnapshot) -> bool:
+    """Return whether the job holds quota or nodes, and too few of its pods can be created and scheduled.
+
+    Pods that all exist and have no node hold nothing that a job which could start is waiting for.
+    """
+    job, desired = snapshot.job, frozenset(group.desired_indices(snapshot))
+    pods = [p for p in snapshot.pods if _is_alive(p) and p.index in desired and p.uid not in job.status.replacing]
+    refused = len(group.missing_indices(snapshot)) if snapshot.pod_create_error is not None else 0
+    spare = len(desired) - count_required_pods(job)
+    if refused > spare:
+        return bool(pods)
+    unscheduled = sum(_is_unscheduled(job, pod) for pod in pods)
+    return refused + unscheduled > spare and any(pod.node is not None for pod in pods)
+
+
+def _is_alive(pod: Pod) -> bool:
+    return not pod.foreign and not pod.deleting and pod.exit is None and pod.lost is None
+
+
+def _is_unscheduled(job: Job, pod: Pod) -> bool:
+    if pod.node is not None:
+        return False
+    if pod.waiting is None:  # A gang scheduler may say nothing about a pod whose group is too small.
+        return pod.gang is not None
+    reason, message = pod.waiting
+    claim = job.spec.claim.name if job.spec.claim is not None else None
+    return (reason in _UNSCHEDULED_REASONS or pod.gang is not None) and not is_volume_wait(message, claim)
+
+
+def _compute_jitter(job: Job, purpose: str) -> float:
+    """Return a number in [0, 1) that differs between jobs and attempts. The planner may not use randomness."""
+    digest = hashlib.sha256(f"{job.uid}/{job.status.incarnation}/{purpose}".encode()).digest()
+    return int.from_bytes(digest[:4]) / 2**32

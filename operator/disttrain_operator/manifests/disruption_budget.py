@@ -1,0 +1,39 @@
+"""Builds the spec of a job's PodDisruptionBudget, which lets a drain evict one worker at a time."""
+
+from __future__ import annotations
+
+from disttrain_contract import labels
+from disttrain_operator.core import group, program
+from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.model import Job
+from disttrain_operator.manifests.meta import Manifest, child_labels
+
+
+def build_spec(job: Job) -> Manifest | None:
+    """Return the spec, or None if the job has no group that is training or recovering.
+
+    A replacement pod is Ready before it has received the training state, so no eviction is allowed during a recovery.
+    `maxUnavailable` would not do: it counts from `spec.workers`, which includes no standbys and ignores a shrunk group.
+    """
+    spec, status = job.spec, job.status
+    is_running = is_true(status.conditions, ConditionType.RUNNING)
+    if not is_running and not group.is_reforming(status):
+        return None
+    members = group.member_indices(job)
+    selector: Manifest = {"matchLabels": child_labels(job)}
+    if spec.standby or spec.min_workers is not None:
+        # A pod outside the group has no state, and must not count as a reserve that allows a second eviction.
+        indices = [str(index) for index in sorted(members)]
+        selector["matchExpressions"] = [{"key": labels.WORKER_INDEX, "operator": "In", "values": indices}]
+    is_restoring = program.is_managed(spec, status) and not _has_restored(job)
+    evictions = 1 if len(members) == 1 or (is_running and not is_restoring) else 0
+    return {
+        "selector": selector,
+        "minAvailable": max(0, len(members) - len(status.finished) - evictions),
+        "unhealthyPodEvictionPolicy": "AlwaysAllow",
+    }
+
+
+def _has_restored(job: Job) -> bool:
+    last = job.status.last_recovery
+    return last is None or last.restored_step is not None or program.has_resumed(job.spec, job.status)
