@@ -85,6 +85,8 @@ spec:
               value: {{ .Values.gang.recoveryTimeoutSeconds | int | quote }}
             - name: DISTTRAIN_DISRUPTION_BUDGETS
               value: {{ .Values.jobDisruptionBudget.enabled | quote }}
+            - name: DISTTRAIN_JOB_INGRESS
+              value: {{ ternary (toJson .Values.jobNetworkPolicy.extraIngress) "null" .Values.jobNetworkPolicy.enabled | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS
               value: {{ .Values.metrics.maxJobs | int | quote }}
             - name: DISTTRAIN_LEASE_NAME

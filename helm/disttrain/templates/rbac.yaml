@@ -29,6 +29,11 @@
   resources: [podgroups]
   verbs: [get, create, update, delete]
 {{- end }}
+{{- if .Values.jobNetworkPolicy.enabled }}
+- apiGroups: [networking.k8s.io]
+  resources: [networkpolicies]
+  verbs: [get, create, update, delete]
+{{- end }}
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]

@@ -137,6 +137,8 @@ class Spec:
     resumes_always: bool = False
     """Whether the job resumes from an earlier job's checkpoint even if the run has changed (`resume: Always`)."""
     managed_by: str | None = None
+    queue: str | None = None
+    """The name of Kueue's LocalQueue, from `spec.queueName` or else from the job's label."""
     avoid_unhealthy_nodes: bool = True
     runs_task: bool = True
     """Whether the job has an entrypoint. What a command can do is known only from `Status.instrumentation`."""
@@ -359,6 +361,8 @@ class Job:
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict)
+    """The labels of the job that its pods inherit."""
     drill_marker: DrillMarker | None = None
     """The fault that `disttrain drill` is about to inject, from the job's annotation."""
     drill_result: DrillRecord | None = None
