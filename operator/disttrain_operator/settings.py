@@ -6,9 +6,11 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from disttrain_operator.core.model import GangPolicy, GangScheduler
 from disttrain_operator.manifests.pod import RuntimeImage
 
 PREFIX = "DISTTRAIN_"
@@ -47,6 +49,9 @@ class Settings:
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
+    gang: GangPolicy = field(default_factory=GangPolicy)
+    disruption_budgets: bool = True
+    """Whether running jobs get a PodDisruptionBudget."""
     log_level: str = "info"
     log_format: str = "json"
 
@@ -85,6 +90,18 @@ class Settings:
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
+            gang=GangPolicy(
+                scheduler=GangScheduler(
+                    _parse_choice("GANG_SCHEDULER", read("GANG_SCHEDULER", "kubernetes"), tuple(GangScheduler))
+                ),
+                scheduler_name=read("GANG_SCHEDULER_NAME", ""),
+                timeout=_parse_seconds("GANG_TIMEOUT", read("GANG_TIMEOUT", "60")),
+                recovery_timeout=_parse_seconds("GANG_RECOVERY_TIMEOUT", read("GANG_RECOVERY_TIMEOUT", "300")),
+            ),
+            disruption_budgets=_parse_choice(
+                "DISRUPTION_BUDGETS", read("DISRUPTION_BUDGETS", "true"), ("true", "false")
+            )
+            == "true",
             lease_name=read("LEASE_NAME", "disttrain-operator"),
             log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
             log_format=_parse_choice("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
@@ -118,6 +135,10 @@ def _parse_count(name: str, text: str) -> int:
     if not text.isdecimal():
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a non-negative integer")
     return int(text)
+
+
+def _parse_seconds(name: str, text: str) -> timedelta:
+    return timedelta(seconds=_parse_count(name, text))
 
 
 def _parse_choice(name: str, text: str, allowed: tuple[str, ...]) -> str:
