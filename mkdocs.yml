@@ -79,6 +79,15 @@ nav:
           - Digits: examples/digits.md
           - Language: examples/language.md
           - Speech: examples/speech.md
+  - Administration:
+      - Overview: admin/README.md
+      - Pods: admin/pods.md
+      - Runtimes: admin/runtimes.md
+      - Kueue: admin/kueue.md
+      - Gang scheduling: admin/gangs.md
+      - Tenants: admin/tenants.md
+      - Scale: admin/scale.md
+      - Upgrades: admin/upgrades.md
   - Strategies:
       - Overview: strategies/README.md
       - Parallelism:

@@ -16,6 +16,7 @@ from http import HTTPStatus
 
 from disttrain_contract import labels
 from disttrain_operator.agent_server.hub import AgentStatus
+from disttrain_operator.core import runtime
 from disttrain_operator.core.actions import Action, CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
 from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType, is_true
@@ -25,7 +26,7 @@ from disttrain_operator.core.group import member_indices
 from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.timing import earliest
-from disttrain_operator.kube import logs, observe_agent
+from disttrain_operator.kube import logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key
 from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected
@@ -148,7 +149,9 @@ class Reconciler:
             return seconds
         children, memory = await self._get_children(key, job, now), self._get_memory(key, job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
-        decision = plan(self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now)
+        decision = await self._plan(
+            self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now
+        )
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
         memory.steps_per_second = pacing.steps_per_second(memory.speed_window, decision.status, now)
 
@@ -187,6 +190,15 @@ class Reconciler:
         if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
             memory.owned = self.owned.start_record(job)
         return memory
+
+    async def _plan(self, snapshot: JobSnapshot, now: datetime) -> Plan:
+        """Plan a job, after reading its runtime if that is needed."""
+        ref = snapshot.job.spec.runtime
+        if ref is None or not runtime.is_needed(snapshot):
+            return plan(snapshot, now)
+        observed = await runtimes.read_runtime(self.api, snapshot.job.namespace, ref)
+        decision = plan(replace(snapshot, runtime=observed), now)
+        return replace(decision, requeue_at=earliest(decision.requeue_at, now + runtimes.RETRY))
 
     def _require_leadership(self) -> None:
         if not self.is_leader():

@@ -18,7 +18,9 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
     helm = Helm(system.kubeconfig, system.namespace)
     revision = json.loads(helm("status", "disttrain", "--output", "json"))["version"]
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 50}
-    cluster.apply(job("train", workers=2, args=["--epochs", "9999"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION))
+    cluster.apply(
+        job("train", workers=2, args=["--epochs", "9999"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
+    )
     train = cluster.job("train")
     train.wait_checkpoint(10)
 

@@ -12,7 +12,17 @@ RuntimeKind = Literal["TrainRuntime", "ClusterTrainRuntime"]
 Override = Annotated[str, Field(max_length=512)]
 
 MAX_OVERRIDES = 64
-_SHORT_FIELDS = ("image", "env", "resources", "sharedMemory", "volumes", "nodeSelector", "tolerations", "priorityClassName")
+_SHORT_FIELDS = (
+    "image",
+    "env",
+    "envFrom",
+    "resources",
+    "sharedMemory",
+    "volumes",
+    "nodeSelector",
+    "tolerations",
+    "priorityClassName",
+)
 _OVERRIDE_RULE = Rule(
     f"self.matches('^(({'|'.join(_SHORT_FIELDS)}|template[.](spec|metadata))([.][^*]+)?|template)$')",
     f"must be {', '.join(_SHORT_FIELDS)} or template, or a path below one of them, such as env.NCCL_DEBUG or "

@@ -11,6 +11,7 @@ from pydantic import ConfigDict, Field
 
 from disttrain.api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume, VolumeMount
 from disttrain.api.recovery import Recovery
+from disttrain.api.runtime import RuntimeRef
 from disttrain.api.schema import (
     MAX_SECONDS,
     MAX_WORKERS,
@@ -32,15 +33,6 @@ from disttrain_contract.remote import URL_PATTERN
 
 MAX_PROCESSES = 64
 """Limit on the ranks in one pod: four times the GPU count of today's largest machines."""
-
-
-class RuntimeRef(ApiModel):
-    """A reference to a template that an administrator provides."""
-
-    kind: Literal["TrainRuntime", "ClusterTrainRuntime"] = Field(
-        description="TrainRuntime (in the job's namespace) or ClusterTrainRuntime."
-    )
-    name: DnsName = Field(description="Name of the template.")
 
 
 class Elastic(ApiModel):
@@ -439,7 +431,10 @@ class DistTrainJobSpec(ApiModel):
         json_schema_extra=editable_while_suspended(),
     )
     runtime_ref: RuntimeRef | None = Field(
-        None, description="A template from which the job takes its defaults.", json_schema_extra=immutable()
+        None,
+        description="An administrator's pod template, over which spec.template and the short fields are merged as far as "
+        "it allows. The job keeps a copy in status.runtime, so later edits of the runtime do not affect it.",
+        json_schema_extra=immutable(),
     )
     source: Source | None = Field(
         None,

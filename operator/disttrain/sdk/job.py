@@ -39,10 +39,16 @@ class Job:
     def uid(self) -> str:
         return str(self.raw["metadata"].get("uid", ""))
 
-    @property
+    @cached_property
     def spec(self) -> Raw:
-        """The spec as raw JSON."""
-        return self.raw.get("spec") or {}
+        """The spec as raw JSON. Once the operator has copied the job's runtime, the template includes it."""
+        spec: Raw = self.raw.get("spec") or {}
+        if copy := (self.raw.get("status") or {}).get("runtime"):
+            from disttrain_operator.manifests.runtime import apply_runtime, from_wire
+
+            if (runtime := from_wire(copy)) is not None:
+                return apply_runtime(spec, runtime)
+        return spec
 
     @property
     def created(self) -> datetime | None:

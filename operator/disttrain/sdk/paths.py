@@ -18,6 +18,12 @@ def job(namespace: str, name: str) -> str:
     return f"{jobs(namespace)}/{name}"
 
 
+def runtimes(kind: str, namespace: str) -> str:
+    """Return the path of the runtimes of one kind that jobs in a namespace can use."""
+    scope = f"/namespaces/{namespace}" if kind == labels.RUNTIME else ""
+    return f"{API}{scope}/{labels.RUNTIME_PLURALS[kind]}"
+
+
 def core(namespace: str, kind: str, name: str = "") -> str:
     """Return the path of a core resource collection, such as `pods`, or of one object in it."""
     return f"/api/v1/namespaces/{namespace}/{kind}" + (f"/{name}" if name else "")

@@ -23,7 +23,9 @@ def fetch_runtime(transport: Transport, namespace: str, name: str, kind: str | N
     kinds = [kind] if kind else [labels.RUNTIME, labels.CLUSTER_RUNTIME]
     for candidate in kinds:
         try:
-            found: Raw = transport.send(Request(method="GET", path=f"{paths.runtimes(candidate, namespace)}/{name}")).body
+            found: Raw = transport.send(
+                Request(method="GET", path=f"{paths.runtimes(candidate, namespace)}/{name}")
+            ).body
         except errors.NotFound:
             continue
         return found

@@ -33,7 +33,7 @@ from disttrain_operator.core.model import (
     RuleAction,
     Spec,
 )
-from disttrain_operator.manifests import drills, quantity, raw, status
+from disttrain_operator.manifests import drills, quantity, raw, runtime, status
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
@@ -62,7 +62,7 @@ _DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 
 def parse_job(obj: Raw, previous: Job | None = None) -> Job:
-    """Parse a DistTrainJob, as far as possible even if it is invalid.
+    """Parse a DistTrainJob, as far as possible even if it is invalid. Its template includes that of `status.runtime`.
 
     Args:
         obj: The object from the API server.
@@ -72,11 +72,15 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     name = raw.text(meta, "name") or ""
     annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
     marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
-    if previous is not None and previous.uid == meta.get("uid") and previous.raw_spec == spec:
+    own_spec, state = spec, status.from_wire(obj.get("status"))
+    if state.runtime is not None and _check_spec_size(spec) is None:
+        spec = runtime.apply_runtime(spec, state.runtime)
+    is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
+    if previous is not None and is_same_job and previous.raw_spec == spec:
         return replace(
             previous,
             generation=raw.integer(meta, "generation") or 0,
-            status=status.from_wire(obj.get("status")),
+            status=state,
             deleting="deletionTimestamp" in meta,
             labels=_parse_inherited_labels(meta),
             drill_marker=marker,
@@ -90,7 +94,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
         spec=_parse_spec(spec, name),
-        status=status.from_wire(obj.get("status")),
+        status=state,
         deleting="deletionTimestamp" in meta,
         invalid=size_error or _validate_spec(spec),
         raw_spec=spec if size_error is None else {},
@@ -98,7 +102,10 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         drill_marker=marker,
         drill_result=result,
     )
-    return job if job.invalid is not None else _check_pod_manifest(job)
+    if job.invalid is None and state.runtime is not None:
+        job = replace(job, invalid=runtime.describe_forbidden_overrides(own_spec, state.runtime))
+    lacks_runtime = job.spec.runtime is not None and state.runtime is None
+    return job if job.invalid is not None or lacks_runtime else _check_pod_manifest(job)
 
 
 def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
@@ -180,6 +187,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         refill_on_progress=budget.get("refillOnProgress") is not False,
         claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
+        runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,
         checkpoint_settings=tuple(k for k, v in _CHECKPOINT_DEFAULTS.items() if checkpoint.get(k, v) != v),
         resumes_always=checkpoint.get("resume") == ResumePolicy.ALWAYS,

@@ -7,6 +7,7 @@ does not matter which of the job's fields makes a change.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -86,12 +87,14 @@ def to_wire(runtime: Runtime) -> dict[str, Any]:
 
 
 def from_wire(data: Raw) -> Runtime | None:
-    """Parse `status.runtime`, or return None if it is absent or incomplete."""
+    """Parse `status.runtime`, or return None if it is absent or incomplete. Jobs share equal templates in memory."""
     ref, template = _read_ref(data), raw.text(data, "template")
     if ref is None or template is None:
         return None
     generation = raw.integer(data, "generation") or 0
-    return Runtime(ref=ref, generation=generation, template=template, allowed_overrides=_read_overrides(data))
+    return Runtime(
+        ref=ref, generation=generation, template=sys.intern(template), allowed_overrides=_read_overrides(data)
+    )
 
 
 def apply_runtime(spec: Raw, runtime: Runtime) -> dict[str, Any]:
@@ -147,4 +150,6 @@ def _shorten(path: Path) -> Path:
 
 
 def _is_allowed(path: Path, allowed: set[str]) -> bool:
-    return any(".".join(form[:length]) in allowed for form in (path, _shorten(path)) for length in range(1, len(form) + 1))
+    return any(
+        ".".join(form[:length]) in allowed for form in (path, _shorten(path)) for length in range(1, len(form) + 1)
+    )

@@ -34,7 +34,9 @@ def older(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     if commit == OLDEST and read_linked_version(current_paths()) == PREBUILT_VERSION:
         pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; make test-release runs it")
     packed = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image", "helm"], capture_output=True, check=False
+        ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image", "helm"],
+        capture_output=True,
+        check=False,
     )
     if packed.returncode:
         pytest.skip(f"the history does not reach back to {commit[:8]}: git fetch --unshallow")

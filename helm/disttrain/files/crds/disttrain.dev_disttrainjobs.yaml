@@ -392,20 +392,21 @@ spec:
                 description: Any Linux image with glibc, Python 3.10 or newer and PyTorch. It needs nothing of disttrain.
                   Required unless spec.template or a runtime sets it.
               runtimeRef:
-                description: A template from which the job takes its defaults.
+                description: An administrator's pod template, over which spec.template and the short fields are merged as
+                  far as it allows. The job keeps a copy in status.runtime, so later edits of the runtime do not affect it.
                 required:
-                - kind
                 - name
                 type: object
                 properties:
                   kind:
-                    description: TrainRuntime (in the job's namespace) or ClusterTrainRuntime.
+                    default: ClusterTrainRuntime
+                    description: ClusterTrainRuntime, or TrainRuntime for one in the job's namespace.
                     enum:
                     - TrainRuntime
                     - ClusterTrainRuntime
                     type: string
                   name:
-                    description: Name of the template.
+                    description: Name of the runtime.
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
@@ -2000,6 +2001,39 @@ spec:
                     maxLength: 128
                     type: string
                     description: The commit to which spec.source.git.revision was resolved.
+              runtime:
+                description: The runtime of spec.runtimeRef as it was when the job was accepted. Later edits are ignored.
+                required:
+                - kind
+                - name
+                - generation
+                - template
+                type: object
+                properties:
+                  kind:
+                    description: Kind of the runtime.
+                    enum:
+                    - TrainRuntime
+                    - ClusterTrainRuntime
+                    type: string
+                  name:
+                    description: Name of the runtime.
+                    maxLength: 253
+                    type: string
+                  generation:
+                    description: The generation of the runtime that was copied.
+                    type: integer
+                  template:
+                    description: The runtime's pod template as JSON.
+                    maxLength: 32768
+                    type: string
+                  allowedOverrides:
+                    maxItems: 64
+                    type: array
+                    description: The pod settings that the job may add or change.
+                    items:
+                      maxLength: 512
+                      type: string
               instrumentation:
                 description: What is attached to the program. Absent until a rank has reported it.
                 required:

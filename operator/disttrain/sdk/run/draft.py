@@ -93,7 +93,7 @@ def _load_base(options: JobOptions, previous: Job | None) -> Manifest:
         return manifest.read(options.filename)
     if previous is None:
         return build_base_job(options)
-    spec = {name: value for name, value in previous.spec.items() if name not in _NOT_RESUMED}
+    spec = {name: value for name, value in previous.raw["spec"].items() if name not in _NOT_RESUMED}
     if "checkpoint" in spec:  # A policy is a decision about one start. Never would discard what is to be resumed.
         spec["checkpoint"] = {name: value for name, value in spec["checkpoint"].items() if name != "resume"}
     meta = {"name": previous.name, "labels": previous.raw["metadata"].get("labels")}
