@@ -11,6 +11,10 @@
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs/finalizers]
   verbs: [update]
+# The runtime that a job refers to.
+- apiGroups: [disttrain.dev]
+  resources: [trainruntimes]
+  verbs: [get]
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
@@ -18,6 +22,17 @@
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+{{- if .Values.jobDisruptionBudget.enabled }}
+- apiGroups: [policy]
+  resources: [poddisruptionbudgets]
+  verbs: [get, create, update, delete]
+{{- end }}
+{{- $groups := dict "kubernetes" "scheduling.k8s.io" "volcano" "scheduling.volcano.sh" "coscheduling" "scheduling.x-k8s.io" }}
+{{- with get $groups .Values.gang.scheduler }}
+- apiGroups: [{{ . }}]
+  resources: [podgroups]
+  verbs: [get, create, update, delete]
+{{- end }}
 {{- if .Values.jobNetworkPolicy.enabled }}
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
@@ -68,6 +83,31 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $global }}-token-review
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+---
+# Jobs in every namespace can refer to a ClusterTrainRuntime.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [disttrain.dev]
+    resources: [clustertrainruntimes]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-runtimes
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---

@@ -46,6 +46,39 @@ class CleanPodPolicy(StrEnum):
     NONE = "None"
 
 
+class GangScheduler(StrEnum):
+    """The scheduler for which PodGroups are written."""
+
+    KUBERNETES = "kubernetes"
+    """The Kubernetes scheduler, if the cluster serves its PodGroup API."""
+    VOLCANO = "volcano"
+    COSCHEDULING = "coscheduling"
+    NONE = "none"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GangPolicy:
+    """How the administrator wants jobs to get all their pods or none. A timeout of zero never expires."""
+
+    scheduler: GangScheduler = GangScheduler.NONE
+    scheduler_name: str = ""
+    """The pods' `schedulerName`, or empty for the scheduler's usual one."""
+    timeout: timedelta = timedelta(0)
+    """How long a job may hold some of its pods while it cannot get the others."""
+    recovery_timeout: timedelta = timedelta(0)
+    """The same for a job that has lost a pod, whose other pods may have the training state."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GangStatus:
+    """The contents of `status.gang`."""
+
+    release_at: datetime | None = None
+    """When the job releases its pods unless it gets the missing ones."""
+    releases: int = 0
+    """How often it has done so since it last ran."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
     """An entry of `spec.recovery.rules`, which matches a failure by exit code or by class."""
@@ -74,6 +107,37 @@ class ClaimSpec:
     access_modes: tuple[str, ...] = ("ReadWriteMany",)
 
 
+@dataclass(frozen=True, slots=True)
+class RuntimeRef:
+    """The kind and name of a TrainRuntime or a ClusterTrainRuntime."""
+
+    kind: str
+    name: str
+
+    def describe(self) -> str:
+        """Return the kind and the name, for messages."""
+        return f"{self.kind} {self.name}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Runtime:
+    """One generation of a runtime."""
+
+    ref: RuntimeRef
+    generation: int
+    template: str
+    """The pod template as JSON, which is cheaper than an object to cache, to compare and to write with each status."""
+    allowed_overrides: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeProblem:
+    """Why a runtime cannot be used."""
+
+    message: str
+    is_missing: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
     """The spec fields that affect decisions. The `manifests` package reads the others from `Job.raw_spec`."""
@@ -99,6 +163,7 @@ class Spec:
     claim: ClaimSpec | None = None
     has_pod_affinity: bool = False
     """Whether the job requires a pod affinity of its own."""
+    runtime: RuntimeRef | None = None
     keep: int = 3
     checkpoint_settings: tuple[str, ...] = ()
     """The fields of `spec.checkpoint`, besides the volume, that the user has set to other than their default."""
@@ -283,6 +348,7 @@ class Status:
     finished: tuple[int, ...] = ()
     """The worker indices of members that have succeeded in this incarnation. Their pods may be removed."""
     standby_failures: StandbyFailures | None = None
+    gang: GangStatus = GangStatus()
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
@@ -298,6 +364,8 @@ class Status:
     """What is attached to the program while it trains. None until a rank has reported it."""
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
+    runtime: Runtime | None = None
+    """The job's copy of the runtime in `spec.runtimeRef`."""
     joins_survivors: bool = False
     """Whether the new ranks of a command join surviving ones in this incarnation. See `in_process`."""
     startup_seconds: float | None = None
@@ -377,6 +445,10 @@ class Pod:
     """The incarnation for which the pod was created. The pod can take part in later ones."""
     ip: str | None = None
     node: str | None = None
+    created: datetime | None = None
+    """Recorded only for the pods of a PodGroup."""
+    gang: str | None = None
+    """The `GangScheduler` whose PodGroup the pod is in."""
     deleting: bool = False
     has_finalizers: bool = False
     grace_seconds: float = 0.0
@@ -439,6 +511,8 @@ class JobSnapshot:
     pods: tuple[Pod, ...] = ()
     claim: Claim | None = None
     """None if the claim does not exist or the job needs none."""
+    runtime: Runtime | RuntimeProblem | None = None
+    """The current state of the job's runtime. It is read only if `runtime.is_needed`."""
     service_exists: bool = False
     queue: QueueState | None = None
     """None if the job has nothing to do with Kueue, or runs without a cluster."""
@@ -448,6 +522,7 @@ class JobSnapshot:
     """Why the API server last rejected the claim."""
     other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
     """The node failures recorded by the other jobs, one tuple per job."""
+    gang: GangPolicy = GangPolicy()
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
     is_local: bool = False

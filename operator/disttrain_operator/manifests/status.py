@@ -26,6 +26,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.core.conditions import Condition, ConditionType
 from disttrain_operator.core.model import (
+    GangStatus,
     GoodputLedger,
     NodeFailure,
     Recovery,
@@ -34,7 +35,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
     WorkerCounts,
 )
-from disttrain_operator.manifests import drills, raw
+from disttrain_operator.manifests import drills, raw, runtime
 from disttrain_operator.manifests.meta import parse_time, rfc3339
 
 Wire = dict[str, Any]
@@ -66,9 +67,11 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         members=list(status.members) or None,
         finished=list(status.finished) or None,
         standby=_write_standby(status.standby_failures),
+        gang=_write_gang(status.gang),
         workers=_write_workers(status.workers),
         progress=_write_progress(status.progress, eta_seconds) if status.progress else None,
         source=_omit_none(digest=source.digest, commit=source.commit or None) if (source := status.source) else None,
+        runtime=runtime.to_wire(status.runtime) if status.runtime else None,
         instrumentation=_write_instrumentation(status.instrumentation),
         checkpoint=_omit_none(
             lastCommitted=_write_checkpoint(status.checkpoint) if status.checkpoint else None,
@@ -116,6 +119,7 @@ def from_wire(wire: object) -> Status:
         members=_read_indices(raw.items(data, "members")),
         finished=_read_indices(raw.items(data, "finished")),
         standby_failures=_read_standby(raw.obj(data, "standby")),
+        gang=_read_gang(raw.obj(data, "gang")),
         workers=_read_workers(raw.obj(data, "workers")),
         progress=_read_progress(raw.obj(data, "progress")),
         checkpoint=_read_checkpoint(raw.obj(raw.obj(data, "checkpoint"), "lastCommitted")),
@@ -124,6 +128,7 @@ def from_wire(wire: object) -> Status:
         lost_steps=raw.integer(raw.obj(data, "checkpoint"), "lostSteps"),
         resized_at_step=raw.integer(raw.obj(data, "checkpoint"), "resizedAtStep"),
         source=_read_source(raw.obj(data, "source")),
+        runtime=runtime.from_wire(raw.obj(data, "runtime")),
         instrumentation=_read_instrumentation(raw.obj(data, "instrumentation")),
         joins_survivors=recovery.get("joinsSurvivors") is True,
         startup_seconds=raw.number(recovery, "startupSeconds"),
@@ -198,6 +203,15 @@ def _read_standby(wire: Mapping[str, Any]) -> StandbyFailures | None:
     if failures is None or failed_at is None:
         return None
     return StandbyFailures(failures=failures, failed_at=failed_at, cause=raw.text(wire, "cause") or "")
+
+
+def _write_gang(gang: GangStatus) -> Wire | None:
+    release_at = rfc3339(gang.release_at, fraction=True) if gang.release_at else None
+    return _omit_none(releaseAt=release_at, releases=gang.releases or None) or None
+
+
+def _read_gang(wire: Mapping[str, Any]) -> GangStatus:
+    return GangStatus(release_at=parse_time(wire.get("releaseAt")), releases=max(0, raw.integer(wire, "releases") or 0))
 
 
 def _write_workers(counts: WorkerCounts) -> Wire:
