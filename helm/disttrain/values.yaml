@@ -54,6 +54,11 @@ gang:
 jobDisruptionBudget:
   enabled: true  # A PodDisruptionBudget for each running job, so that a drain evicts one worker at a time.
 
+# What worker pods may use beyond the `restricted` Pod Security Standard, by namespace. "*" applies to the namespaces
+# that have no entry. The namespace's own Pod Security level applies as well. For example:
+#   training: {hostNetwork: true, hostPaths: [/dev/infiniband], capabilities: [IPC_LOCK], root: true}
+podPermissions: {}
+
 # CustomResourceDefinitions
 crds:
   enabled: true

@@ -47,6 +47,8 @@ class Settings:
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     job_ingress: tuple[dict[str, Any], ...] | None = ()
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
+    pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
+    """What worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
     gang: GangPolicy = field(default_factory=GangPolicy)
@@ -89,6 +91,7 @@ class Settings:
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
+            pod_permissions=_parse_permissions("POD_PERMISSIONS", read("POD_PERMISSIONS", "{}")),
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
             gang=GangPolicy(
                 scheduler=GangScheduler(
@@ -123,6 +126,16 @@ def _parse_rules(name: str, text: str) -> tuple[dict[str, Any], ...] | None:
         if isinstance(rules, list) and all(isinstance(rule, dict) for rule in rules):
             return tuple(rules)
     raise SettingsError(f"{PREFIX}{name}: {text!r} is neither a JSON list of ingress rules nor null")
+
+
+def _parse_permissions(name: str, text: str) -> dict[str, dict[str, Any]]:
+    try:
+        value = json.loads(text)
+    except ValueError:
+        value = None
+    if not isinstance(value, dict) or not all(isinstance(entry, dict) for entry in value.values()):
+        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a JSON object with an object for each namespace")
+    return value
 
 
 def _parse_port(name: str, text: str) -> int:

@@ -58,6 +58,8 @@ PACKAGES_PATH = PREFIX + "PACKAGES_PATH"
 """The site directories of `spec.pip`."""
 PACKAGES_PYTHON_PREFIX = PREFIX + "PACKAGES_PYTHON_PREFIX"
 """The `sys.prefix` of the environment that these directories extend."""
+HOST_NETWORK = PREFIX + "HOST_NETWORK"
+"""Set if the pod shares the network of its node."""
 LOCAL_IMAGE = "local"
 """The value of IMAGE under `disttrain run --local`. IMAGE_DIGEST is then the digest of the job's scripts."""
 

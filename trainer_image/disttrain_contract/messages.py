@@ -335,6 +335,8 @@ class Report:
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
     source: SourceVersion | None = None
+    port_block: int | None = None
+    """The first of the ports that a pod with host networking has reserved on its node."""
     version: int = VERSION
 
 

@@ -8,10 +8,19 @@ MASTER_PORT_BASE = 29500
 """torchrun's default port."""
 PORT_SPAN = 100
 """Consecutive incarnations use different ports, so that a late rank cannot join the wrong group."""
+HOST_PORT_BLOCKS = range(20000, 29500, PORT_SPAN)
+"""The first ports of the blocks that pods with host networking reserve. They lie below node and ephemeral ports."""
 
 
-def master_port(incarnation: int) -> int:
-    """Return the rendezvous port of an incarnation."""
+def master_port(incarnation: int, block: int | None = None) -> int:
+    """Return the rendezvous port of an incarnation.
+
+    Args:
+        incarnation: The number of the group.
+        block: The block that the pod of rank zero has reserved, if any. Its first port is the reservation itself.
+    """
+    if block is not None and block in HOST_PORT_BLOCKS:
+        return block + 1 + incarnation % (PORT_SPAN - 1)
     return MASTER_PORT_BASE + incarnation % PORT_SPAN
 
 

@@ -87,6 +87,8 @@ spec:
               value: {{ .Values.jobDisruptionBudget.enabled | quote }}
             - name: DISTTRAIN_JOB_INGRESS
               value: {{ ternary (toJson .Values.jobNetworkPolicy.extraIngress) "null" .Values.jobNetworkPolicy.enabled | quote }}
+            - name: DISTTRAIN_POD_PERMISSIONS
+              value: {{ toJson .Values.podPermissions | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS
               value: {{ .Values.metrics.maxJobs | int | quote }}
             - name: DISTTRAIN_LEASE_NAME

@@ -26,6 +26,15 @@ spec:
       ports:
         - port: stream
         - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
+    {{- $hostNetwork := false }}
+    {{- range .Values.podPermissions }}
+    {{- $hostNetwork = or $hostNetwork .hostNetwork .privileged }}
+    {{- end }}
+    {{- if $hostNetwork }}
+    # Agents with host networking have their node's address, which no pod selector matches. They still need a token.
+    - ports:
+        - port: stream
+    {{- end }}
     # Prometheus and the pod of `helm test`. A NetworkPolicy never blocks the kubelet's probes.
     - ports:
         - port: http

@@ -14,7 +14,7 @@
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, create, delete]
+  verbs: [get, list, watch, create, update, delete]  # An update stops the sidecars of a finished job.
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]

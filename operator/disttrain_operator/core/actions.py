@@ -50,6 +50,14 @@ class DeletePod:
 
 
 @dataclass(frozen=True, slots=True)
+class StopPod:
+    """Stop the containers that outlive the trainer, but keep the pod and therefore its logs."""
+
+    name: str
+    uid: str
+
+
+@dataclass(frozen=True, slots=True)
 class Assign:
     """Send an assignment to a pod's agent."""
 
@@ -62,7 +70,7 @@ class DeleteJob:
     """Delete the job because `spec.ttlSecondsAfterFinished` has expired."""
 
 
-Action = CreateService | CreateClaim | CreatePod | DeletePod | Assign | DeleteJob
+Action = CreateService | CreateClaim | CreatePod | DeletePod | StopPod | Assign | DeleteJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +113,8 @@ def describe(action: Action) -> str:
             return f"create worker {index} of incarnation {incarnation}{avoiding}"
         case DeletePod(name, _, force):
             return f"{'force-delete' if force else 'delete'} pod {name}"
+        case StopPod(name, _):
+            return f"stop the sidecars of pod {name}"
         case Assign(pod_uid, assignment):
             if (drill := assignment.drill) is not None:
                 return f"ask pod {pod_uid} to inject {drill.fault} into rank {drill.rank}"

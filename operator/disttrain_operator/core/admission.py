@@ -84,7 +84,7 @@ def describe_placement(job: Job) -> str | None:
     cause = f"because claim {claim.name} is {' and '.join(claim.access_modes)}, not ReadWriteMany"
     if is_kept_on_one_node(job):
         return f"all pods run on one node, {cause}"
-    return f"spec.podTemplate.affinity must keep all pods on one node, {cause}"
+    return f"spec.template.spec.affinity must keep all pods on one node, {cause}"
 
 
 def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> str | None:

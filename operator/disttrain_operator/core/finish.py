@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core import drill, group, program, progress, timing
-from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan
+from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
 from disttrain_operator.core.model import CleanPodPolicy, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.status import (
@@ -156,7 +156,9 @@ def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
         if now < timing.wait_end(job.status.completion_time or now, STOP_GRACE, now):
             yield from group.stop_agents(job, members, _STOP_REASON)
         else:
-            yield from (_delete(pod) for pod in members if _uses_resources(pod) and not pod.deleting)
+            active = [pod for pod in members if _uses_resources(pod) and not pod.deleting]
+            yield from (_delete(pod) for pod in active if pod.exit is None)
+            yield from (StopPod(pod.name, pod.uid) for pod in active if pod.exit is not None and not pod.is_stopping)
 
 
 def _uses_resources(pod: Pod) -> bool:

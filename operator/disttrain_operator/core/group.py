@@ -239,7 +239,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         processes_per_worker=processes_per_worker(members),
         completed_launches=completed_launches,
         master_addr=master.ip,
-        master_port=topology.master_port(job.status.incarnation),
+        master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
     )

@@ -360,6 +360,8 @@ class Job:
     deleting: bool = False
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
+    has_invalid_pod: bool = False
+    """Whether `invalid` is set because no pod can be built from the spec."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""
@@ -425,6 +427,8 @@ class Pod:
 
     The kubelet needs about a second to update the phase, and an injected sidecar may run indefinitely.
     """
+    is_stopping: bool = False
+    """Whether `StopPod` has been applied to the pod."""
     scheduled_at: datetime | None = None
     running_seconds: float | None = None
     """The time since the operator observed the trainer container running."""

@@ -39,6 +39,7 @@ from disttrain_operator.core import (
     launch,
     program,
     progress,
+    refusal,
     restart,
     script_health,
     standby,
@@ -93,6 +94,8 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
+    if (refused := refusal.fail_if_refused(snapshot, now) or refusal.keep_suspended(snapshot, now)) is not None:
+        return refused
     if waiting.is_waiting(status):
         return waiting.resume_when_due(snapshot, now)
     if finish.was_suspended(status) and status.incarnation > 0:

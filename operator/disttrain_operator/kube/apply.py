@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import assert_never
 
@@ -24,17 +24,19 @@ from disttrain_operator.core.actions import (
     CreateService,
     DeleteJob,
     DeletePod,
+    StopPod,
     describe,
 )
 from disttrain_operator.core.model import ClaimSpec, Job
 from disttrain_operator.kube.cache import Cache
-from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound
+from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
 from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.observe_pod import parse_pod
+from disttrain_operator.kube.observe_pod import STOP_DEADLINE_SECONDS, parse_pod
 from disttrain_operator.manifests import claim, pod, pod_group, service
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
+from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint
 
 MAX_CONCURRENT_REQUESTS = 8
@@ -73,6 +75,7 @@ class Applier:
     assign: Callable[[str, Assignment], object]
     get_endpoint: Callable[[], AgentEndpoint]
     clock: Callable[[], float] = time.monotonic
+    pod_permissions: Mapping[str, Raw] = field(default_factory=dict)
 
     def send_assignments(self, actions: Iterable[Action]) -> None:
         """Send only the assignments. They need no API request and are deduplicated, so they can go ahead of `apply`."""
@@ -119,6 +122,8 @@ class Applier:
                 await self._create_pod(job, action, now)
             case DeletePod(name, uid, force):
                 await self._delete_pod(job, name, uid, force)
+            case StopPod(name, uid):
+                await self._stop_pod(job, name, uid)
             case Assign(pod_uid, assignment):
                 self.assign(pod_uid, assignment)
             case DeleteJob():
@@ -145,6 +150,7 @@ class Applier:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
             if request.gang is not None:
                 body = pod_group.add_to_group(body, job, request.gang)
+            check_permissions(body, self.pod_permissions)
             created = await self.api.create(PODS, body)
         except AlreadyExists:
             created = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))
@@ -165,6 +171,15 @@ class Applier:
             self.cache.delete_pod(uid)
         else:
             self.cache.update_pod(terminating)
+
+    async def _stop_pod(self, job: Job, name: str, uid: str) -> None:
+        try:
+            current = await self.api.get(PODS, job.namespace, name)
+            if current["metadata"]["uid"] == uid:
+                spec = current["spec"] | {"activeDeadlineSeconds": STOP_DEADLINE_SECONDS}
+                self.cache.update_pod(await self.api.replace(PODS, current | {"spec": spec}))
+        except (NotFound, Rejected):  # Releasing the pod's GPUs matters more than keeping its logs.
+            await self._delete_pod(job, name, uid, force=False)
 
     async def _delete_job(self, job: Job) -> None:
         try:

@@ -24,7 +24,7 @@ from kubernetes.aio.client.configuration import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 
 from disttrain_operator.kube import errors
-from disttrain_operator.kube.kinds import Kind, ObjectVersion, Raw
+from disttrain_operator.kube.kinds import PODS, Kind, ObjectVersion, Raw
 
 TIMEOUT = aiohttp.ClientTimeout(total=30, sock_connect=10)
 """The API server normally responds in milliseconds. After this time the response is considered lost."""
@@ -108,7 +108,9 @@ class KubeClient:
 
     async def create(self, kind: Kind, body: Raw) -> Raw:
         """Create an object and return it as stored."""
-        return await self._request("create", kind, kind.path(body["metadata"].get("namespace")), body)
+        # By default the API server drops a misspelled field of a user's pod template with only a warning.
+        query = "?fieldValidation=Strict" if kind is PODS else ""
+        return await self._request("create", kind, kind.path(body["metadata"].get("namespace")) + query, body)
 
     async def replace(self, kind: Kind, body: Raw, sub: str | None = None) -> Raw:
         """Update an object or its subresource `sub` if the body's resourceVersion is current."""

@@ -50,6 +50,7 @@ _CHECKPOINT_DEFAULTS = {
     "resume": None,
 }
 _DEFAULT_SPEC = Spec(workers=1)
+MAX_SPEC_DEPTH = 32
 MAX_SPEC_VALUES = 10_000
 MAX_SPEC_SIZE = 256 * 1024
 """The limit on a spec's JSON in characters.
@@ -106,6 +107,8 @@ def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
 
 
 def _check_spec_size(spec: Raw) -> str | None:
+    if _is_deeper_than(spec, MAX_SPEC_DEPTH):
+        return f"spec is nested more than {MAX_SPEC_DEPTH} levels deep, which no pod is"
     size = len(json.dumps(spec))
     if size > MAX_SPEC_SIZE:
         return (
@@ -114,6 +117,11 @@ def _check_spec_size(spec: Raw) -> str | None:
         )
     count = _count_values(spec)
     return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None
+
+
+def _is_deeper_than(value: object, depth: int) -> bool:
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(depth == 0 or _is_deeper_than(child, depth - 1) for child in children)
 
 
 def _count_values(value: object) -> int:
@@ -138,7 +146,7 @@ def _check_pod_manifest(job: Job) -> Job:
     try:
         pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
-        return replace(job, invalid=str(error))
+        return replace(job, invalid=str(error), has_invalid_pod=True)
     problem = find_spec_problem(job.raw_spec)
     return replace(job, invalid=f"spec.command: {problem}") if problem else job
 

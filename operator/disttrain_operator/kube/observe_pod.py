@@ -21,6 +21,8 @@ Raw = Mapping[str, Any]
 _NORMAL_WAITING_REASONS = frozenset({"ContainerCreating", "PodInitializing"})
 """The waiting reasons of a normal start."""
 NO_INDEX = -1
+STOP_DEADLINE_SECONDS = 1
+"""The value of `activeDeadlineSeconds` that makes the kubelet stop a pod at once."""
 _DIGEST = re.compile(r"sha\d+:[0-9a-f]{32,128}$")
 MAX_MESSAGE = 1000
 _UNREACHABLE_REASONS = frozenset({"NodeLost"})
@@ -52,6 +54,7 @@ def parse_pod(obj: Raw) -> Pod:
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,
         exit=terminated,
         outlives_trainer=terminated is not None and status.get("phase") == "Running",
+        is_stopping=raw.obj(obj, "spec").get("activeDeadlineSeconds") == STOP_DEADLINE_SECONDS,
         lost=_describe_loss(name, status),
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),

@@ -166,6 +166,8 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     if job.spec.claim is not None:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
         fixed |= {name: _literal(name, value) for name, value in _build_record_env(job, trainer).items()}
+    if pod_spec.get("hostNetwork"):
+        fixed[env.HOST_NETWORK] = _literal(env.HOST_NETWORK, "1")
     defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job, trainer)), "PYTHONUNBUFFERED": "1"}
     overridden = {variable["name"] for variable in requested}
     return [*fixed.values(), *(_literal(k, v) for k, v in defaults.items() if k not in overridden), *requested]

@@ -108,7 +108,12 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
     spec = {"queueName": request.queue, "podSets": [pod_set], "active": is_active, **priority}
     if request.max_seconds is not None:
         spec["maximumExecutionTimeSeconds"] = _parse_count(request.max_seconds, f"label {MAX_SECONDS_LABEL}")
-    return {"apiVersion": API_VERSION, "kind": "Workload", "metadata": {**meta, "annotations": annotations}, "spec": spec}
+    return {
+        "apiVersion": API_VERSION,
+        "kind": "Workload",
+        "metadata": {**meta, "annotations": annotations},
+        "spec": spec,
+    }
 
 
 def _reduce_template(template: Raw) -> Manifest:
@@ -121,7 +126,10 @@ def _reduce_template(template: Raw) -> Manifest:
             {field: c[field] for field in ("name", "image", "restartPolicy") if field in c} | _convert_resources(c)
             for c in raw.objects(spec, key)
         ]
-    return {"metadata": {"annotations": {k: v for k, v in annotations.items() if k in _TOPOLOGY_FIELDS}}, "spec": reduced}
+    return {
+        "metadata": {"annotations": {k: v for k, v in annotations.items() if k in _TOPOLOGY_FIELDS}},
+        "spec": reduced,
+    }
 
 
 def _convert_resources(owner: Raw) -> Manifest:

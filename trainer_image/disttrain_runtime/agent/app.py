@@ -20,7 +20,15 @@ from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
 from disttrain_contract.drill import PARTITION_SECONDS, PARTITION_SIGNAL, DrillReport, DrillRequest
-from disttrain_contract.env import IMAGE_DIGEST, SOURCE_COMMIT, SOURCE_DIGEST, TERMINATION_LOG, TOKEN_FILE, WorkerEnv
+from disttrain_contract.env import (
+    HOST_NETWORK,
+    IMAGE_DIGEST,
+    SOURCE_COMMIT,
+    SOURCE_DIGEST,
+    TERMINATION_LOG,
+    TOKEN_FILE,
+    WorkerEnv,
+)
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
     AgentState,
@@ -45,6 +53,7 @@ from disttrain_runtime.agent.command.program import Program, describe_fork_serve
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.history import HistoryWriter
+from disttrain_runtime.agent.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.launch import SPARE, RankSpec, build_script_spare_spec, build_spare_spec, get_job_directory
 from disttrain_runtime.agent.memory import MemoryMonitor, find_memory_cgroup
 from disttrain_runtime.agent.output import PodOutput
@@ -96,6 +105,9 @@ class App:
     def __init__(self, worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str]) -> None:
         self._worker = worker
         self._paths = pod_paths
+        self._port_lock = reserve_port_block() if environment.get(HOST_NETWORK) else None
+        if self._port_lock is not None:
+            environment = {**build_interface_env(worker.pod_ip), **environment}
         self._environment = environment
         digest, commit = environment.get(SOURCE_DIGEST), environment.get(SOURCE_COMMIT, "")
         self._source = SourceVersion(digest=digest, commit=commit) if digest else None
@@ -142,7 +154,8 @@ class App:
         stall, waiting = self._watchdog.stall, self._watchdog.waiting
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
-        report = replace(report, source=self._source)
+        port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
+        report = replace(report, source=self._source, port_block=port_block)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:

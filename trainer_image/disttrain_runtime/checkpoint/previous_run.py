@@ -108,9 +108,10 @@ def finish_archives(job_dir: Path, fence: Fence) -> None:
 
 
 def write_record(job_dir: Path, fence: Fence, run: RunRecord) -> None:
-    """Record this job's run unless it has done so before. Raises OSError, FencedError."""
+    """Record this job's run if it is new or was edited while suspended. Raises OSError, FencedError."""
     with fence.locked():
-        if not _is_same_job(read_record(job_dir), run):
+        old = read_record(job_dir)
+        if old is None or (old.job_uid, old.image, old.env_hashes) != (run.job_uid, run.image, run.env_hashes):
             replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
 
 
