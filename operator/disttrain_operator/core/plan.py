@@ -41,6 +41,7 @@ from disttrain_operator.core import (
     progress,
     refusal,
     restart,
+    runtime,
     script_health,
     standby,
     timing,
@@ -94,8 +95,9 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
-    if (refused := refusal.fail_if_refused(snapshot, now) or refusal.keep_suspended(snapshot, now)) is not None:
-        return refused
+    decision = runtime.record_copy(snapshot, now) or refusal.fail_if_refused(snapshot, now)
+    if (decision := decision or refusal.keep_suspended(snapshot, now)) is not None:
+        return decision
     if waiting.is_waiting(status):
         return waiting.resume_when_due(snapshot, now)
     if finish.was_suspended(status) and status.incarnation > 0:
