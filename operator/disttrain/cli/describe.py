@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from disttrain.sdk import Client, Event, Job, Worker
 
 EVENTS_SHOWN = 15
+HOLDERS_SHOWN = 10
 MAX_PROGRAM = 160
 """Longer command lines, such as a script passed to `python -c`, are truncated."""
 LONG_MESSAGE = 160
@@ -33,7 +34,8 @@ def describe(
 ) -> int:
     """Show the details of a job and suggest next steps.
 
-    The output includes progress, the checkpoint, the last failure with its traceback, conditions, workers and events.
+    The output includes progress, the checkpoint, why and for whom the job waits, the last failure with its traceback,
+    conditions, workers and events.
     """
     client = session.client(kubeconfig, context, namespace)
     job = client.get(name)
@@ -41,6 +43,7 @@ def describe(
     _print_heading(console, job, now)
     _print_rows(console, _build_overview(job, now, _if_allowed(lambda: client.claim(job))))
     printed: list[str] = []
+    _print_wait(console, client, job, now, printed)
     _print_last_failure(console, job, now, printed)
     _print_drills(console, job)
     _print_conditions(console, job, now, printed)
@@ -217,6 +220,40 @@ def _format_budget(job: Job) -> str:
     recovery = job.status.recovery
     counted = len(recovery.charged or ()) if recovery is not None else 0
     return f"; failure budget: {counted} of {allowed} used"
+
+
+def _print_wait(console: Console, client: Client, job: Job, now: datetime, printed: list[str]) -> None:
+    """Print why a job is not training, when that will change, and the workloads that have what it needs."""
+    from rich.text import Text
+
+    from disttrain.cli.render import formatting
+    from disttrain.sdk.job import parse_time
+
+    cause = job.wait_condition
+    if cause is None or cause.reason == "WaitingForWorkers":
+        return
+    _print_title(console, f"Waiting: {cause.reason}")
+    console.print(Text(_abbreviate_repeat(cause.message, printed)), soft_wrap=True)
+    release_at = job.status.gang.release_at if job.status.gang is not None else None
+    for stamp, text in (
+        (release_at, "unless it gets the missing pods, it releases the others in {} and tries again later"),
+        (job.status.restart_after, "it tries again in {}"),
+    ):
+        if (at := parse_time(stamp)) is not None and now < at:
+            console.print(Text(text.format(formatting.format_age(now, at))), soft_wrap=True)
+    wait = client.find_wait(job)
+    if wait is None or (wait.is_complete and not wait.holders):
+        return
+    console.print(Text(f"it waits for {wait.subject}, behind:"), soft_wrap=True)
+    grid = _make_table("NAMESPACE", "WORKLOAD", "HAS", "SINCE")
+    for holder in wait.holders[:HOLDERS_SHOWN]:
+        grid.add_row(holder.namespace, Text(holder.name), Text(holder.detail), formatting.format_age(holder.since, now))
+    if wait.holders:
+        console.print(grid)
+    if len(wait.holders) > HOLDERS_SHOWN:
+        console.print(Text(f"and {len(wait.holders) - HOLDERS_SHOWN} more", style="dim"))
+    if not wait.is_complete:
+        console.print(Text("any workloads in other namespaces, which you may not list", style="dim"), soft_wrap=True)
 
 
 def _print_last_failure(console: Console, job: Job, now: datetime, printed: list[str]) -> None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
     from disttrain.api.status import DrillResult
     from disttrain.sdk.doctor.state import ClusterState
+    from disttrain.sdk.holders import Wait
     from disttrain.sdk.run.options import JobOptions
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
@@ -408,6 +409,20 @@ class Client:
         """Return the cluster's nodes, or None if they cannot be listed, which many users may not do."""
         try:
             return [Node(raw) for raw in self._send("GET", paths.NODES).get("items") or ()]
+        except (errors.Refused, errors.Unreachable):
+            return None
+
+    def find_wait(self, job: Job) -> Wait | None:
+        """Return the workloads that a job waits for, as far as the caller may list them, or None if there are none."""
+        from disttrain.sdk import holders
+
+        cause = job.wait_condition
+        return holders.find_wait(job, cause.message, self._list_if_allowed, self.nodes) if cause is not None else None
+
+    def _list_if_allowed(self, api: str, plural: str, namespace: str | None) -> Sequence[Mapping[str, Any]] | None:
+        path = f"{api}/namespaces/{namespace}/{plural}" if namespace else f"{api}/{plural}"
+        try:
+            return list(self._send("GET", path).get("items") or ())
         except (errors.Refused, errors.Unreachable):
             return None
 

@@ -99,6 +99,14 @@ class Job:
         return self.is_condition_true("Suspended")
 
     @property
+    def wait_condition(self) -> Condition | None:
+        """The condition that says why the job is not training, or None if it is, or has finished or is suspended."""
+        if self.finished or self.spec.get("suspend"):
+            return None
+        kinds = ("Admitted",) if self.is_condition_true("Running") else ("Admitted", "WorkersReady")
+        return next((c for c in map(self.condition, kinds) if c is not None and c.status == "False"), None)
+
+    @property
     def has_managed_checkpoints(self) -> bool:
         """Whether the runtime is known to save and restore the state, and not the program's own code."""
         attached, checkpoints = self.status.instrumentation, self.status.checkpoint

@@ -15,7 +15,7 @@ from disttrain.sdk.escape import escape_control_chars
 from disttrain.sdk.job import GPU_SUFFIX, Event, Job
 from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain_contract import names
-from disttrain_operator.core.scheduling import is_volume_wait
+from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
 from disttrain_operator.manifests import quantity
 
 Spec = Mapping[str, Any]
@@ -95,10 +95,16 @@ def explain_job(job: Job, list_nodes: NodeLister) -> list[str]:
 
     `list_nodes` is called only if the scheduler has found no node.
     """
-    for condition in filter(None, map(job.condition, ("WorkersReady", "StandbyReady"))):
+    for condition in filter(None, map(job.condition, ("Admitted", "WorkersReady", "StandbyReady"))):
+        reason, message = condition.reason, condition.message
+        if reason == PODS_RELEASED:  # Its message ends with the cause.
+            reason = "PodRefused" if "cannot create worker" in message else "Unschedulable"
+        elif condition.type == "Admitted":
+            continue
         if condition.status == "False" and not job.finished:
-            nodes = list_nodes() if condition.reason == "Unschedulable" else None
-            if advice := explain_pending(condition.reason, condition.message, job.spec, job.name, nodes):
+            nodes = list_nodes() if reason == "Unschedulable" else None
+            advice = _check_quota_size(job, message) or explain_pending(reason, message, job.spec, job.name, nodes)
+            if advice:
                 return [add_namespace(text, job.namespace) for text in advice]
     return []
 
@@ -286,6 +292,22 @@ def _explain_quota(name: str, requested: Mapping[str, str], used: Mapping[str, s
     else:
         fix = "wait for other pods of the namespace to end, use fewer or smaller workers"
     return f"ResourceQuota {name} is exhausted ({usage}); {fix}, or {inspect}"
+
+
+def _check_quota_size(job: Job, message: str) -> list[str]:
+    """Return advice if a quota has room for one of the job's pods, but never for all that it needs."""
+    if "cannot create worker" not in message or (match := _QUOTA.search(message)) is None:
+        return []
+    pods, limits = (job.spec.get("elastic") or {}).get("minWorkers") or job.workers, _parse_amounts(match[4])
+    for resource, text in _parse_amounts(match[2]).items():
+        amount, limit = quantity.parse(text) or 0, quantity.parse(limits.get(resource)) or 0
+        if amount <= limit < amount * pods:
+            return [
+                f"ResourceQuota {match[1]} allows {limits[resource]} of {resource} in total, which is enough for only "
+                f"{limit // amount} of the job's {pods} workers, so waiting does not help; use fewer or smaller "
+                f"workers, or ask an administrator to raise it (kubectl describe resourcequota {match[1]})"
+            ]
+    return []
 
 
 def _is_count(resource: str) -> bool:

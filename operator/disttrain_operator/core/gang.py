@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import group, timing, waiting
+from disttrain_operator.core import group, progress, timing, waiting
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import GangScheduler, GangStatus, Job, JobSnapshot, Pod, Status
@@ -48,24 +48,28 @@ def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
     """Start the timeout when the job becomes partial, and cancel it when it no longer is."""
     if is_true(status.conditions, ConditionType.RUNNING):
         return replace(status, gang=GangStatus())
-    policy, release_at = snapshot.gang, status.gang.release_at
+    job, policy, release_at = snapshot.job, snapshot.gang, status.gang.release_at
     timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
-    if not timeout or snapshot.job.spec.queue is not None or not _is_partial(snapshot):
+    if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
         release_at = None
     elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout:
-        release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(snapshot.job, "timeout"))
+        release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(job, "timeout"))
+    startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
+    deadline = timing.earliest(startup_deadline, timing.active_deadline(job))
+    if release_at is not None and deadline is not None and deadline <= release_at + _compute_backoff(job):
+        release_at = None  # The job fails before its next attempt, and should do so on time and with the cause.
     return replace(status, gang=replace(status.gang, release_at=release_at))
 
 
 def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Record that the job gives up its pods, and when it tries again."""
     job, releases = snapshot.job, status.gang.releases + 1
-    delay = min(MAX_BACKOFF, BACKOFF * (1 << min(releases - 1, 10))) * (0.5 + _compute_jitter(job, "back-off"))
+    delay = _compute_backoff(job)
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     cause = snapshot.pod_create_error or (ready.message if ready is not None else "unknown")
     message = (
-        f"the job could not get all of the {format_count(count_required_pods(job), 'pod')} that it needs, so it "
-        f"releases the others and tries again after {round(delay.total_seconds())} s (attempt {releases + 1}): {cause}"
+        f"the job could not get the {format_count(count_required_pods(job), 'pod')} that it needs, so it releases "
+        f"those that it has and tries again after {round(delay.total_seconds())} s (attempt {releases + 1}): {cause}"
     )
     status = replace(status, gang=GangStatus(releases=releases), restart_after=now + delay)
     return waiting.wait(snapshot, status, PODS_RELEASED, message, now)
@@ -98,6 +102,11 @@ def _is_unscheduled(job: Job, pod: Pod) -> bool:
     reason, message = pod.waiting
     claim = job.spec.claim.name if job.spec.claim is not None else None
     return (reason in _UNSCHEDULED_REASONS or pod.gang is not None) and not is_volume_wait(message, claim)
+
+
+def _compute_backoff(job: Job) -> timedelta:
+    doubled = BACKOFF * (1 << min(job.status.gang.releases, 10))
+    return min(MAX_BACKOFF, doubled) * (0.5 + _compute_jitter(job, "back-off"))
 
 
 def _compute_jitter(job: Job, purpose: str) -> float:

@@ -14,7 +14,7 @@ from disttrain_operator.core import finish, gang
 from disttrain_operator.core.model import GangPolicy, GangScheduler, Job
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import Manifest
-from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.manifests.template import build_user_template
 
 DEFAULT_SCHEDULER_NAMES = {
     GangScheduler.KUBERNETES: "default-scheduler",
@@ -30,8 +30,8 @@ def build_spec(job: Job, policy: GangPolicy) -> Manifest | None:
     """Return the spec of the PodGroup, or None if the job has no pods or arranges its own scheduling."""
     if job.status.incarnation == 0 or job.spec.suspend or job.invalid is not None or finish.is_finished(job.status):
         return None
-    template = build_pod(job, 0, 1, AgentEndpoint(url=""))
-    if _has_own_scheduling(template, policy):
+    template = build_user_template(job.raw_spec)
+    if _has_own_scheduling(template, policy) or COSCHEDULING_GROUP in job.labels:
         return None
     count, priority = gang.count_required_pods(job), raw.text(raw.obj(template, "spec"), "priorityClassName")
     if policy.scheduler is GangScheduler.COSCHEDULING:

@@ -12,6 +12,7 @@ from disttrain.sdk.job import Event, Job
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
+from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
@@ -102,7 +103,7 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
     elif not job.raw.get("status"):
         yield NO_STATUS
     elif (admitted := job.condition("Admitted")) is not None and admitted.status == "False":
-        yield admitted.message
+        yield from blocked if admitted.reason == PODS_RELEASED and blocked else [admitted.message]
     elif job.state in ("Suspending", "Deleting"):
         yield "wait while the workers save a checkpoint"
     else:

@@ -34,6 +34,8 @@ RESPONSE_SECONDS = 30.0
 """Time allowed for the injector to start and respond in a busy container."""
 COMPONENT = ("app.kubernetes.io/component", "operator")
 """The label that the Helm chart sets on operator pods."""
+EVICTION_WAIT_SECONDS = 30.0
+"""How long an eviction waits for the job's disruption budget, which allows none until a recovery has ended."""
 PERMISSIONS = {
     Fault.KILL_RANK: "get and create on pods/exec",
     Fault.STOP_RANK: "get and create on pods/exec",
@@ -151,8 +153,15 @@ class FaultInjector:
             "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": worker.name, "namespace": namespace},
             "deleteOptions": {"preconditions": {"uid": worker.uid}},
         }  # fmt: skip
-        self._transport.send(Request(method="POST", path=paths.eviction(namespace, worker.name), body=body))
-        return InjectedFault(worker.name, self._clock())
+        deadline = self._clock() + EVICTION_WAIT_SECONDS
+        while True:
+            try:
+                self._transport.send(Request(method="POST", path=paths.eviction(namespace, worker.name), body=body))
+                return InjectedFault(worker.name, self._clock())
+            except errors.Busy as error:
+                if "disruption budget" not in str(error) or self._clock() > deadline:
+                    raise
+            time.sleep(0.5)
 
     def _kill_operator(self, namespace: str) -> InjectedFault:
         holder = self.leader(namespace)
