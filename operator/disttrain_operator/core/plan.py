@@ -40,6 +40,7 @@ from disttrain_operator.core import (
     program,
     progress,
     queueing,
+    refusal,
     restart,
     runtime,
     script_health,
@@ -95,7 +96,8 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
-    if (decision := runtime.record_copy(snapshot, now)) is not None:
+    decision = runtime.record_copy(snapshot, now) or refusal.fail_if_refused(snapshot, now)
+    if (decision := decision or refusal.keep_suspended(snapshot, now)) is not None:
         return decision
     if status.incarnation == 0:
         return _admit(snapshot, now)
