@@ -26,7 +26,7 @@ from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.job_metrics import JobCollector
-from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, POD_GROUPS
+from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, POD_GROUPS, PODS, Raw
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
@@ -38,6 +38,7 @@ from disttrain_operator.kube.tokens import build_authenticator
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import disruption_budget, pod_group
 from disttrain_operator.manifests.network_policy import build_network_policy_spec
+from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
 from disttrain_operator.settings import Settings
@@ -87,7 +88,7 @@ class Operator:
             authenticate=build_authenticator(priority_api), is_leader=self.leader, on_change=self._on_agent_change
         )
         self._now = now
-        self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint)
+        self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint, self._check_pod)
         self.reconciler = self._build_reconciler(priority_api, now)
         self.queue: WorkQueue[Key] = WorkQueue(
             self.reconciler.reconcile,
@@ -242,6 +243,10 @@ class Operator:
     def _assign(self, pod_uid: str, assignment: Assignment) -> bool:
         key = self.certificates.secret_key if self.certificates is not None else b""  # Only tests run without TLS.
         return self.hub.assign(pod_uid, add_job_secret(assignment, key))
+
+    async def _check_pod(self, pod: Raw) -> None:
+        check_permissions(pod, self.settings.pod_permissions)
+        await self.cluster.dry_run(PODS, pod)
 
     def _add_job(self, key: Key) -> None:
         self.queue.add(key)

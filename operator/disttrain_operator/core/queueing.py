@@ -75,6 +75,12 @@ def _is_started(snapshot: JobSnapshot) -> bool:
     return status.incarnation > 0 and not waiting.is_waiting(status) and not finish.was_suspended(status)
 
 
+def _is_accepted(status: Status) -> bool:
+    """Return whether nothing but Kueue keeps the job from running."""
+    condition = find(status.conditions, ConditionType.ADMITTED)
+    return condition is not None and (condition.status == "True" or condition.reason in WAIT_REASONS)
+
+
 # The job
 
 
@@ -87,7 +93,8 @@ def wait_for_admission(snapshot: JobSnapshot, status: Status, now: datetime) -> 
         return None
     if status.incarnation > 0:
         status = replace(progress.apply_reports(snapshot, now), start_time=None, restart_after=None)
-    return waiting.wait(snapshot, status, *_describe_wait(queue), now)
+    decision = waiting.wait(snapshot, status, *_describe_wait(queue), now)
+    return decision if _is_accepted(snapshot.job.status) else replace(decision, requeue_at=now)
 
 
 def _describe_wait(queue: QueueState) -> tuple[str, str]:
@@ -150,9 +157,8 @@ def list_changes(snapshot: JobSnapshot) -> tuple[Change, ...]:
         reason = "Succeeded" if is_true(job.status.conditions, ConditionType.SUCCEEDED) else "Failed"
         return tuple(FinishWorkload(w, reason) for w in queue.workloads if w.finished is None)
     is_stopped = not _is_started(snapshot) and not finish.count_remaining_pods(snapshot)
-    condition = find(job.status.conditions, ConditionType.ADMITTED)
-    is_accepted = condition is not None and (condition.status == "True" or condition.reason in WAIT_REASONS)
-    if queue.request is None or job.spec.suspend or not is_accepted:
+    is_invalid = job.invalid is not None and finish.was_suspended(job.status)
+    if queue.request is None or job.spec.suspend or is_invalid or not _is_accepted(job.status):
         return tuple(DeleteWorkload(w) for w in queue.workloads if is_stopped)
     label = () if queue.is_labeled else (LabelJob(queue.request.queue),)
     if (admitted := find_admitted(snapshot)) is not None:

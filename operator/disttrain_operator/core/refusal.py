@@ -39,7 +39,7 @@ def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
 
     A job that has pods is never failed, and neither is one that ran before an administrator tightened the rules.
     """
-    job, error = snapshot.job, snapshot.pod_create_error or ""
+    job, error = snapshot.job, snapshot.pod_create_error or (snapshot.queue and snapshot.queue.error) or ""
     if job.invalid is not None and job.has_invalid_pod:
         reason, message = INVALID_POD, job.invalid
     elif (found := classify_refusal(error)) is not None:

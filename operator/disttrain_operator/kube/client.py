@@ -116,6 +116,11 @@ class KubeClient:
         query = "?fieldValidation=Strict" if kind is PODS else ""
         return await self._request("create", kind, kind.path(body["metadata"].get("namespace")) + query, body)
 
+    async def dry_run(self, kind: Kind, body: Raw) -> None:
+        """Raise the error with which the creation of an object would fail."""
+        path = f"{kind.path(body['metadata'].get('namespace'))}?dryRun=All&fieldValidation=Strict"
+        await self._request("create", kind, path, body)
+
     async def replace(self, kind: Kind, body: Raw, sub: str | None = None) -> Raw:
         """Update an object or its subresource `sub` if the body's resourceVersion is current."""
         meta = body["metadata"]

@@ -59,7 +59,7 @@ def parse_pod(obj: Raw) -> Pod:
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
         scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
-        waiting=_parse_waiting(status) if terminated is None else None,
+        waiting=(_check_kueue_gate(obj) or _parse_waiting(status)) if terminated is None else None,
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
         foreign=index is None or name != names.pod_name(raw.text(pod_labels, labels.JOB) or "", index),
@@ -213,6 +213,16 @@ def _get_true_condition(status: Raw, kind: str) -> Raw:
     """Return the pod condition of this type if it is True, and otherwise an empty mapping."""
     return next(
         (c for c in raw.objects(status, "conditions") if c.get("type") == kind and c.get("status") == "True"), {}
+    )
+
+
+def _check_kueue_gate(obj: Raw) -> tuple[str, str] | None:
+    """Report a pod that Kueue has put into a queue on its own, although the job's Workload accounts for it."""
+    if {"name": "kueue.x-k8s.io/admission"} not in raw.items(raw.obj(obj, "spec"), "schedulingGates"):
+        return None
+    return "SchedulingGated", (
+        f"Kueue queues this pod on its own. An administrator must add {labels.KIND}.{labels.VERSION}.{labels.GROUP} "
+        "to Kueue's integrations.externalFrameworks"
     )
 
 

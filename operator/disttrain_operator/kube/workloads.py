@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import assert_never
 
 from disttrain_contract import labels
-from disttrain_operator.core import finish, waiting
+from disttrain_operator.core import finish, refusal, waiting
 from disttrain_operator.core.model import Job
 from disttrain_operator.core.workload import (
     DEFAULT_QUEUE,
@@ -76,12 +76,19 @@ class Workloads:
         discovery: Tells whether Kueue is installed.
         add: Queues a job's key.
         get_endpoint: Returns the operator's additions to a pod.
+        check_pod: Raises the error with which the creation of a pod would fail.
     """
 
     def __init__(
-        self, api: Api, discovery: Discovery, add: Callable[[Key], None], get_endpoint: Callable[[], pod.AgentEndpoint]
+        self,
+        api: Api,
+        discovery: Discovery,
+        add: Callable[[Key], None],
+        get_endpoint: Callable[[], pod.AgentEndpoint],
+        check_pod: Callable[[Raw], Awaitable[None]],
     ) -> None:
         self._api, self._discovery, self._add, self._get_endpoint = api, discovery, add, get_endpoint
+        self._check_pod = check_pod
         self._entries: dict[Key, _Entry] = {}
         self._default_queues: dict[str, tuple[bool, datetime]] = {}
 
@@ -252,6 +259,8 @@ class Workloads:
             await self._api.replace(JOBS, obj)
 
     async def _submit(self, job: Job, request: Request, pending: Workload | None) -> None:
+        if request.replaces is None:
+            await self._refuse_unusable_pod(job)
         template = pod.build_template(job, self._get_endpoint())
         priority = await self._read_priority(request.priority_class, raw.text(template["spec"], "priorityClassName"))
         if pending is None:
@@ -259,6 +268,14 @@ class Workloads:
         else:
             obj = await self._get_unchanged(job, pending)
             await self._api.replace(WORKLOADS, manifest.build_workload(job, request, template, priority, obj))
+
+    async def _refuse_unusable_pod(self, job: Job) -> None:
+        """Raise an error if the pods can never be created, so that the job neither waits nor preempts others first."""
+        try:
+            await self._check_pod(pod.build_pod(job, 0, 1, self._get_endpoint()))
+        except (ClusterError, SpecError) as error:
+            if refusal.classify_refusal(str(error)) is not None:
+                raise Rejected(f"cannot create worker 0 in a dry run: {error}") from error
 
     async def _read_priority(self, workload_class: str | None, pod_class: str | None) -> Raw:
         """Return the priority fields of a Workload, from the same sources and in the same order as Kueue."""

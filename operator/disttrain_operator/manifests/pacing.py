@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import program
+from disttrain_operator.core import program, waiting
 from disttrain_operator.core.model import GangStatus, Status
 from disttrain_operator.manifests.status import to_wire
 
@@ -42,7 +42,8 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 
 def _get_intent(status: Status) -> tuple[object, ...]:
-    return status.incarnation, status.attempts, status.members, status.replacing, status.completion_time
+    group = status.incarnation, status.members, status.replacing, waiting.is_waiting(status)
+    return *group, status.attempts, status.completion_time
 
 
 def _is_recovering(status: Status) -> bool:

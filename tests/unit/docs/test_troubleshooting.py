@@ -31,6 +31,8 @@ NOT_REASONS = {
     "Failed", "Resizing", "Stalled", "Succeeded", "SucceededWithNaN", "Task", "TrainingContext",
     # Words in the status of claims and pods.
     "Bound", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
+    # Reasons in the status of Kueue's Workloads.
+    "Started", "WaitForRecovery", "WorkloadSliceReplaced",
     # Exceptions of storage libraries.
     "ConnectTimeoutError", "ConnectionClosedError", "CredentialRetrievalError", "EndpointConnectionError",
     "FSTimeoutError", "NoCredentialsError", "PartialCredentialsError", "ReadTimeoutError", "TokenRetrievalError",
