@@ -157,6 +157,7 @@ test-cluster: setup install ## run the API server tests, and the cluster tests o
 test-release: ## run the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
 	@$(MAKE) --no-print-directory cluster-down
 	@DISTTRAIN_KUBERNETES=1.37 TORCH_VARIANT=cuda $(MAKE) --no-print-directory test-cluster
+	@$(PY) -m pytest -q tests/integration/apiserver/test_pod_groups.py
 	@$(MAKE) --no-print-directory cluster-down
 
 .PHONY: cluster-up

@@ -99,6 +99,11 @@ def test_eviction_loses_no_steps_and_is_not_charged(cluster: Cluster) -> None:
     train = create_digits_job(cluster, "evicted", workers=2)
     train.wait_checkpoint(10)
     before = train.uids()
+    cluster.until(
+        "the budget allows one eviction",
+        lambda: (cluster.get("pdb", "evicted") or {}).get("status", {}).get("disruptionsAllowed") == 1,
+        60,
+    )
     eviction = {
         "apiVersion": "policy/v1",
         "kind": "Eviction",

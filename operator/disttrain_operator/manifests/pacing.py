@@ -42,7 +42,8 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 
 def _get_intent(status: Status) -> tuple[object, ...]:
-    return status.incarnation, status.attempts, status.members, status.replacing, status.completion_time
+    counters = status.incarnation, status.attempts, status.gang.releases
+    return counters, status.members, status.replacing, status.completion_time
 
 
 def _is_recovering(status: Status) -> bool:

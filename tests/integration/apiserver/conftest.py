@@ -31,6 +31,6 @@ async def harness(server: ApiServer, tmp_path: Path) -> AsyncIterator[OperatorHa
     await instance.driver.api.__aexit__()
     await asyncio.to_thread(server.revive)
     server.kubectl(
-        "delete", "dtj,pods,svc,pvc,events", "--all", "-n", "team", "--grace-period=0", "--force", check=False
+        "delete", "dtj,pods,svc,pvc,pdb,events", "--all", "-n", "team", "--grace-period=0", "--force", check=False
     )
     server.kubectl("delete", "lease", "--all", "-n", "disttrain-system")

@@ -3,56 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import signal
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from dev.cluster.paths import current_paths
-from support.harness.apiserver import ApiServer
+from support.harness.control_plane import create_node, run_scheduler
 from support.harness.limits import temporary_cgroup
 from support.harness.operator_harness import OperatorHarness, SimulatedAgent
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 
-@contextmanager
-def scheduler(server: ApiServer, folder: Path) -> Iterator[None]:
-    command = [
-        str(current_paths().bin / "kube-scheduler"),
-        f"--kubeconfig={server.kubeconfig('admin')}",
-        "--leader-elect=false",
-        "--secure-port=0",
-    ]
-    with (folder / "scheduler.log").open("wb") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
-    try:
-        yield
-    finally:
-        process.kill()
-        process.wait(20)
-
-
-def create_node(server: ApiServer, name: str, cpu: str) -> None:
-    """Create a ready node with the given CPU capacity."""
-    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}
-    server.kubectl("create", "-f", "-", text=json.dumps(node))
-    capacity = {"cpu": cpu, "memory": "8Gi", "pods": "10", "ephemeral-storage": "10Gi"}
-    ready = [{"type": "Ready", "status": "True", "reason": "KubeletReady", "message": ""}]
-    status = json.dumps({"status": {"capacity": capacity, "allocatable": capacity, "conditions": ready}})
-    server.kubectl("patch", "node", name, "--subresource=status", "--type=merge", "-p", status)
-    server.kubectl("patch", "node", name, "--type=merge", "-p", '{"spec": {"taints": null}}')
-
-
 async def test_partly_scheduled_group_waits_for_the_rest(harness: OperatorHarness, tmp_path: Path) -> None:
     harness.start_operator()
     create_node(harness.server, "node-1", cpu="1")
     try:
-        with scheduler(harness.server, tmp_path):
+        with run_scheduler(harness.server, tmp_path):
             await harness.submit("mnist", resources={"limits": {"cpu": "700m", "memory": "1Gi"}})
             ready = await harness.driver.until(lambda: get_unschedulable_message(harness))
             assert "Insufficient cpu" in ready

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -197,16 +197,20 @@ class ApiServer:
 
 
 @contextmanager
-def run_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
+def run_server(
+    folder: Path, members: int = 1, edit_command: Callable[[list[str]], list[str]] = list
+) -> Iterator[ApiServer]:
     """Run a server with the CRD, the namespaces and the chart's RBAC objects installed."""
-    with run_empty_server(folder, members) as server:
+    with run_empty_server(folder, members, edit_command) as server:
         _prepare(server)
         yield server
 
 
 @contextmanager
-def run_empty_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
-    """Run a server with nothing installed."""
+def run_empty_server(
+    folder: Path, members: int = 1, edit_command: Callable[[list[str]], list[str]] = list
+) -> Iterator[ApiServer]:
+    """Run a server with nothing installed. `edit_command` can change the API server's program and flags."""
     port, *others = free_ports(1 + 2 * members)
     etcd = tuple(EtcdMember(folder, n, *others[2 * n : 2 * n + 2]) for n in range(members))
     for member in etcd:
@@ -215,7 +219,9 @@ def run_empty_server(folder: Path, members: int = 1) -> Iterator[ApiServer]:
         folder,
         port,
         etcd,
-        ServerProcess(build_apiserver_command(folder, [m.url for m in etcd], port), folder / "apiserver.log"),
+        ServerProcess(
+            edit_command(build_apiserver_command(folder, [m.url for m in etcd], port)), folder / "apiserver.log"
+        ),
     )
     key = ec.generate_private_key(ec.SECP256R1())
     plain = serialization.NoEncryption()
@@ -275,12 +281,13 @@ def create_job_namespace(server: ApiServer) -> None:
     server.kubectl("label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
 
 
-def render_rbac() -> list[dict[str, Any]]:
+def render_rbac(*values: str) -> list[dict[str, Any]]:
     """Render the chart's RBAC objects, bound to the test's operator user."""
     chart = subprocess.run(
         [
             str(current_paths().bin / "helm"), "template", "disttrain", str(REPOSITORY / "helm/disttrain"),
             "--namespace", "disttrain-system", "--show-only", "templates/rbac.yaml",
+            *(f"--set={value}" for value in values),
         ],
         capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip

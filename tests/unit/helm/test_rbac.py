@@ -16,6 +16,8 @@ OPERATOR: Grants = {
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "delete")),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
     *(("networking.k8s.io", "networkpolicies", verb) for verb in ("get", "create", "update", "delete")),
+    *(("policy", "poddisruptionbudgets", verb) for verb in ("get", "create", "update", "delete")),
+    *(("scheduling.k8s.io", "podgroups", verb) for verb in ("get", "create", "update", "delete")),
     ("events.k8s.io", "events", "create"),
 }
 TOKENS: Grants = {("authentication.k8s.io", "tokenreviews", "create")}
@@ -99,8 +101,9 @@ def test_user_roles_grant_exactly_what_commands_need(render: Render) -> None:
     for_kubectl = {("disttrain.dev", "disttrainjobs", verb) for verb in ("update", "deletecollection")}
     for_kubectl |= {("disttrain.dev", "disttrainjobs/scale", verb) for verb in ("get", "update", "patch")}
     needed = {(p.group, p.resource, p.verb) for required in permissions.REQUIRED.values() for p in required}
-    assert editor == needed | status | for_kubectl
-    assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status
+    queues = {("kueue.x-k8s.io", resource, "list") for resource in ("workloads", "localqueues")}
+    assert editor == needed | status | queues | for_kubectl
+    assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status | queues
     assert {verb for _, _, verb in viewer} == {"get", "list", "watch"}
     assert "pods/exec" not in {resource for _, resource, _ in viewer}, "even `get` would allow it"
 

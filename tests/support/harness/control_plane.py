@@ -1,0 +1,46 @@
+"""Runs the real scheduler and controllers next to a test's API server, with nodes that have no kubelet."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+from support.harness.apiserver import ApiServer
+
+
+def run_scheduler(server: ApiServer, folder: Path, *flags: str) -> AbstractContextManager[None]:
+    return _run(server, folder, "kube-scheduler", *flags)
+
+
+def run_controllers(server: ApiServer, folder: Path, *names: str) -> AbstractContextManager[None]:
+    """Run some controllers of kube-controller-manager, such as `disruption`."""
+    controllers = ",".join(f"{name}-controller" for name in names)
+    return _run(server, folder, "kube-controller-manager", f"--controllers={controllers}")
+
+
+@contextmanager
+def _run(server: ApiServer, folder: Path, program: str, *flags: str) -> Iterator[None]:
+    """Run a program of the API server's own release."""
+    path = Path(server.api.command[0]).with_name(program)
+    command = [str(path), f"--kubeconfig={server.kubeconfig('admin')}", "--leader-elect=false", "--secure-port=0"]
+    with (folder / f"{program}.log").open("wb") as log:
+        process = subprocess.Popen([*command, *flags], stdout=log, stderr=log)
+    try:
+        yield
+    finally:
+        process.kill()
+        process.wait(20)
+
+
+def create_node(server: ApiServer, name: str, cpu: str) -> None:
+    """Create a ready node with the given CPU capacity."""
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}
+    server.kubectl("create", "-f", "-", text=json.dumps(node))
+    capacity = {"cpu": cpu, "memory": "8Gi", "pods": "10", "ephemeral-storage": "10Gi"}
+    ready = [{"type": "Ready", "status": "True", "reason": "KubeletReady", "message": ""}]
+    status = json.dumps({"status": {"capacity": capacity, "allocatable": capacity, "conditions": ready}})
+    server.kubectl("patch", "node", name, "--subresource=status", "--type=merge", "-p", status)
+    server.kubectl("patch", "node", name, "--type=merge", "-p", '{"spec": {"taints": null}}')

@@ -1,0 +1,68 @@
+"""Tests the PodGroup of each gang scheduler, and the disruption budget."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from disttrain_operator.core.model import GangPolicy, GangScheduler, Job, Status
+from disttrain_operator.manifests import disruption_budget, pod_group
+from support.raw_objects import make_parsed_job
+from support.snapshots import NOW, active, idle, later, make_job, run_plan, running, starting
+
+KUBERNETES = GangPolicy(scheduler=GangScheduler.KUBERNETES)
+
+
+def make_started_job(**spec: Any) -> Job:
+    return replace(make_parsed_job(**spec), status=Status(incarnation=1))
+
+
+@pytest.mark.parametrize(
+    ("spec", "count"),
+    [({}, 3), ({"standby": 2}, 3), ({"elastic": {"minWorkers": 2, "maxWorkers": 4}}, 2)],
+)
+def test_minimum_is_what_job_needs(spec: dict[str, Any], count: int) -> None:
+    built = pod_group.build_spec(make_started_job(priorityClassName="high", **spec), KUBERNETES)
+    assert built == {"schedulingPolicy": {"gang": {"minCount": count}}, "priorityClassName": "high"}
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"suspend": True},
+        {"template": {"spec": {"schedulerName": "other"}}},
+        {"template": {"spec": {"schedulingGroup": {"podGroupName": "mine"}}}},
+        {"template": {"metadata": {"annotations": {pod_group.VOLCANO_GROUP: "mine"}}}},
+    ],
+)
+def test_no_group_if_suspended_or_job_has_its_own(spec: dict[str, Any]) -> None:
+    assert pod_group.build_spec(make_started_job(**spec), KUBERNETES) is None
+
+
+def get_min_available(job: Job) -> int | None:
+    spec = disruption_budget.build_spec(job)
+    return spec["minAvailable"] if spec is not None else None
+
+
+def test_budget_allows_one_eviction_except_during_recovery() -> None:
+    assert get_min_available(make_job(status=starting())) is None
+    job = make_job(status=running(members=(0, 1, 2), first_run=NOW))
+    assert get_min_available(job) == 2
+    job = replace(job, status=run_plan(job, active(0, step=5), active(1, step=5)).status)
+    assert get_min_available(job) == 3
+    job = replace(job, status=run_plan(job, *(active(i, 2) for i in range(3)), now=later(1)).status)
+    assert get_min_available(job) == 3, "the replacement does not have the state yet"
+    job = replace(job, status=run_plan(job, *(active(i, 2, step=6) for i in range(3)), now=later(2)).status)
+    assert get_min_available(job) == 2
+    suspended = replace(job, spec=replace(job.spec, suspend=True))
+    assert get_min_available(replace(suspended, status=run_plan(suspended, idle(0)).status)) is None
+
+
+def test_budget_counts_only_unfinished_members() -> None:
+    spec = disruption_budget.build_spec(make_job(min_workers=1, status=running(members=(3, 0))))
+    assert spec is not None and spec["minAvailable"] == 1
+    assert spec["selector"]["matchExpressions"][0]["values"] == ["0", "3"]
+    assert get_min_available(make_job(status=running(finished=(0,)))) == 1
+    assert get_min_available(make_job(workers=1, status=running())) == 0
