@@ -1,16 +1,32 @@
-"""The `explain` command, which validates a job file and describes its behavior without a cluster."""
+"""The `explain` command, which validates a job file and describes its behavior without changing anything."""
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 
+if TYPE_CHECKING:
+    from disttrain.sdk import Client
+    from disttrain_operator.core.model import Job
 
-def explain(filename: options.File, namespace: options.Namespace = None) -> int:
-    """Validate a job file and explain it, without a cluster.
+Offline = Annotated[bool, typer.Option("--offline", help="Do not contact the cluster.")]
+
+
+def explain(
+    filename: options.File,
+    offline: Offline = False,
+    namespace: options.Namespace = None,
+    context: options.Context = None,
+    kubeconfig: options.Kubeconfig = None,
+) -> int:
+    """Validate a job file and explain it. A cluster is not required.
 
     The output describes what the job creates, how it trains, what it saves, how it recovers and how it finishes, as the
-    operator would decide.
+    operator would decide. If a cluster is reachable, its API server validates the job and a worker pod in a dry run.
     """
     from rich.text import Text
 
@@ -21,13 +37,16 @@ def explain(filename: options.File, namespace: options.Namespace = None) -> int:
     from disttrain.sdk.job import Job
     from disttrain_operator.kube import observe
 
-    raw = manifest.prepare(manifest.read(filename), namespace or "default")
+    document = manifest.read(filename)
+    client = None if offline else _connect(kubeconfig, context, namespace)
+    raw = manifest.prepare(document, client.namespace if client is not None else namespace or "default")
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
     defaulted = check.with_defaults(raw)
     view, job = Job(defaulted), observe.parse_job(defaulted)
     if job.invalid is not None:
         raise BadInput(f"{filename} would not be admitted: {job.invalid}")
+    checked = _validate(client, raw, job)
     console = session.out()
     console.print(Text(f"{view.name} in namespace {view.namespace}", style="bold"))
     for title, lines in (
@@ -37,7 +56,48 @@ def explain(filename: options.File, namespace: options.Namespace = None) -> int:
         ("saves", explanation.describe_checkpoints(job)),
         ("recovers", explanation.describe_recovery(job, view.processes)),
         ("finishes", explanation.describe_completion(job)),
+        ("checked", [checked]),
     ):
         for n, line in enumerate(lines):
             console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)
     return CliExitCode.SUCCEEDED
+
+
+def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> Client | None:
+    """Return a client, or None if no cluster is configured and the user has not named one."""
+    from disttrain.sdk.errors import NoCluster
+
+    try:
+        return session.client(kubeconfig, context, namespace)
+    except NoCluster:
+        if kubeconfig or context:
+            raise
+        return None
+
+
+def _validate(client: Client | None, manifest: dict[str, Any], job: Job) -> str:
+    """Validate the job and its pod as far as possible, and return how they were checked.
+
+    Raises:
+        Invalid: The job would be rejected, or would fail because of its pods.
+    """
+    from disttrain.sdk import errors
+    from disttrain.sdk.escape import escape_control_chars
+    from disttrain.sdk.pod_check import check_pod_offline
+    from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+
+    pod, cause = build_pod(job, 0, 1, AgentEndpoint(url="")), ""
+    if client is not None:
+        try:
+            client.submit(manifest, dry_run=True, force_conflicts=True)
+            waiting = client.check_pod(pod)
+        except errors.Invalid:
+            raise
+        except (errors.Refused, errors.Unreachable) as error:
+            cause = f" ({error})"
+        else:
+            outcome = f"; the pods would wait: {waiting}" if waiting else ""
+            return escape_control_chars(f"by the API server, in a dry run of the job and a worker pod{outcome}")
+    if field_errors := check_pod_offline(pod):
+        raise errors.Invalid("the job's pods would be rejected", status=422, fields=tuple(field_errors))
+    return escape_control_chars(f"on this machine only{cause}; the API server validates the pods in more detail")

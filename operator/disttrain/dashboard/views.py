@@ -17,6 +17,7 @@ from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
+from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]
 
@@ -95,7 +96,7 @@ def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> J
     summary = summarize_job(entry, now)
     return summary | {
         "command": shlex.join(str(word) for word in (*program, *(job.spec.get("args") or ()))),
-        "image": job.spec.get("image"),
+        "image": fill_short_fields(job.spec).get("image"),
         "integration": (status.get("instrumentation") or {}).get("integration"),
         "incarnation": status.get("incarnation", 0),
         "hasVolume": bool(job.spec.get("checkpoint")),

@@ -15,16 +15,19 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.local.directory import get_source_mount, get_volumes_path
+from disttrain.sdk.check import check
 from disttrain.sdk.errors import BadInput
-from disttrain_contract import paths
-from disttrain_contract.env import LOCAL_IMAGE
+from disttrain_contract import names, paths
+from disttrain_contract.env import LOCAL_IMAGE, RESERVED
+from disttrain_operator.manifests import raw, template
+from disttrain_operator.manifests.errors import SpecError
 
 Manifest = dict[str, Any]
 
 _IGNORED_FIELDS = ("resources", "sharedMemory", "nodeSelector", "tolerations", "priorityClassName")
 _REMOVED_FIELDS = ("suspend", "managedBy", "ttlSecondsAfterFinished")
 """These would keep the job from starting or delete its result."""
-_USED_TEMPLATE_FIELDS = frozenset({"terminationGracePeriodSeconds", "labels", "annotations"})
+_GRACE = "terminationGracePeriodSeconds"
 _KEY_REFERENCES = {"configMapKeyRef": "ConfigMap", "secretKeyRef": "Secret"}
 _KEY = re.compile(r"(?!\.\.?$)[-._a-zA-Z0-9]+")
 _SHELL_SCRIPT = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
@@ -66,30 +69,33 @@ def adapt_job(
     Raises:
         BadInput: The job needs a volume or a variable that is not available here.
     """
-    spec = {name: value for name, value in job["spec"].items() if name not in _REMOVED_FIELDS}
+    flat, dropped = _flatten_template(job)
+    spec = {name: value for name, value in flat.items() if name not in _REMOVED_FIELDS}
     sources = {(o["kind"], _get_name(o)): _read_data(o) for o in objects if o.get("kind") in _KEY_REFERENCES.values()}
-    notices = list(_describe_ignored(job["spec"], objects))
+    notices = list(_describe_ignored(flat, dropped, objects))
     moved: dict[str, Path] = {}
     files: dict[Path, bytes | None] = {}
     if spec.get("checkpoint"):
         moved[str(paths.job_dir(paths.CHECKPOINT_MOUNT, job["metadata"]["name"]))] = output_dir
         moved[str(paths.CHECKPOINT_MOUNT)] = output_dir
-    for volume in spec.get("volumes") or ():
-        mount, description, data = volume["mountPath"], *_find_volume_data(volume, sources)
+    for entry, volume in template.list_mounts(spec):
+        if not volume:
+            raise BadInput(f"spec.volumeMounts refers to the volume {entry['name']}, which is not in spec.volumes")
+        mount, description, data = entry["mountPath"], *_find_volume_data(volume, sources)
         if data is not None:
             root = get_volumes_path(output_dir) / volume["name"]
             files |= {root: None} | {root / key: content for key, content in data.items()}
-            moved[mount.rstrip("/")] = root / volume.get("subPath", "")
+            moved[mount.rstrip("/")] = root / entry.get("subPath", "")
             notices.append(f"{description} is in {root}, which replaces {mount} in the command and the environment")
         elif exists(Path(mount)):
             notices.append(f"{mount} on this machine is used in place of {description}")
         else:
             raise BadInput(
-                f"spec.volumes mounts {description} at {mount}, but neither is available on this machine",
+                f"the job mounts {description} at {mount}, but neither is available on this machine",
                 hint=f"put the files in {mount}, or remove the volume and use a local path. A ConfigMap or a Secret "
                 "can also be added to the job's file",
             )
-    spec = _replace_spec_paths(spec, moved)
+    spec = _replace_spec_paths(_expand_env_from(spec, sources), moved)
     working_dir = spec.get("workingDir")
     is_in_source = working_dir and spec.get("source") and not Path(working_dir).is_absolute()
     if working_dir and not is_in_source and not _is_available(working_dir, output_dir, exists):
@@ -103,6 +109,49 @@ def adapt_job(
         referenced_env=dict(_resolve_references(spec, sources, environment)),
         notices=tuple(notices),
     )
+
+
+def _flatten_template(job: Manifest) -> tuple[Manifest, list[str]]:
+    """Return the spec with the template's settings moved to the short fields, and the settings that were dropped."""
+    try:
+        template.check_template(job["spec"])
+    except SpecError as error:
+        raise BadInput(str(error)) from error
+    merged = template.build_user_template(job["spec"])
+    pod, trainer = merged["spec"], template.get_trainer(merged["spec"])
+    if trainer.get("command") or trainer.get("args"):
+        raise BadInput("the container trainer sets a command or args", hint="move them to spec.command and spec.args")
+    dropped = [name for name in pod if name not in (*template.POD_FIELDS, _GRACE, "containers")]
+    dropped += [f"containers[{c.get('name')}]" for c in pod["containers"] if c is not trainer]
+    dropped += [f"containers[{names.CONTAINER}].{n}" for n in trainer if n not in (*template.CONTAINER_FIELDS, "name")]
+    kept = {"metadata": merged.get("metadata", {}), "spec": {_GRACE: pod[_GRACE]} if _GRACE in pod else {}}
+    spec = {"image": LOCAL_IMAGE} | template.fill_short_fields(job["spec"])
+    if "template" in spec:
+        spec["template"] = kept
+        if errors := check(job | {"spec": spec}):
+            raise BadInput(f"spec.template is invalid: {errors[0].field.removeprefix('spec.')}: {errors[0].message}")
+    return spec, [f"template.spec.{name}" for name in dropped]
+
+
+def _expand_env_from(spec: Manifest, sources: Mapping[tuple[str, str], dict[str, bytes]]) -> Manifest:
+    """Replace `envFrom` with a reference to each key. As in a pod, `env` takes precedence."""
+    variables: dict[str, Manifest] = {}
+    for entry in spec.get("envFrom") or ():
+        for field, kind in _KEY_REFERENCES.items():
+            if not (reference := raw.obj(entry, field.replace("Key", ""))):
+                continue
+            name = raw.text(reference, "name") or ""
+            if (kind, name) not in sources and not reference.get("optional"):
+                raise BadInput(
+                    f"spec.envFrom needs {kind} {name}, which is not in the job's file",
+                    hint=f"add the {kind} to the file, or mark it as optional and export its variables",
+                )
+            for key in sources.get((kind, name), ()):
+                variables[f"{entry.get('prefix', '')}{key}"] = {field: {"name": name, "key": key}}
+    own = spec.get("env") or []
+    taken = {variable["name"] for variable in own} | RESERVED
+    added = [{"name": name, "valueFrom": source} for name, source in variables.items() if name not in taken]
+    return spec | {"env": [*added, *own]} if added else spec
 
 
 def _list_source_files(
@@ -128,10 +177,10 @@ def _is_available(directory: str, output_dir: Path, exists: Callable[[Path], boo
     return "$(" in directory or Path(directory).is_relative_to(output_dir) or exists(Path(directory))
 
 
-def _describe_ignored(spec: Manifest, objects: Sequence[Manifest]) -> Iterator[str]:
+def _describe_ignored(spec: Manifest, dropped: Sequence[str], objects: Sequence[Manifest]) -> Iterator[str]:
     fields = ["image"] if spec["image"] != LOCAL_IMAGE else []
     fields += [name for name in (*_IGNORED_FIELDS, *_REMOVED_FIELDS) if _is_set(spec.get(name))]
-    fields += [f"podTemplate.{name}" for name in spec.get("podTemplate") or () if name not in _USED_TEMPLATE_FIELDS]
+    fields += dropped
     ignored = [f"spec.{name}" for name in fields]
     ignored += [f"{o.get('kind')} {_get_name(o)}" for o in objects if o.get("kind") not in _KEY_REFERENCES.values()]
     if ignored:
@@ -168,16 +217,27 @@ def _read_data(obj: Manifest) -> dict[str, bytes]:
 
 
 def _find_volume_data(
-    volume: Manifest, sources: Mapping[tuple[str, str], dict[str, bytes]]
+    volume: Mapping[str, Any], sources: Mapping[tuple[str, str], dict[str, bytes]]
 ) -> tuple[str, dict[str, bytes] | None]:
     """Return a description of a volume and its files, or None if the job's file does not contain them."""
     if "emptyDir" in volume:
         return f"volume {volume['name']}, which all local workers share,", {}
     for field, kind, key in (("configMap", "ConfigMap", "name"), ("secret", "Secret", "secretName")):
         if field in volume:
-            return f"{kind} {volume[field][key]}", sources.get((kind, volume[field][key]))
+            name = str(volume[field].get(key))
+            return f"{kind} {name}", _select_items(volume[field], sources.get((kind, name)))
     claim = volume.get("persistentVolumeClaim")
-    return f"claim {claim['claimName']}" if claim else f"volume {volume['name']}", None
+    return f"claim {claim.get('claimName')}" if claim else f"volume {volume['name']}", None
+
+
+def _select_items(source: Mapping[str, Any], data: dict[str, bytes] | None) -> dict[str, bytes] | None:
+    """Return the files of a ConfigMap or Secret volume by path, according to its `items`."""
+    items = {str(item.get("path")): str(item.get("key")) for item in raw.objects(source, "items")}
+    if data is None or not items:
+        return data
+    if invalid := [path for path in items if not all(map(_KEY.fullmatch, path.split("/")))]:
+        raise BadInput(f"a volume has an item with the path {invalid[0]!r}", hint="use a relative path without '..'")
+    return {path: data[key] for path, key in items.items() if key in data}
 
 
 def replace_paths(text: str, moved: Mapping[str, Path]) -> str:

@@ -90,7 +90,7 @@ class WorkerEnvironment:
         if not source:
             return expand_references(variable.get("value") or "", earlier)
         if "fieldRef" in source:
-            return _read_field(pod, source["fieldRef"]["fieldPath"])
+            return _read_field(pod, str(source["fieldRef"].get("fieldPath")))
         return self.job.referenced_env.get(variable["name"])
 
 

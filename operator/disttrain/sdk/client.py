@@ -176,6 +176,16 @@ class Client:
         changed = old is None or old.raw["metadata"].get("generation") != new.raw["metadata"].get("generation")
         return Submitted(new, created=old is None, changed=changed)
 
+    def check_pod(self, pod: Mapping[str, Any]) -> str | None:
+        """Validate a worker pod in a dry run. Return why it would have to wait, or None if it is accepted.
+
+        Raises:
+            Invalid: If the pod can never be created.
+        """
+        from disttrain.sdk.pod_check import check_pod_on_server
+
+        return check_pod_on_server(self._transport, pod)
+
     def run(
         self, options: JobOptions, *, dry_run: bool = False, on_progress: Callable[[str], None] = lambda text: None
     ) -> StartedRun:

@@ -95,6 +95,7 @@ class Refused(DisttrainError):
         super().__init__(message, hint=hint)
         self.status = status
         self.fields = fields
+        self.server_message = message
         for error in fields:
             self.add_note(f"{error.field or 'the job'}: {error.message}")
 
@@ -143,7 +144,10 @@ def from_status(code: int, body: Any) -> Refused:
     fields = _parse_field_errors(status, message)
     match code:
         case 400 | 422:
-            return Invalid("the API server rejected the job", status=code, fields=fields or (FieldError("", message),))
+            fields = fields or (FieldError("", message),)
+            invalid = Invalid("the API server rejected the job", status=code, fields=fields)
+            invalid.server_message = message
+            return invalid
         case 401:
             return NotAllowed(message, status=code, hint="your credentials are invalid or have expired; log in again")
         case 403 if "exceeded quota" in message:  # An object count quota frees up when a job is deleted.

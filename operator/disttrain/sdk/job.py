@@ -16,6 +16,7 @@ from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode
+from disttrain_operator.manifests.template import get_limits
 
 Raw = Mapping[str, Any]
 GPU_SUFFIX = "/gpu"
@@ -152,7 +153,7 @@ class Job:
             return requested
         if (from_line := count_line_processes(self.spec)) is not None:
             return from_line
-        limits = (self.spec.get("resources") or {}).get("limits") or {}
+        limits = get_limits(self.spec)
         gpus = sum(int(n) for name, n in limits.items() if name.endswith(GPU_SUFFIX) and str(n).isdigit())
         return max(1, gpus)
 

@@ -16,7 +16,8 @@ from disttrain.sdk.job import GPU_SUFFIX, Event, Job
 from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain_contract import names
 from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
-from disttrain_operator.manifests import quantity
+from disttrain_operator.manifests import quantity, raw
+from disttrain_operator.manifests.template import build_user_pod_spec, fill_short_fields
 
 Spec = Mapping[str, Any]
 NodeLister = Callable[[], Sequence[Node] | None]
@@ -43,12 +44,12 @@ _MAX_ROUTINE_COUNT = 3
 _SCHEDULER_ADVICE = (
     (
         "didn't match pod affinity rules",
-        "the workers must share a node, because of a ReadWriteOnce claim or spec.podTemplate.affinity; make all of "
+        "the workers must share a node, because of a ReadWriteOnce claim or spec.template.spec.affinity; make all of "
         "them fit on one node with fewer or smaller workers, or use a StorageClass with ReadWriteMany",
     ),
     (
         "anti-affinity rules|topology spread constraints",
-        "the pod may not share a node with certain other pods; use fewer workers or relax spec.podTemplate.affinity",
+        "the pod may not share a node with certain other pods; use fewer workers or relax spec.template.spec.affinity",
     ),
     (
         "volume node affinity conflict|PersistentVolume's node affinity|no available volume zone",
@@ -72,7 +73,7 @@ _REFUSAL_ADVICE = (
     ),
     (
         r"serviceaccount \S+ not found",
-        "the service account does not exist; create it, or correct spec.podTemplate.serviceAccountName",
+        "the service account does not exist; create it, or correct spec.template.spec.serviceAccountName",
     ),
     (
         "no PriorityClass with name",
@@ -80,7 +81,8 @@ _REFUSAL_ADVICE = (
     ),
     (
         r"RuntimeClass \S+ not found",
-        "the RuntimeClass does not exist; set spec.podTemplate.runtimeClassName to one from kubectl get runtimeclasses",
+        "the RuntimeClass does not exist; set spec.template.spec.runtimeClassName to one from kubectl get "
+        "runtimeclasses",
     ),
     (
         "violates PodSecurity|admission webhook|ValidatingAdmissionPolicy|failed calling webhook",
@@ -128,6 +130,7 @@ def explain_pending(
         job_name: The job's name, from which that of its claim follows.
         nodes: The cluster's nodes, or None if they are unknown.
     """
+    spec = fill_short_fields(spec)
     if reason in IMAGE_PULL_REASONS:
         advice = [_explain_image_pull(message, spec)]
     elif reason == "WaitingForVolume" or is_volume_wait(message):
@@ -242,8 +245,8 @@ def _explain_resource(resource: str, spec: Spec, nodes: Sequence[Node] | None) -
 def _explain_selector(spec: Spec, nodes: Sequence[Node] | None, *, is_only_reason: bool) -> str:
     selector = spec.get("nodeSelector") or {}
     labels = ",".join(f"{key}={value}" for key, value in sorted(selector.items()))
-    has_affinity = bool(((spec.get("podTemplate") or {}).get("affinity") or {}).get("nodeAffinity"))
-    fields = [*([f"spec.nodeSelector ({labels})"] if selector else []), *["spec.podTemplate.affinity"] * has_affinity]
+    has_affinity = "nodeAffinity" in raw.obj(build_user_pod_spec(spec), "affinity")
+    fields = [*([f"spec.nodeSelector ({labels})"] if selector else []), *["spec.template.spec.affinity"] * has_affinity]
     constraint = " and ".join(fields) or "the node selector of the namespace or the RuntimeClass"
     if nodes and selector and not any(node.has_labels(selector) for node in nodes):
         return f"no node has the labels {labels}; correct spec.nodeSelector (kubectl get nodes --show-labels)"
@@ -329,11 +332,14 @@ def _explain_image_pull(message: str, spec: Spec) -> str:
             "the operator's image, from which workers copy the runtime, cannot be pulled; ask an administrator to set "
             "the chart's runtimeImage.pullSecrets or runtimeImage.repository"
         )
+    for container in raw.objects(build_user_pod_spec(spec), "initContainers"):
+        if f"init container {container.get('name')}:" in message:
+            return f"the image of the init container cannot be pulled; check that {container.get('image')!r} exists"
     if "init container " in message:
         return "the image of an init container that the cluster has added cannot be pulled; tell an administrator"
     return (
         f"the image cannot be pulled; check that {spec.get('image')!r} exists and that the node can pull "
-        "it (spec.podTemplate.imagePullSecrets)"
+        "it (spec.template.spec.imagePullSecrets)"
     )
 
 

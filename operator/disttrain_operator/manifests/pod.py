@@ -27,9 +27,9 @@ from disttrain_operator.manifests.security import (
 )
 from disttrain_operator.manifests.template import (
     TEMPLATE_PATH,
-    build_user_pod_spec,
     build_user_template,
     check_template,
+    get_limits,
     get_trainer,
     list_containers,
 )
@@ -299,8 +299,7 @@ def shared_memory_size(job: Job) -> str:
     size = job.raw_spec.get("sharedMemory")
     if isinstance(size, str | int):
         return str(size)
-    resources = raw.obj(get_trainer(build_user_pod_spec(job.raw_spec)), "resources")
-    limit = quantity.parse(raw.obj(resources, "limits").get("memory"))
+    limit = quantity.parse(get_limits(job.raw_spec).get("memory"))
     return quantity.format_mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
 
 

@@ -93,8 +93,25 @@ def list_containers(pod_spec: Raw) -> Iterator[Raw]:
         yield from raw.objects(pod_spec, kind)
 
 
+def get_limits(spec: Raw) -> Raw:
+    """Return the resource limits that a job's spec gives the trainer."""
+    return raw.obj(raw.obj(get_trainer(build_user_pod_spec(spec)), "resources"), "limits")
+
+
+def list_mounts(spec: Raw) -> list[tuple[Raw, Raw]]:
+    """Return each mount that a job's spec gives the trainer, with its volume or an empty mapping."""
+    pod = build_user_pod_spec(spec)
+    volumes = {raw.text(volume, "name"): volume for volume in raw.objects(pod, "volumes")}
+    return [
+        (mount, volumes.get(raw.text(mount, "name"), {})) for mount in raw.objects(get_trainer(pod), "volumeMounts")
+    ]
+
+
 def fill_short_fields(spec: Raw) -> dict[str, Any]:
-    """Return the spec with each short field set to its effective value, whichever layer that comes from."""
+    """Return the spec with each short field set to its effective value, whichever layer that comes from.
+
+    The result is for reading. Its template still has the same values.
+    """
     pod = build_user_pod_spec(spec)
     trainer = get_trainer(pod)
     values = {name: trainer.get(name) for name in CONTAINER_FIELDS} | {name: pod.get(name) for name in POD_FIELDS}

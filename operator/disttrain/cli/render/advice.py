@@ -12,6 +12,7 @@ from disttrain.sdk.job import Event, Job
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
+from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
@@ -24,6 +25,9 @@ def for_job(
     """Return suggestions with commands to copy, the most useful first."""
     blocked = pending.explain_job(job, list_nodes) or _explain_latest_event(job, events)
     command = f"{prog} {{}} {job.name}{session.in_namespace(job)}".format
+    if job.failed and (failed := job.condition("Failed")) and failed.reason in (INVALID_POD, POD_NOT_ALLOWED):
+        fix = pending.explain_refusal(failed.message) or "correct what the message names; disttrain explain checks it"
+        return [pending.add_namespace(fix, job.namespace), f"then {command('delete')} --wait, and start it again"]
     if job.failed and "archive" in (job.spec.get("source") or {}):
         return [*_script_advice(job), *_failed_run_suggestions(job, command)]
     return [*_script_advice(job), *_suggestions(job, command, blocked)]

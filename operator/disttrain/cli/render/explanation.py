@@ -20,7 +20,7 @@ from disttrain_contract.strategy import ALL_REDUCE, DILOCO, MODEL_AVERAGING, NON
 from disttrain_operator.core import admission, group
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService
 from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
-from disttrain_operator.manifests import pod, run
+from disttrain_operator.manifests import permissions, pod, run
 
 LOCAL_METHODS = frozenset({MODEL_AVERAGING, DILOCO, "asyncRing", "roundRobin", "gossip"})
 """The methods whose replicas are known to train independently. A method that is not described here is only named."""
@@ -54,6 +54,7 @@ def describe_objects(job: Job) -> Iterator[str]:
     indices = [action.index for action in actions if isinstance(action, CreatePod)]
     if indices:
         yield _describe_pods(job, indices)
+    yield from _describe_pod_additions(job)
     if placement := admission.describe_placement(job):
         yield placement
     if job.spec.suspend:
@@ -66,13 +67,25 @@ def _describe_pods(job: Job, indices: list[int]) -> str:
     first, last = f"{job.name}-{indices[0]}", f"{job.name}-{indices[-1]}"
     names = first if first == last else f"{first} … {last}"
     spec = pod.build_pod(job, 0, 1, pod.AgentEndpoint(url=""))["spec"]
-    (container,) = spec["containers"]
+    container = spec["containers"][0]
     standbys = f" (including {formatting.pluralize(job.spec.standby, 'standby')})" if job.spec.standby else ""
     return (
         f"{formatting.pluralize(len(indices), 'pod')} {names}{standbys}: {container['image']}, "
         f"{_describe_resources(container)}, "
         f"/dev/shm {pod.shared_memory_size(job)}, {run.grace_seconds(job)} s grace period"
     )
+
+
+def _describe_pod_additions(job: Job) -> Iterator[str]:
+    template = pod.build_template(job, pod.AgentEndpoint(url=""))
+    others = [*template["spec"]["initContainers"][:-1], *template["spec"]["containers"][1:]]
+    if others:
+        yield f"each pod also runs {', '.join(str(container.get('name')) for container in others)}"
+    if privileges := permissions.list_privileges(template):
+        yield (
+            f"the pods need {', '.join(map(str, privileges))}; the job fails unless the chart value podPermissions "
+            "and the namespace's Pod Security level allow that"
+        )
 
 
 def _describe_resources(container: Mapping[str, Any]) -> str:

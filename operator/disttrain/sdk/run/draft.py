@@ -26,6 +26,7 @@ from disttrain.sdk.run.options import (
 )
 from disttrain.sdk.run.packages import add_packages
 from disttrain_contract import labels
+from disttrain_operator.manifests.template import fill_short_fields
 
 IMAGE_VARIABLE = "DISTTRAIN_DEFAULT_IMAGE"
 UNKNOWN_DIGEST = "0" * 64
@@ -70,7 +71,7 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
     generated = meta.pop("generateName", "")
     meta["name"] = make_name_prefix(options.name_prefix or str(meta.get("name") or generated))
     job["spec"] = {"checkpoint": {"volume": DEFAULT_VOLUME}} | job["spec"]
-    if "image" not in job["spec"] and (image := os.environ.get(IMAGE_VARIABLE)):
+    if "image" not in fill_short_fields(job["spec"]) and (image := os.environ.get(IMAGE_VARIABLE)):
         job["spec"]["image"] = image
     job = apply_options(job, replace(options, secrets=()))
     source = job["spec"].get("source") or {}
@@ -133,7 +134,7 @@ def list_changes(old: Mapping[str, object], new: Mapping[str, object]) -> list[s
             "the variables": {v["name"]: v["value"] for v in env if "value" in v} if isinstance(env, list) else {},
         }
 
-    before, after = identify(old), identify(new)
+    before, after = identify(fill_short_fields(old)), identify(fill_short_fields(new))
     return [name for name in before if before[name] != after[name]]
 
 
@@ -152,7 +153,8 @@ def build_manifest_offline(options: JobOptions, namespace: str, report: Callable
     draft = draft_job(options, namespace, None, report)
     job = apply_options(draft.job, JobOptions(secrets=options.secrets, env=options.env))
     job = set_name(job, options.resume_job or options.name or generate_name(job["metadata"]["name"]))
-    job["spec"] = {"image": f"docker.io/disttrain/trainer:{metadata.version('disttrain')}"} | job["spec"]
+    if "image" not in fill_short_fields(job["spec"]):
+        job["spec"] = {"image": f"docker.io/disttrain/trainer:{metadata.version('disttrain')}"} | job["spec"]
     if draft.files is not None:
         with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
             job = set_digest(job, archive.pack_files(draft.files, Path(directory, "source")).sha256)

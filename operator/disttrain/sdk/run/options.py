@@ -14,6 +14,8 @@ from typing import Any
 
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import labels
+from disttrain_operator.manifests import raw
+from disttrain_operator.manifests.template import build_user_pod_spec, list_containers
 
 Manifest = dict[str, Any]
 
@@ -125,7 +127,11 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
     variables = [variable for secret in options.secrets for variable in _refer_to_secret(secret)]
     variables += [{"name": name, "value": value} for name, value in _parse_env(options.env).items()]
     spec = _merge_list(spec, "env", variables, key="name")
-    spec = _merge_list(spec, "volumes", [_parse_volume(text) for text in options.volumes], key="mountPath")
+    claims = {mount["mountPath"]: (volume, mount) for volume, mount in map(_parse_volume, options.volumes)}.values()
+    spec = _merge_list(spec, "volumes", [volume for volume, _ in claims], key="name")
+    spec = _drop_unused_volumes(
+        _merge_list(spec, "volumeMounts", [mount for _, mount in claims], key="mountPath"), spec
+    )
     return job | {"spec": _apply_checkpoint(_apply_resources(spec, options), options)}
 
 
@@ -164,7 +170,21 @@ def _refer_to_secret(text: str) -> list[Manifest]:
     return [{"name": key, "valueFrom": {"secretKeyRef": {"name": name, "key": key}}} for key in keys]
 
 
-def _parse_volume(text: str) -> Manifest:
+def _drop_unused_volumes(spec: Manifest, previous: Manifest) -> Manifest:
+    """Remove the volumes whose mounts have been replaced. A pod would still wait for their claims."""
+
+    def list_mounted(job_spec: Manifest) -> set[str | None]:
+        containers = list_containers(build_user_pod_spec(job_spec))
+        return {raw.text(mount, "name") for container in containers for mount in raw.objects(container, "volumeMounts")}
+
+    unused = list_mounted(previous) - list_mounted(spec)
+    if not unused:
+        return spec
+    return spec | {"volumes": [v for v in raw.objects(spec, "volumes") if raw.text(v, "name") not in unused]}
+
+
+def _parse_volume(text: str) -> tuple[Manifest, Manifest]:
+    """Return the volume and the mount for `CLAIM:PATH[:ro]`."""
     match = re.fullmatch(r"([a-z0-9][-a-z0-9.]*):(/[^:]*?)/?(?::(ro|rw))?", text)
     if match is None:
         raise BadInput(
@@ -172,13 +192,10 @@ def _parse_volume(text: str) -> Manifest:
             hint="write --volume CLAIM:/PATH, or CLAIM:/PATH:ro to mount it read-only",
         )
     claim, path, mode = match.groups()
-    return {
-        # The digest keeps the name unique if a claim is mounted twice, and distinct from the runtime's own volumes.
-        "name": f"{make_name_prefix(claim)}-{zlib.crc32(path.encode(errors='replace')):08x}",
-        "mountPath": path,
-        **({"readOnly": True} if mode == "ro" else {}),
-        "persistentVolumeClaim": {"claimName": claim},
-    }
+    # The digest keeps the name unique if a claim is mounted twice.
+    name = f"{make_name_prefix(claim)}-{zlib.crc32(path.encode(errors='replace')):08x}"
+    mount: Manifest = {"name": name, "mountPath": path, **({"readOnly": True} if mode == "ro" else {})}
+    return {"name": name, "persistentVolumeClaim": {"claimName": claim}}, mount
 
 
 def _apply_resources(spec: Manifest, options: JobOptions) -> Manifest:

@@ -37,6 +37,7 @@ from disttrain.sdk.run.storage import Claims, StorageChoice
 from disttrain.sdk.transport import Transport
 from disttrain_contract import names, paths
 from disttrain_contract.failures import FailureClass
+from disttrain_operator.manifests.template import fill_short_fields
 
 if TYPE_CHECKING:
     from disttrain.sdk.client import Client
@@ -130,7 +131,7 @@ class RunStarter:
 
     def _add_cluster_settings(self, job: Manifest, *, may_create: bool) -> Manifest:
         """Add the cluster's default image and the keys of the Secrets."""
-        if "image" not in job["spec"]:
+        if "image" not in fill_short_fields(job["spec"]):
             if self._installation is None or not self._installation.default_image:
                 raise errors.BadInput(
                     "the run has no image, and the cluster has no default image or no operator",
@@ -148,7 +149,7 @@ class RunStarter:
 
     def _check_volumes(self, spec: Raw) -> None:
         """Refuse a claim that does not exist, for which the workers would wait forever."""
-        for volume in spec.get("volumes") or ():
+        for volume in fill_short_fields(spec).get("volumes") or ():
             if not (name := (volume.get("persistentVolumeClaim") or {}).get("claimName")):
                 continue
             modes = self._get_claim(name)["spec"].get("accessModes") or ()

@@ -14,6 +14,8 @@ from typing import Self, TypeVar
 from disttrain.sdk import errors
 from disttrain.sdk.volume.pod import AccessPod
 from disttrain.sdk.volume.protocol import Entry, Session
+from disttrain_contract import names
+from disttrain_operator.manifests.template import merge_templates
 
 T = TypeVar("T")
 Progress = Callable[[int, int], None]
@@ -105,7 +107,7 @@ class Volume:
                 raise
             hints = {
                 errno.ENOSPC: "enlarge the claim, or delete files from it",
-                errno.EACCES: "the job's user (spec.podTemplate.securityContext) must be able to write to it",
+                errno.EACCES: "the job's user (spec.template.spec.securityContext) must be able to write to it",
                 errno.EBADMSG: f"make sure that nothing changes {file} during the upload",
             }
             message = f"the upload to claim {self.claim} failed: {error}"
@@ -119,9 +121,11 @@ class Volume:
         """Continue in a pod that runs as another user and group."""
         with self._lock:
             request, user = self._pod.request, {"runAsUser": uid, "runAsGroup": gid}
-            template = request.spec.get("podTemplate") or {}
+            layer = {
+                "spec": {"securityContext": user, "containers": [{"name": names.CONTAINER, "securityContext": user}]}
+            }
             self._disconnect()
-            spec = {**request.spec, "podTemplate": {**template, "securityContext": user}}
+            spec = {**request.spec, "template": merge_templates(request.spec.get("template") or {}, layer)}
             self._pod.request = replace(request, spec=spec)
 
     def run(self, action: Callable[[Session], T]) -> T:

@@ -15,6 +15,8 @@ from disttrain.sdk.job import Job
 from disttrain.sdk.volume import manifest
 from disttrain.sdk.volume.access import Volume
 from disttrain_contract import env, labels, paths
+from disttrain_operator.manifests import raw
+from disttrain_operator.manifests.template import fill_short_fields, list_mounts
 
 Raw = Mapping[str, Any]
 
@@ -43,7 +45,9 @@ def list_working_directories(name: str, spec: Raw) -> list[str]:
     """Return the paths in the job's pods that may be its working directory, the most likely one first."""
     job_dir = f"{_MOUNT}/{name}"
     copy, requested = f"{job_dir}/{paths.WORK}", str(spec.get("workingDir") or "")
-    variables = {str(v["name"]): str(v["value"]) for v in spec.get("env") or () if "value" in v}
+    variables = {
+        str(v.get("name")): str(v["value"]) for v in raw.objects(fill_short_fields(spec), "env") if "value" in v
+    }
     variables[env.JOB_DIR] = job_dir
     requested = re.sub(r"\$\((\w+)\)", lambda match: variables.get(match[1], match[0]), requested)
     return list(dict.fromkeys((posixpath.normpath(posixpath.join(copy, requested)), copy)))
@@ -66,9 +70,9 @@ def list_places(name: str, spec: Raw, path: str) -> list[Place]:
 
 def _find_place(spec: Raw, path: str) -> Place | None:
     mounts = {_MOUNT: Place("")}
-    for volume in spec.get("volumes") or ():
-        if claim := (volume.get("persistentVolumeClaim") or {}).get("claimName"):
-            mounts[posixpath.normpath(volume["mountPath"])] = Place(volume.get("subPath") or "", claim)
+    for entry, volume in list_mounts(spec):
+        if claim := raw.text(raw.obj(volume, "persistentVolumeClaim"), "claimName"):
+            mounts[posixpath.normpath(str(entry.get("mountPath")))] = Place(raw.text(entry, "subPath") or "", claim)
     for mount in sorted(mounts, key=len, reverse=True):
         if f"{path}/".startswith(f"{mount}/"):
             inner = posixpath.join(mounts[mount].path, path[len(mount) + 1 :])

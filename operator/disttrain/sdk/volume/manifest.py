@@ -9,8 +9,10 @@ from typing import Any
 from disttrain.sdk.volume.protocol import IDLE_SECONDS
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
+from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.pod import RuntimeImage
 from disttrain_operator.manifests.security import build_container_security_context, build_security_context
+from disttrain_operator.manifests.template import build_user_pod_spec, get_limits, get_trainer
 
 Raw = Mapping[str, Any]
 
@@ -29,6 +31,7 @@ while time.time() < deadline:
         deadline = max(os.stat(path).st_mtime, os.stat(path).st_ctime + 1)
 """
 """Keeps the pod running until the time that the server has set, so that it ends even if its client is killed."""
+_IDENTITY_FIELDS = ("runAsUser", "runAsGroup", "fsGroup", "supplementalGroups")
 _SELECTED_NODE = "volume.kubernetes.io/selected-node"
 _REQUIRED, _PREFERRED = (f"{kind}DuringSchedulingIgnoredDuringExecution" for kind in ("required", "preferred"))
 
@@ -57,7 +60,7 @@ def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw],
         holders: The result of `find_holders`.
         image: An image with `python3`.
     """
-    template = request.spec.get("podTemplate") or {}
+    template = build_user_pod_spec(request.spec)
     devices = count_devices_for_binding(request, claim)
     container = {
         "name": CONTAINER,
@@ -74,14 +77,14 @@ def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": build_container_security_context() | {"readOnlyRootFilesystem": True},
     }
-    secrets = dict.fromkeys((*(template.get("imagePullSecrets") or ()), *image.pull_secrets))
+    secrets = dict.fromkeys((*(s.get("name") for s in raw.objects(template, "imagePullSecrets")), *image.pull_secrets))
     spec = {
         "restartPolicy": "Never",
         "activeDeadlineSeconds": DEADLINE_SECONDS,
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": _build_user(template.get("securityContext") or {}, writable=request.writable),
+        "securityContext": _build_user(template, writable=request.writable),
         "containers": [container],
         "volumes": [{"name": "claim", "persistentVolumeClaim": {"claimName": request.claim}}],
     }
@@ -134,12 +137,18 @@ def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, s
     """
     if is_bound(claim) or is_shared(claim):
         return {}
-    limits, workers = (request.spec.get("resources") or {}).get("limits") or {}, int(request.spec.get("workers") or 1)
+    limits = get_limits(request.spec)
+    workers = int(request.spec.get("workers") or 1)
     return {name: str(int(n) * workers) for name, n in limits.items() if "/" in name and str(n).isdigit() and int(n)}
 
 
-def _build_user(requested: Raw, *, writable: bool) -> dict[str, Any]:
-    context = build_security_context(requested)
+def _build_user(pod_spec: Raw, *, writable: bool) -> dict[str, Any]:
+    """Return a security context with the trainer's user and groups. A job that runs as root gets the default user."""
+    requested = {**raw.obj(pod_spec, "securityContext"), **raw.obj(get_trainer(pod_spec), "securityContext")}
+    identity = {name: requested[name] for name in _IDENTITY_FIELDS if name in requested}
+    if identity.get("runAsUser") == 0:
+        del identity["runAsUser"]
+    context = build_security_context(identity)
     if not writable:  # With fsGroup, the kubelet may change the group of every file on the volume.
         del context["fsGroupChangePolicy"]
         context["supplementalGroups"] = [*context.get("supplementalGroups", ()), context.pop("fsGroup")]
@@ -148,7 +157,8 @@ def _build_user(requested: Raw, *, writable: bool) -> dict[str, Any]:
 
 def _choose_placement(request: AccessRequest, claim: Raw, holders: Sequence[Raw]) -> dict[str, Any]:
     """Return the scheduling fields that let the pod reach the volume."""
-    tolerations = list(request.spec.get("tolerations") or ())
+    pod_spec = build_user_pod_spec(request.spec)
+    tolerations = raw.items(pod_spec, "tolerations")
     if holders and not is_shared(claim):
         # The scheduler does not know that such a volume is attached to a node, and would choose any other.
         cordoned = {"key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule"}
@@ -167,9 +177,9 @@ def _choose_placement(request: AccessRequest, claim: Raw, holders: Sequence[Raw]
     tolerations.append({"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"})
     if is_bound(claim):  # The job's nodes may have been scaled down, and a shared volume needs none of them.
         return {"tolerations": tolerations}
-    nodes = ((request.spec.get("podTemplate") or {}).get("affinity") or {}).get("nodeAffinity")
+    nodes = raw.obj(pod_spec, "affinity").get("nodeAffinity")
     return {
-        "nodeSelector": request.spec.get("nodeSelector"),
+        "nodeSelector": pod_spec.get("nodeSelector"),
         "affinity": nodes and {"nodeAffinity": nodes},
         "tolerations": tolerations,
     }

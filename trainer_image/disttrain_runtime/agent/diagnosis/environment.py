@@ -85,5 +85,5 @@ def _describe_directory(path: Path) -> str:
         return f"the program's directory is read-only for user {os.getuid()}"  # It has changed its directory.
     name = f"the working directory {directory}" if directory == Path.cwd() else str(directory)
     owner = directory.stat().st_uid
-    hint = f" (its owner is {owner}; see spec.podTemplate.securityContext.runAsUser)"
+    hint = f" (its owner is {owner}; see spec.template.spec.securityContext.runAsUser)"
     return f"{name} is read-only for user {os.getuid()}{hint if owner not in (0, os.getuid()) else ''}"

@@ -38,7 +38,7 @@ _TEMPORARY_PREFIX = "temporary-"
 _VOLUME_FIXES = {
     errno.ENOSPC: "Use a larger volume",
     errno.EDQUOT: "Use a larger volume",
-    errno.EACCES: "Set spec.podTemplate.securityContext to a user or a group that may write there",
+    errno.EACCES: "Set spec.template.spec.securityContext to a user or a group that may write there",
     errno.ENAMETOOLONG: "Use a shorter name",
 }
 """The errors of a volume that a restart does not cure."""
