@@ -35,13 +35,16 @@ from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
 from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
+from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.workqueue import backoff
+from disttrain_operator.workqueue import MAX_BACKOFF, backoff
 
 REQUEUE_NOW = 0.0
 EVENT_WAIT_SECONDS = 0.5
 """How long a reconcile waits for its events to be written. Agents may be waiting for the next reconcile."""
+REFUSED_JOBS_PER_SECOND = 5
+"""The rate at which the jobs of one namespace eventually retry refused pods, however many they are."""
 
 
 class NotLeader(ClusterError):
@@ -118,6 +121,7 @@ class Reconciler:
     paces_writes: bool = True
     _memory: dict[Key, JobMemory] = field(default_factory=dict)
     _event_tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    _burst: StartBurst = field(default_factory=StartBurst)
 
     async def reconcile(self, key: Key) -> float | None:
         """Reconcile the job with this namespace and name.
@@ -136,6 +140,9 @@ class Reconciler:
         job = cached.job
         if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
             return None
+        if not cached.is_complete:
+            await self._complete_job(key, job)
+            return await self.reconcile(key)
         logs.add_context(incarnation=job.status.incarnation)
         now = self.now()
         self._require_leadership()
@@ -143,7 +150,9 @@ class Reconciler:
         pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
-        children, memory = await self._get_children(key, job, now), self._memory.setdefault(key, JobMemory())
+        pods_only = self._burst.may_postpone(job.status, now) and not self._has_agent(pods)
+        children = await self._get_children(key, job, now, pods_only=pods_only)
+        memory = self._memory.setdefault(key, JobMemory())
         if self.owned is not None and (memory.owned is None or memory.owned.job_uid != job.uid):
             memory.owned = self.owned.start_record(job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
@@ -153,7 +162,10 @@ class Reconciler:
 
         last_write = memory.last_write if self.paces_writes else None
         write_at = pacing.next_write_time(job.status, decision.status, last_write, now)
+        pods_only = pods_only and self._burst.may_postpone(decision.status, now)
         if pacing.has_same_intent(job.status, decision.status):
+            if pods_only and decision.requeue_at != now and job.status.state is not None:
+                write_at = None
             is_due = self.paces_writes and write_at is not None and write_at <= now
             if is_due and decision.requeue_at != now and not memory.write_limiter.try_acquire(now):
                 write_at = now + pacing.PROGRESS_INTERVAL  # A pod keeps changing its report.
@@ -168,8 +180,10 @@ class Reconciler:
                 return REQUEUE_NOW
 
         self._require_leadership()
-        if await self._execute(job, decision, children, memory, now):
+        if await self._execute(job, decision, children, memory, now, pods_only=pods_only):
             return REQUEUE_NOW
+        if pods_only:
+            return RECHECK_INTERVAL.total_seconds()
         requeue_at = earliest(
             decision.requeue_at,
             write_at,
@@ -185,6 +199,9 @@ class Reconciler:
         if not self.is_leader():
             raise NotLeader("this replica is no longer the leader")
 
+    def _has_agent(self, pods: Sequence[Pod]) -> bool:
+        return any(self.get_agent_status(pod.uid).last_seen_age is not None for pod in pods)
+
     def _get_reconnect_wait(self, job: Job, pods: Sequence[Pod]) -> float | None:
         """Return how many seconds a new leader should wait for the job's agents to reconnect, or None."""
         remaining = observe_agent.RECONNECT_SECONDS - (self.leading_seconds() or 0.0)
@@ -198,9 +215,9 @@ class Reconciler:
         remaining = observe_agent.RECONNECT_SECONDS - self.accepting_seconds()
         return now + timedelta(seconds=remaining) if remaining >= 0 else None
 
-    async def _get_children(self, key: Key, job: Job, now: datetime) -> Children | None:
-        """Look up the Service and the claim, unless the job is finished or suspended and does not need them."""
-        if is_finished(job.status) or job.spec.suspend:
+    async def _get_children(self, key: Key, job: Job, now: datetime, *, pods_only: bool) -> Children | None:
+        """Look up the Service and the claim, unless the job does not need them now."""
+        if is_finished(job.status) or job.spec.suspend or (pods_only and job.spec.claim is None):
             self.lookups.forget(key)
             return None
         return await self.lookups.get_children(job, now)
@@ -246,6 +263,8 @@ class Reconciler:
             raise
         self.cache.update_job(written)
         memory.last_write = now
+        if job.status.incarnation == 0 < decision.status.incarnation:
+            self._burst.record_start(now)
         logs.add_context(incarnation=decision.status.incarnation)
         self.metrics.record_transition(job.status, decision.status)
         return str(written.get("metadata", {}).get("resourceVersion", ""))
@@ -256,31 +275,48 @@ class Reconciler:
         except NotFound:
             self.cache.delete_job(job.uid)
 
+    async def _complete_job(self, key: Key, job: Job) -> None:
+        """Read a job whose large fields the cache has dropped, unless the watch delivers it first."""
+        try:
+            current = await self.api.get(JOBS, job.namespace, job.name)
+        except NotFound:
+            self.cache.delete_job(job.uid)
+            return
+        if (cached := self.cache.job(key)) is not None and not cached.is_complete:
+            self.cache.update_job(current, force=True)
+        if (cached := self.cache.job(key)) is not None and not cached.is_complete:
+            raise Conflict(f"job {job.name} was deleted while it was being read")
+
     async def _execute(
-        self, job: Job, decision: Plan, children: Children | None, memory: JobMemory, now: datetime
+        self, job: Job, decision: Plan, children: Children | None, memory: JobMemory, now: datetime, *, pods_only: bool
     ) -> bool:
-        """Execute the actions and record the pending events. Return whether to reconcile again immediately."""
+        """Execute the actions and record the pending events. Return whether to reconcile again immediately.
+
+        With `pods_only`, whatever the pods do not wait for is left to a later reconcile. See `start_burst`.
+        """
         to_create = {action.index for action in decision.actions if isinstance(action, CreatePod)}
         memory.pod_retries = {index: retry for index, retry in memory.pod_retries.items() if index in to_create}
         backing_off = {index for index, (_, retry_at) in memory.pod_retries.items() if now < retry_at}
         actions = [a for a in decision.actions if not isinstance(a, CreatePod) or a.index not in backing_off]
+        actions = [a for a in actions if not (pods_only and isinstance(a, CreateService))]
 
-        events = asyncio.create_task(self._record_pending_events(job, memory))
-        self._event_tasks.add(events)  # The event loop has only a weak reference to a task.
-        events.add_done_callback(self._event_tasks.discard)
+        events = None if pods_only else self._start_events(job, memory)
         claim = children.claim if children is not None else None
         planned = replace(job, status=decision.status)
         creations, failed = [a for a in actions if isinstance(a, CreatePod)], tuple[FailedAction, ...]()
         if creations and (error := await self._sync_owned(planned, memory, now, before_pods=True)) is not None:
             actions = [a for a in actions if not isinstance(a, CreatePod)]
             failed = tuple(FailedAction(action, error) for action in creations)
-        failed += await self.applier.apply(apply_claim_access_modes(job, claim), actions, now)
-        await self._sync_owned(planned, memory, now, before_pods=False)
-        await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
+        failed += await self.applier.apply(apply_claim_access_modes(job, claim), actions, now, memory.pod_retries)
+        if not pods_only:
+            await self._sync_owned(planned, memory, now, before_pods=False)
+        if events is not None:
+            await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
 
         failed_pods = {f.action.index: f for f in failed if isinstance(f.action, CreatePod)}
         postponed = {index for index, f in failed_pods.items() if isinstance(f.error, Postponed)}
-        _update_pod_retries(memory, to_create - backing_off - postponed, failed_pods, now)
+        max_delay = self._get_max_pod_backoff(job.namespace) if failed_pods else MAX_BACKOFF
+        _update_pod_retries(memory, to_create - backing_off - postponed, failed_pods, now, max_delay)
         claim_errors = (f.message for f in failed if isinstance(f.action, CreateClaim) and _is_reportable(f.error))
         memory.claim_create_error = next(claim_errors, None)
         await self._report_errors(job, children, [f for f in failed if not isinstance(f.action, CreatePod)], now)
@@ -299,6 +335,19 @@ class Reconciler:
             if isinstance(error, Rejected):
                 await self.recorder.record_warning(job, "ActionRefused", str(error), now)
         return next(iter(errors), None)
+
+    def _get_max_pod_backoff(self, namespace: str) -> float:
+        refused = sum(key[0] == namespace for key, memory in self._memory.items() if memory.pod_retries)
+        return max(MAX_BACKOFF, refused / REFUSED_JOBS_PER_SECOND)
+
+    def _start_events(self, job: Job, memory: JobMemory) -> asyncio.Task[None] | None:
+        """Start to record the pending events, if there are any."""
+        if not memory.pending_events:
+            return None
+        task = asyncio.create_task(self._record_pending_events(job, memory))
+        self._event_tasks.add(task)  # The event loop has only a weak reference to a task.
+        task.add_done_callback(self._event_tasks.discard)
+        return task
 
     async def _record_pending_events(self, job: Job, memory: JobMemory) -> None:
         while memory.pending_events:
@@ -319,7 +368,9 @@ class Reconciler:
             raise ActionsFailed("; ".join(f.message for f in failed), retry_after=max(delays, default=None))
 
 
-def _update_pod_retries(memory: JobMemory, attempted: set[int], failed: dict[int, FailedAction], now: datetime) -> None:
+def _update_pod_retries(
+    memory: JobMemory, attempted: set[int], failed: dict[int, FailedAction], now: datetime, max_delay: float
+) -> None:
     """Back off the pods whose creation failed, and remember the error for the job's conditions."""
     jitter = random.random()
     for index in attempted:
@@ -327,7 +378,7 @@ def _update_pod_retries(memory: JobMemory, attempted: set[int], failed: dict[int
         if index in failed:
             error = failed[index].error
             retry_after = (error.retry_after or 0.0) if isinstance(error, ClusterError) else 0.0
-            delay = max(backoff(failures + 1, jitter), retry_after)
+            delay = max(backoff(failures + 1, jitter, max_delay), retry_after)
             memory.pod_retries[index] = failures + 1, now + timedelta(seconds=delay)
     message = next((failed[index].message for index in sorted(failed) if _is_reportable(failed[index].error)), None)
     memory.pod_create_error = (message or memory.pod_create_error) if memory.pod_retries else None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -38,7 +38,9 @@ from disttrain_operator.manifests.meta import controller_uid
 from disttrain_operator.manifests.pod import AgentEndpoint
 
 MAX_CONCURRENT_REQUESTS = 8
-"""The limit per reconcile, a quarter of all connections, so that a large job does not starve the others."""
+"""The limit per reconcile, half of a namespace's connections, so that a large job does not starve the others."""
+MAX_REFUSED_PODS = 8
+"""After this many failed pod creations, a reconcile assumes that the remaining ones would fail in the same way."""
 POD_CREATION_SECONDS = 2.0
 """After this time a reconcile starts no more pod creations.
 
@@ -80,34 +82,60 @@ class Applier:
             if isinstance(action, Assign):
                 self.assign(action.pod_uid, action.assignment)
 
-    async def apply(self, job: Job, actions: Iterable[Action], now: datetime) -> tuple[FailedAction, ...]:
+    async def apply(
+        self, job: Job, actions: Iterable[Action], now: datetime, refused: Collection[int] = ()
+    ) -> tuple[FailedAction, ...]:
         """Execute the actions concurrently and return those that failed.
 
         The Service and the claim come first, because the scheduler is slow to retry a pod whose claim was missing.
-        """
-        actions = tuple(actions)
-        first = [a for a in actions if isinstance(a, CreateService | CreateClaim)]
-        rest = [a for a in actions if not isinstance(a, CreateService | CreateClaim)]
-        results: list[FailedAction | None] = []
-        semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
-        for batch in (first, rest):
-            deadline = self.clock() + POD_CREATION_SECONDS
-            results += await asyncio.gather(
-                *(self._try_execute(job, action, now, semaphore, deadline) for action in batch)
-            )
-        return tuple(failure for failure in results if failure is not None)
 
-    async def _try_execute(
-        self, job: Job, action: Action, now: datetime, semaphore: asyncio.Semaphore, deadline: float
-    ) -> FailedAction | None:
-        try:
-            async with semaphore:
-                if isinstance(action, CreatePod) and self.clock() > deadline:
-                    return FailedAction(action, Postponed("postponed to the next reconcile"))
-                await self._execute(job, action, now)
-        except (ClusterError, SpecError) as error:
-            return FailedAction(action, error)
-        return None
+        Args:
+            job: The job to which the actions belong.
+            actions: The planned actions.
+            now: The current time.
+            refused: The worker indices whose pods could not be created before. Only if the first of them succeeds are
+                the others tried, so that a job that waits for quota costs one request per attempt.
+        """
+        first: list[Action] = []
+        assignments: list[Action] = []
+        retries: list[Action] = []
+        rest: list[Action] = []
+        for action in actions:
+            if isinstance(action, CreateService | CreateClaim):
+                first.append(action)
+            elif isinstance(action, CreatePod) and action.index in refused:
+                retries.append(action)
+            else:
+                (assignments if isinstance(action, Assign) else rest).append(action)
+        failed = await self._execute_batch(job, first, now)
+        self.send_assignments(assignments)
+        failed += await self._execute_batch(job, rest + retries[:1], now)
+        error = next((f.error for f in failed if f.action in retries[:1]), None)
+        if error is not None:
+            return (*failed, *(FailedAction(action, error) for action in retries[1:]))
+        return (*failed, *await self._execute_batch(job, retries[1:], now))
+
+    async def _execute_batch(self, job: Job, actions: Sequence[Action], now: datetime) -> list[FailedAction]:
+        remaining, deadline = enumerate(actions), self.clock() + POD_CREATION_SECONDS
+        errors: dict[int, Exception] = {}
+        refusals: list[Exception] = []
+
+        async def work() -> None:
+            for position, action in remaining:
+                is_creation = isinstance(action, CreatePod)
+                if is_creation and len(refusals) >= MAX_REFUSED_PODS:
+                    errors[position] = refusals[-1]
+                elif is_creation and self.clock() > deadline:
+                    errors[position] = Postponed("postponed to the next reconcile")
+                else:
+                    try:
+                        await self._execute(job, action, now)
+                    except (ClusterError, SpecError) as error:
+                        errors[position] = error
+                        refusals.extend([error] if is_creation else [])
+
+        await asyncio.gather(*(work() for _ in actions[:MAX_CONCURRENT_REQUESTS]))
+        return [FailedAction(actions[position], errors[position]) for position in sorted(errors)]
 
     async def _execute(self, job: Job, action: Action, now: datetime) -> None:
         match action:

@@ -4,14 +4,19 @@ Watch events and the responses to the operator's own writes both update it. A wa
 higher resourceVersion wins. Versions are documented as comparable since Kubernetes 1.35 and were before in practice. If
 they are not numeric, the last update wins. A stale cache is safe, because status writes carry the resourceVersion,
 deletes carry the UID, and pods have fixed names.
+
+A job's spec can take a megabyte. Such fields share a fixed budget. Beyond it, the cache drops them from the jobs that
+need them least, and the reconciler reads such a job again before it uses it.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Job, NodeFailure, Pod
 from disttrain_operator.kube import observe
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
@@ -24,6 +29,8 @@ Key = tuple[str, str]
 
 MAX_TOMBSTONES = 4096
 """The number of deleted UIDs to remember. The response to a write can arrive after the object's deletion event."""
+MAX_LARGE_FIELD_BYTES = 64 * 2**20
+"""The memory for the large fields of all jobs together. Those of a typical job take 5 to 25 KB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +39,8 @@ class CachedJob:
 
     job: Job
     version: str
+    is_complete: bool = True
+    """False if the job's large fields were dropped. It must then be neither planned nor written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +55,11 @@ class CachedPod:
 class Cache:
     """Jobs and pods by job key. The watch handlers, the reconciler's writes and `Resync` update it."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_large_field_bytes: int = MAX_LARGE_FIELD_BYTES) -> None:
         self._jobs: dict[Key, CachedJob] = {}
+        self._sizes: dict[Key, int] = {}
+        """The bytes in the large fields of each complete job, least recently updated first."""
+        self._free_bytes = max_large_field_bytes
         self._pods: dict[Key, dict[str, CachedPod]] = {}
         self._key_of_pod: dict[str, Key] = {}
         self._key_of_job: dict[str, Key] = {}
@@ -107,12 +119,23 @@ class Cache:
             if known is not None and known.job.uid != uid:
                 self._key_of_job.pop(known.job.uid, None)
                 self._node_failures.pop(known.job.uid, None)
-            self._jobs[key] = cached = CachedJob(
-                observe.parse_job(obj, known.job if known is not None else None), version
-            )
+            previous = known.job if known is not None and known.is_complete else None
+            self._jobs[key] = cached = CachedJob(observe.parse_job(obj, previous), version)
             self._key_of_job[uid] = key
             self._index_node_failures(cached.job)
+            self._make_room(key, _measure_large_fields(cached.job))
         return key
+
+    def _make_room(self, key: Key, size: int) -> None:
+        """Account for an updated job, and drop the large fields of others if needed, of running jobs last."""
+        self._free_bytes += self._sizes.pop(key, 0) - size
+        while self._free_bytes < 0 and self._sizes:
+            idle = (k for k in self._sizes if not is_true(self._jobs[k].job.status.conditions, ConditionType.RUNNING))
+            other = next(idle, None) or next(iter(self._sizes))
+            self._free_bytes += self._sizes.pop(other)
+            cached = self._jobs[other]
+            self._jobs[other] = CachedJob(_drop_large_fields(cached.job), cached.version, is_complete=False)
+        self._sizes[key] = size
 
     def delete_job(self, uid: str) -> Key | None:
         """Remove a job by UID, which spares a successor of the same name. Return its key if it was cached."""
@@ -121,6 +144,7 @@ class Cache:
         key = self._key_of_job.pop(uid, None)
         if key is not None:
             del self._jobs[key]
+            self._free_bytes += self._sizes.pop(key, 0)
         return key
 
     def _index_node_failures(self, job: Job) -> None:
@@ -189,6 +213,31 @@ class Cache:
         self._tombstones[uid] = None
         while len(self._tombstones) > MAX_TOMBSTONES:
             self._tombstones.popitem(last=False)
+
+
+def _measure_large_fields(job: Job) -> int:
+    """Return the approximate bytes that `_drop_large_fields` frees."""
+    return _measure((job.raw_spec, job.invalid, job.status.earlier_recoveries, job.status.drills))
+
+
+def _drop_large_fields(job: Job) -> Job:
+    """Return the job without the fields whose size its author controls. Metrics and other jobs do not read them."""
+    status = replace(job.status, earlier_recoveries=(), drills=())
+    return replace(job, raw_spec={}, invalid=job.invalid and "invalid", status=status)
+
+
+def _measure(root: object) -> int:
+    size, pending = 0, [root]
+    while pending:
+        value = pending.pop()
+        size += sys.getsizeof(value)
+        if isinstance(value, dict):
+            pending += (*value, *value.values())
+        elif isinstance(value, list | tuple):
+            pending += value
+        elif not isinstance(value, str) and is_dataclass(value):
+            pending += (getattr(value, f.name) for f in fields(value))
+    return size
 
 
 def _get_identity(obj: Raw) -> tuple[Key, str, str]:

@@ -25,7 +25,7 @@ SPEED_WINDOW = timedelta(seconds=60)
 
 def next_write_time(old: Status, new: Status, last_write: datetime | None, now: datetime) -> datetime | None:
     """Return when `new` should be written, which may be `now`, or None if it does not differ from `old` in JSON."""
-    if to_wire(old) == to_wire(new):
+    if old == new or to_wire(old) == to_wire(new):
         return None
     if last_write is None:
         return now
