@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
+from typing import Any
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
@@ -438,7 +439,12 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
 
 def encode(message: Report | Assignment) -> str:
     """Encode a message as one WebSocket text frame."""
-    return json.dumps(asdict(message), separators=(",", ":"))
+    return json.dumps(message, separators=(",", ":"), default=_get_fields)
+
+
+def _get_fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass. `asdict` copies every value, which is too slow for a thousand assignments."""
+    return {f.name: getattr(value, f.name) for f in fields(value)}
 
 
 def encode_rank_message(event: RankEvent, body: RankBody) -> bytes:
