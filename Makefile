@@ -189,7 +189,7 @@ bench-compare: setup ## compare step time, final weights and recovery time with 
 	@$(PY) -m benchmarks.compare_commits $(or $(BASELINE),647bbbd)
 
 .PHONY: bench-scale
-bench-scale: setup cluster-up ## measure the operator's time, memory and API writes for 1,000 jobs of 4 pods on KWOK
+bench-scale: setup ## compare the operator with JobSet and a raw client for 1,000 jobs on KWOK (20 minutes; needs the tools of cluster-up)
 	@$(PY) -m benchmarks.scale
 
 .PHONY: bench-recovery

@@ -136,18 +136,9 @@ def _make_python_component(paths: Paths, name: str) -> Component:
     return Component(name, argv, paths.logs / f"{name}.log", env=env, cwd=REPOSITORY)
 
 
-def kwok(paths: Paths, stages: Path) -> Component:
+def kwok(paths: Paths, flags: tuple[str, ...]) -> Component:
     """Return KWOK, which simulates the kubelets of annotated nodes without running containers."""
-    argv = (
-        str(paths.bin / "kwok"),
-        f"--kubeconfig={paths.pki / 'admin.kubeconfig'}",
-        "--manage-nodes-with-annotation-selector=kwok.x-k8s.io/node=fake",
-        f"--config={stages}",
-        "--cidr=198.18.128.0/18",
-        "--node-ip=198.18.0.2",
-        "--node-lease-duration-seconds=40",
-        "--v=WARN",
-    )
+    argv = (str(paths.bin / "kwok"), f"--kubeconfig={paths.pki / 'admin.kubeconfig'}", *flags)
     return Component("kwok", argv, paths.logs / "kwok.log")
 
 

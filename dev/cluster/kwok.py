@@ -18,6 +18,14 @@ STAGES = Path(__file__).resolve().parent / "kwok-stages.yaml"
 LABEL = {"type": "kwok"}
 # The taint keeps real pods off the fake nodes.
 TAINT = {"key": "kwok.x-k8s.io/node", "value": "fake", "effect": "NoSchedule"}
+FLAGS = (
+    "--manage-nodes-with-annotation-selector=kwok.x-k8s.io/node=fake",
+    f"--config={STAGES}",
+    "--cidr=198.18.128.0/17",
+    "--node-ip=198.18.0.2",
+    "--node-lease-duration-seconds=40",
+    "--v=WARN",
+)
 
 
 def fake_node(number: int) -> dict[str, Any]:
@@ -41,7 +49,7 @@ def up(paths: Paths, nodes: int) -> None:
     ensure(paths, (KWOK,))
     with step(f"{nodes} fake nodes") as current:
         processes = Processes(paths.processes)
-        processes.ensure(components.kwok(paths, STAGES))
+        processes.ensure(components.kwok(paths, FLAGS))
         for number in range(1, nodes + 1):
             api.apply(fake_node(number))
         current.note = "nodeSelector: {type: kwok}, toleration: {key: kwok.x-k8s.io/node, operator: Exists}"

@@ -68,6 +68,14 @@ KUEUE = Tool(
     files=("config/components/crd/bases", "config/components/webhook"),
     megabytes=3000,
 )
+JOBSET = Tool(
+    "jobset",
+    "0.12.0",  # The newest release that Go 1.26 can build.
+    "sigs.k8s.io/jobset",
+    command="sigs.k8s.io/jobset",
+    files=("config/components/crd/bases", "config/components/webhook"),
+    megabytes=1500,
+)
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)
 USER_TOOLS = (KUBECTL, HELM)

@@ -1,0 +1,7 @@
+"""The operator with a thousand jobs, and with one job of a thousand workers: `make bench-scale`."""
+
+import sys
+
+from dev.access import REPOSITORY
+
+sys.path.insert(0, str(REPOSITORY / "tests"))  # Makes the `support` package importable.
