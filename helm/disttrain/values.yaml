@@ -105,6 +105,7 @@ jobNetworkPolicy:
 admissionPolicy:
   enabled: true
   deniedNamespaces: [kube-system, kube-public, kube-node-lease]  # The operator can create nothing in these.
+  injectedContainers: []  # Containers that webhooks add and that may use root and capabilities, such as istio-init.
 
 podDisruptionBudget:
   enabled: true  # Created only if there is more than one replica.

@@ -72,7 +72,7 @@ def test_git_repository_on_a_volume(cluster: Cluster, tmp_path: Path) -> None:
 
     for name, revision in (("good", "v1"), ("bad", "typo")):
         source = {"git": {"repository": "file:///checkpoints/seed/work/repository", "revision": revision}}
-        volume = {"volume": {"claimName": "seed-checkpoints"}}
+        volume = {"volume": {"claimName": "seed-checkpoints", "wholeClaim": True}}
         cluster.apply(job(name, command=["python", "main.py"], source=source, workingDir="src", checkpoint=volume))
     cluster.job("good").wait("Succeeded")
     cluster.job("good").wait_logs(0, "first version")

@@ -14,7 +14,16 @@ spec:
   policyTypes: [Ingress]
   ingress:
     # Worker agents and the pod of `helm test`.
-    - from:
+    - ports:
+        - port: stream
+        - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
+      {{- /* A pod on the host's network has its node's address, which no selector matches. */}}
+      {{- $hasHostNetwork := false }}
+      {{- range .Values.podPermissions }}
+      {{- $hasHostNetwork = or $hasHostNetwork .hostNetwork .privileged }}
+      {{- end }}
+      {{- if not $hasHostNetwork }}
+      from:
         - namespaceSelector: {}
           podSelector:
             matchExpressions:
@@ -23,9 +32,7 @@ spec:
             matchLabels:
               {{- include "disttrain.selectorLabels" . | nindent 14 }}
               app.kubernetes.io/component: test
-      ports:
-        - port: stream
-        - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
+      {{- end }}
     # Prometheus and the pod of `helm test`. A NetworkPolicy never blocks the kubelet's probes.
     - ports:
         - port: http

@@ -69,7 +69,16 @@ class CheckpointVolume(ApiModel):
             ),
         )
     )
-    claim_name: DnsName | None = Field(None, description="An existing PersistentVolumeClaim in the job's namespace.")
+    claim_name: DnsName | None = Field(
+        None,
+        description="An existing PersistentVolumeClaim in the job's namespace. The job sees only its own folder of "
+        "it, at /checkpoints/JOB.",
+    )
+    whole_claim: bool | None = Field(
+        None,
+        description="Mounts all of the claim in claimName at /checkpoints, including the folders of other jobs. A "
+        "claim that is created for the job is always mounted whole.",
+    )
     size: Quantity | None = Field(
         None,
         description="Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is deleted; "

@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.x509.verification import PolicyBuilder, Store
 
+from disttrain_operator.settings import Settings
 from support.helm import CHART, Render, get_one, of_kind
 
 RunHelm = Callable[..., subprocess.CompletedProcess[str]]
@@ -216,6 +217,21 @@ def test_network_policy_admits_workers_of_any_namespace(render: Render) -> None:
         "podSelector": {"matchExpressions": [{"key": "disttrain.dev/job", "operator": "Exists"}]},
     } in stream["from"]
     assert http == {"ports": [{"port": "http"}]}
+
+
+def test_stream_is_open_to_nodes_if_host_networking_is_allowed(render: Render) -> None:
+    objects = render(podPermissions={"a": {"hostNetwork": True}, "b": {"root": True}})
+    assert "from" not in get_one(objects, "NetworkPolicy")["spec"]["ingress"][0]
+
+
+def test_job_network_policy_values_reach_the_operator(render: Render) -> None:
+    def read_rules(**values: Any) -> Any:
+        (container,) = get_one(render(jobNetworkPolicy=values), "Deployment")["spec"]["template"]["spec"]["containers"]
+        return Settings.from_env({v["name"]: v.get("value", "x") for v in container["env"]}, pod="x").job_ingress
+
+    rule = {"from": [{"namespaceSelector": {}}], "ports": [{"port": 9090}]}
+    assert read_rules(extraIngress=[rule]) == (rule,)
+    assert read_rules(enabled=False) is None
 
 
 def test_long_release_name_gives_valid_names(run_helm: RunHelm) -> None:

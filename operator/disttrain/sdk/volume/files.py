@@ -242,7 +242,8 @@ class JobFilesFinder:
         if not self._has_volume(claim):
             message = f"job {name} has no files, because claim {claim} does not exist or has no volume yet"
             raise errors.NoSuchFile(message, code=errno.ENOENT, hint=f"disttrain describe {name} -n {self._namespace}")
-        return JobFiles(name, job, self._make_volume(claim, job.spec), lambda other: self._make_volume(other, job.spec))
+        volume = self._make_volume(claim, job.spec, folder=name)
+        return JobFiles(name, job, volume, lambda other: self._make_volume(other, job.spec))
 
     def _find_deleted(self, name: str, claim: str | None, missing: errors.NotFound) -> Volume:
         """Return the volume that has the folder of a deleted job, or raise NotFound."""
@@ -288,8 +289,8 @@ class JobFilesFinder:
         except errors.NotFound:
             return False
 
-    def _make_volume(self, claim: str, spec: Mapping[str, Any] | None = None, seconds: float = START_SECONDS) -> Volume:
-        request = AccessRequest(claim=claim, spec=spec or {})
+    def _make_volume(self, claim: str, spec: Mapping[str, Any] | None = None, seconds: float = START_SECONDS, folder: str = "") -> Volume:
+        request = AccessRequest(claim=claim, spec=spec or {}, folder=folder)
         return Volume(AccessPod(self._transport, self._namespace, request, self._on_status, seconds))
 
     def _get(self, path: str) -> dict[str, Any]:

@@ -40,11 +40,13 @@ class AccessRequest:
         claim: The name of the claim.
         spec: The spec of the job that uses it, or an empty mapping if that is unknown.
         writable: Whether the pod may change the volume.
+        folder: The only folder that is needed, or an empty string. A worker that mounts just that can then serve it.
     """
 
     claim: str
     spec: Raw = field(default_factory=dict)
     writable: bool = False
+    folder: str = ""
 
 
 def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw], image: RuntimeImage) -> dict[str, Any]:

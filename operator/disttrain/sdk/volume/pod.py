@@ -252,14 +252,14 @@ def is_abandoned(pod: Raw, created_before: float) -> bool:
 
 
 def find_usable_worker(request: AccessRequest, holders: Sequence[Raw]) -> str | None:
-    """Return a running worker that has the whole claim mounted where the server expects it. Only readers use one."""
+    """Return a running worker that has the files mounted where the server expects them. Only readers use one."""
+    usable = {(request.claim, str(CHECKPOINT_MOUNT / folder), folder) for folder in ("", request.folder)}
     for pod in holders if not request.writable else ():
         if "running" not in (Worker(pod).container.get("state") or {}) or "deletionTimestamp" in pod["metadata"]:
             continue
         claims = {v["name"]: (v.get("persistentVolumeClaim") or {}).get("claimName") for v in pod["spec"]["volumes"]}
         if any(
-            (claims.get(mount["name"]), mount["mountPath"]) == (request.claim, str(CHECKPOINT_MOUNT))
-            and not mount.get("subPath")
+            (claims.get(mount["name"]), mount["mountPath"], mount.get("subPath", "")) in usable
             for container in pod["spec"]["containers"]
             if container["name"] == names.CONTAINER
             for mount in container.get("volumeMounts") or ()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from disttrain.sdk import Client, NotAllowed, VolumeError
+from disttrain.sdk.volume.pod import find_usable_worker
 from disttrain.sdk.volume import manifest
 from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod
 from disttrain_contract import labels
@@ -98,6 +99,13 @@ def test_worker_is_used_if_no_pod_can_start(client: Client, pods: VolumePods, jo
     with client.open_files("mnist") as files:
         assert files.read("a") == b"data"
     assert [(name, command[0]) for name, command in pods.api.execs.seen] == [("mnist-0", "/disttrain/bin/python")]
+
+
+def test_worker_that_mounts_one_folder_serves_only_that_folder() -> None:
+    worker = make_worker("team")
+    worker["spec"]["containers"][0]["volumeMounts"][0] |= {"mountPath": "/checkpoints/mnist", "subPath": "mnist"}
+    found = [find_usable_worker(AccessRequest(claim="team", folder=name), [worker]) for name in ("mnist", "other", "")]
+    assert found == ["mnist-0", None, None]
 
 
 def test_pod_that_cannot_start_is_explained(

@@ -22,6 +22,10 @@ _PROGRAM_START = re.compile(
     r", in (?:_execute_child|_posix_spawn|_execvpe)$|\bos\.(?:exec[lv]|posix_spawn)", re.MULTILINE
 )
 """Matches a frame that starts a program. A file that is not executable gives the same error as a denied write."""
+_SHARED_CLAIM_ADVICE = (
+    "the job sees only its own folder of the claim. Write to $DISTTRAIN_JOB_DIR, or set "
+    "spec.checkpoint.volume.wholeClaim"
+)
 _WRITE_ERRORS = tuple(
     re.compile(pattern)
     for pattern in (
@@ -63,7 +67,8 @@ def _explain_write_error(message: str) -> str:
         return ""
     path, job_dir = Path(match.groupdict().get("path") or "."), os.environ.get(env.JOB_DIR)
     if path.is_absolute() and path.is_relative_to(paths.CHECKPOINT_MOUNT):
-        return ""
+        is_hidden = job_dir and os.path.ismount(job_dir) and not path.is_relative_to(job_dir)
+        return _SHARED_CLAIM_ADVICE if is_hidden else ""
     if "Read-only" in message and not is_read_only_mount_error(f"[Errno 30] '{path}'"):
         return ""
     if "path" not in match.groupdict() and job_dir and not os.access(job_dir, os.W_OK):

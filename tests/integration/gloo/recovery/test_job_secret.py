@@ -1,0 +1,51 @@
+"""Tests that a process without the job's secret is sent no state, although it can join the rendezvous."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+from disttrain_contract.env import JOB_SECRET
+from disttrain_contract.messages import GroupAborted, Restore
+from support.cases import more
+from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
+from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+
+@pytest.mark.parametrize("victim", [1, *more(0)])
+def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int) -> None:
+    """As rank 0, the stranger also hosts the store."""
+    config, gate = replace(TASK, args=(*TASK.args, "--norm=false")), StepGate(tmp_path, 13)
+    paused = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", f"--rank={victim}"))
+    survivors, secret = set(range(WORLD)) - {victim}, {JOB_SECRET: "secret"}
+    with Ranks(tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", reconfigurable=True, env=secret) as ranks:
+        gate.wait_for_rank()
+        ranks.kill(victim)
+        ranks.wait_for_abort(*survivors)
+        restores = ranks.reports.restores
+
+        del ranks._env[JOB_SECRET]  # The survivors keep theirs.
+        start = ranks._start
+        ranks._start = lambda rank, env: start(rank, env | {JOB_SECRET: "guess"})
+        ranks.reconfigure(incarnation=2)
+        refusals = {}
+        while len(refusals) < WORLD:
+            aborted = ranks.wait_for(lambda _, body: isinstance(body, GroupAborted) and body.incarnation == 2)
+            refusals[aborted.failure.rank] = aborted.failure
+        # A survivor that is slower may see only that the other one has left.
+        assert any(f"rank {victim} does not have the job's secret" in refusals[rank].message for rank in survivors)
+        assert refusals[victim].step is None and ranks.reports.restores == restores
+
+        ranks.kill(victim)
+        ranks._env |= secret
+        ranks._start = start
+        ranks.reconfigure(incarnation=3)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
