@@ -44,6 +44,21 @@ trustedNodes: []
 # Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false
 
+# All pods of a job or none (docs/admin/gangs.md)
+gang:
+  scheduler: kubernetes  # Or volcano, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.
+  schedulerName: ""  # Defaults to default-scheduler, volcano or scheduler-plugins-scheduler.
+  timeoutSeconds: 60  # A job that cannot get all its pods releases the others after this time. 0 means never.
+  recoveryTimeoutSeconds: 300  # The same for a job that has been training and cannot replace a lost pod.
+
+jobDisruptionBudget:
+  enabled: true  # A PodDisruptionBudget for each running job, so that a drain evicts one worker at a time.
+
+# What worker pods may use beyond the `restricted` Pod Security Standard, by namespace. "*" applies to the namespaces
+# that have no entry. The namespace's own Pod Security level applies as well. For example:
+#   training: {hostNetwork: true, hostPaths: [/dev/infiniband], capabilities: [IPC_LOCK], root: true}
+podPermissions: {}
+
 # CustomResourceDefinitions
 crds:
   enabled: true

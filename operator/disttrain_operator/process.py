@@ -18,7 +18,7 @@ from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core import node_health
-from disttrain_operator.core.model import Job
+from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache, Key
@@ -26,7 +26,7 @@ from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.job_metrics import JobCollector
-from disttrain_operator.kube.kinds import NETWORK_POLICIES
+from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, POD_GROUPS
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
@@ -35,6 +35,8 @@ from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import build_authenticator
+from disttrain_operator.kube.workloads import Workloads
+from disttrain_operator.manifests import disruption_budget, pod_group
 from disttrain_operator.manifests.network_policy import build_network_policy_spec
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
@@ -85,6 +87,7 @@ class Operator:
             authenticate=build_authenticator(priority_api), is_leader=self.leader, on_change=self._on_agent_change
         )
         self._now = now
+        self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint)
         self.reconciler = self._build_reconciler(priority_api, now)
         self.queue: WorkQueue[Key] = WorkQueue(
             self.reconciler.reconcile,
@@ -107,7 +110,14 @@ class Operator:
             api=priority_api,
             cache=self.cache,
             lookups=lookups,
-            applier=Applier(self.cluster, self.cache, lookups, self._assign, self._get_agent_endpoint),
+            applier=Applier(
+                self.cluster,
+                self.cache,
+                lookups,
+                self._assign,
+                self._get_agent_endpoint,
+                pod_permissions=self.settings.pod_permissions,
+            ),
             recorder=Recorder(self.cluster, self.settings.pod),
             metrics=self.metrics,
             get_agent_status=self.hub.report_of,
@@ -116,12 +126,27 @@ class Operator:
             is_leader=self.leader,
             now=now,
             owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds()),
+            workloads=self.workloads,
+            gang=self.settings.gang,
             trusted_nodes=self.settings.trusted_nodes,
             may_drill=self.settings.allow_drills,
         )
 
     def _list_owned_kinds(self) -> list[OwnedKind]:
         kinds: list[OwnedKind] = []
+        if self.settings.disruption_budgets:
+            budget = disruption_budget.build_spec
+            kinds.append(OwnedKind(kind=DISRUPTION_BUDGETS, name="PodDisruptionBudget", build_spec=budget))
+        if (gang := self.settings.gang).scheduler in POD_GROUPS:
+            kinds.append(
+                OwnedKind(
+                    kind=POD_GROUPS[gang.scheduler],
+                    name="PodGroup",
+                    build_spec=partial(pod_group.build_spec, policy=gang),
+                    precedes_pods=True,
+                    is_optional=gang.scheduler is GangScheduler.KUBERNETES,
+                )
+            )
         if self.settings.job_ingress is not None:
             build_spec = partial(build_network_policy_spec, extra_ingress=self.settings.job_ingress)
             kinds.append(OwnedKind(kind=NETWORK_POLICIES, name="NetworkPolicy", build_spec=build_spec))
@@ -184,6 +209,9 @@ class Operator:
         leading = {
             asyncio.create_task(self.leader.keep_renewing(), name="lease"),
             asyncio.create_task(self._process_queue(), name="queue"),
+            asyncio.create_task(
+                self.workloads.watch(self.cluster.watch_metadata, self.resync.namespaces, self._now), name="workloads"
+            ),
         }
         try:
             done, _ = await asyncio.wait(leading, return_when=asyncio.FIRST_COMPLETED)
@@ -214,6 +242,9 @@ class Operator:
     def _assign(self, pod_uid: str, assignment: Assignment) -> bool:
         key = self.certificates.secret_key if self.certificates is not None else b""  # Only tests run without TLS.
         return self.hub.assign(pod_uid, add_job_secret(assignment, key))
+
+    def _add_job(self, key: Key) -> None:
+        self.queue.add(key)
 
     def _on_agent_change(self, pod: PodIdentity) -> None:
         if (key := self.cache.key_of_pod(pod.uid)) is not None:

@@ -6,9 +6,11 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from disttrain_operator.core.model import GangPolicy, GangScheduler
 from disttrain_operator.manifests.pod import RuntimeImage
 
 PREFIX = "DISTTRAIN_"
@@ -45,8 +47,13 @@ class Settings:
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     job_ingress: tuple[dict[str, Any], ...] | None = ()
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
+    pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
+    """What worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
+    gang: GangPolicy = field(default_factory=GangPolicy)
+    disruption_budgets: bool = True
+    """Whether running jobs get a PodDisruptionBudget."""
     log_level: str = "info"
     log_format: str = "json"
 
@@ -84,7 +91,20 @@ class Settings:
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
+            pod_permissions=_parse_permissions("POD_PERMISSIONS", read("POD_PERMISSIONS", "{}")),
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
+            gang=GangPolicy(
+                scheduler=GangScheduler(
+                    _parse_choice("GANG_SCHEDULER", read("GANG_SCHEDULER", "kubernetes"), tuple(GangScheduler))
+                ),
+                scheduler_name=read("GANG_SCHEDULER_NAME", ""),
+                timeout=_parse_seconds("GANG_TIMEOUT", read("GANG_TIMEOUT", "60")),
+                recovery_timeout=_parse_seconds("GANG_RECOVERY_TIMEOUT", read("GANG_RECOVERY_TIMEOUT", "300")),
+            ),
+            disruption_budgets=_parse_choice(
+                "DISRUPTION_BUDGETS", read("DISRUPTION_BUDGETS", "true"), ("true", "false")
+            )
+            == "true",
             lease_name=read("LEASE_NAME", "disttrain-operator"),
             log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
             log_format=_parse_choice("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
@@ -108,6 +128,16 @@ def _parse_rules(name: str, text: str) -> tuple[dict[str, Any], ...] | None:
     raise SettingsError(f"{PREFIX}{name}: {text!r} is neither a JSON list of ingress rules nor null")
 
 
+def _parse_permissions(name: str, text: str) -> dict[str, dict[str, Any]]:
+    try:
+        value = json.loads(text)
+    except ValueError:
+        value = None
+    if not isinstance(value, dict) or not all(isinstance(entry, dict) for entry in value.values()):
+        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a JSON object with an object for each namespace")
+    return value
+
+
 def _parse_port(name: str, text: str) -> int:
     if not text.isdecimal() or not 0 <= int(text) <= 65535:
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a port")
@@ -118,6 +148,10 @@ def _parse_count(name: str, text: str) -> int:
     if not text.isdecimal():
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a non-negative integer")
     return int(text)
+
+
+def _parse_seconds(name: str, text: str) -> timedelta:
+    return timedelta(seconds=_parse_count(name, text))
 
 
 def _parse_choice(name: str, text: str, allowed: tuple[str, ...]) -> str:

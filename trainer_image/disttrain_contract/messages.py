@@ -21,7 +21,8 @@ from disttrain_contract.drill import DrillReport, DrillRequest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Stall
 
-VERSION = 1
+VERSION = 2
+FIRST_VERSION_WITH_SECRET = 2
 MAX_MESSAGE_BYTES = 64 * 1024
 """A typical report has about 1 KB. The operator closes the stream on a message that exceeds this limit."""
 MAX_TRACEBACK = 6000
@@ -335,6 +336,8 @@ class Report:
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
     source: SourceVersion | None = None
+    port_block: int | None = None
+    """The first of the ports that a pod with host networking has reserved on its node."""
     version: int = VERSION
 
 
@@ -353,6 +356,8 @@ class Membership:
     """The value of `Assignment.joins_survivors`, for the environment of the ranks."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
+    uses_secret: bool = True
+    """False while the group has a pod from before an upgrade, whose ranks would not take part in the proof."""
     secret: str = field(default="", repr=False)
     """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 

@@ -40,6 +40,10 @@ spec:
         resources: {{ toJson $names }}
         operations: [CREATE, UPDATE, DELETE]
       {{- end }}
+      - apiGroups: [disttrain.dev]
+        apiVersions: ["*"]
+        resources: [disttrainjobs]
+        operations: [UPDATE]
   matchConditions:
     - name: operator
       expression: request.userInfo.username == {{ toJson $user }}
@@ -60,7 +64,8 @@ spec:
       reason: Forbidden
     # Either mark suffices here, because a user or the garbage collector may have removed the other.
     - expression: >-
-        request.operation == 'CREATE' || oldObject.metadata.?labels[?'disttrain.dev/job'].hasValue() ||
+        request.operation == 'CREATE' || variables.kind == 'DistTrainJob' ||
+        oldObject.metadata.?labels[?'disttrain.dev/job'].hasValue() ||
         oldObject.metadata.?ownerReferences.orValue([]).exists(o, o.kind == 'DistTrainJob')
       message: the operator may change and delete only objects that belong to a DistTrainJob
       reason: Forbidden
@@ -76,8 +81,13 @@ spec:
     - expression: >-
         request.operation != 'UPDATE' || variables.kind != 'Pod' ||
         (variables.spec.containers == dyn(oldObject).spec.containers &&
-        variables.spec.?initContainers.orValue([]) == dyn(oldObject).spec.?initContainers.orValue([]))
-      message: the operator may not change the containers of a pod
+        variables.spec.?initContainers.orValue([]) == dyn(oldObject).spec.?initContainers.orValue([]) &&
+        variables.spec.?schedulingGates.orValue([]) == dyn(oldObject).spec.?schedulingGates.orValue([]) &&
+        object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({}))
+      message: the operator may not change the containers, labels or scheduling gates of a pod
+      reason: Forbidden
+    - expression: variables.kind != 'DistTrainJob' || variables.spec == dyn(oldObject).spec
+      message: the operator may not change the spec of a job
       reason: Forbidden
     - expression: >-
         request.operation == 'DELETE' || (variables.kind == 'Service'

@@ -75,8 +75,20 @@ spec:
               value: {{ join "," .Values.trustedNodes | quote }}
             - name: DISTTRAIN_ALLOW_DRILLS
               value: {{ .Values.allowDrills | quote }}
+            - name: DISTTRAIN_GANG_SCHEDULER
+              value: {{ .Values.gang.scheduler | quote }}
+            - name: DISTTRAIN_GANG_SCHEDULER_NAME
+              value: {{ .Values.gang.schedulerName | quote }}
+            - name: DISTTRAIN_GANG_TIMEOUT
+              value: {{ .Values.gang.timeoutSeconds | int | quote }}
+            - name: DISTTRAIN_GANG_RECOVERY_TIMEOUT
+              value: {{ .Values.gang.recoveryTimeoutSeconds | int | quote }}
+            - name: DISTTRAIN_DISRUPTION_BUDGETS
+              value: {{ .Values.jobDisruptionBudget.enabled | quote }}
             - name: DISTTRAIN_JOB_INGRESS
               value: {{ ternary (toJson .Values.jobNetworkPolicy.extraIngress) "null" .Values.jobNetworkPolicy.enabled | quote }}
+            - name: DISTTRAIN_POD_PERMISSIONS
+              value: {{ toJson .Values.podPermissions | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS
               value: {{ .Values.metrics.maxJobs | int | quote }}
             - name: DISTTRAIN_LEASE_NAME

@@ -14,16 +14,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     # Worker agents and the pod of `helm test`.
-    - ports:
-        - port: stream
-        - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
-      {{- /* A pod on the host's network has its node's address, which no selector matches. */}}
-      {{- $hasHostNetwork := false }}
-      {{- range .Values.podPermissions }}
-      {{- $hasHostNetwork = or $hasHostNetwork .hostNetwork .privileged }}
-      {{- end }}
-      {{- if not $hasHostNetwork }}
-      from:
+    - from:
         - namespaceSelector: {}
           podSelector:
             matchExpressions:
@@ -32,7 +23,18 @@ spec:
             matchLabels:
               {{- include "disttrain.selectorLabels" . | nindent 14 }}
               app.kubernetes.io/component: test
-      {{- end }}
+      ports:
+        - port: stream
+        - port: 15008  # Istio's ambient mesh tunnels the stream through this port.
+    {{- $hostNetwork := false }}
+    {{- range .Values.podPermissions }}
+    {{- $hostNetwork = or $hostNetwork .hostNetwork .privileged }}
+    {{- end }}
+    {{- if $hostNetwork }}
+    # Agents with host networking have their node's address, which no pod selector matches. They still need a token.
+    - ports:
+        - port: stream
+    {{- end }}
     # Prometheus and the pod of `helm test`. A NetworkPolicy never blocks the kubelet's probes.
     - ports:
         - port: http

@@ -11,18 +11,46 @@
 - apiGroups: [disttrain.dev]
   resources: [disttrainjobs/finalizers]
   verbs: [update]
+# The runtime that a job refers to.
+- apiGroups: [disttrain.dev]
+  resources: [trainruntimes]
+  verbs: [get]
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, create, delete]
+  verbs: [get, list, watch, create, update, delete]  # An update stops the sidecars of a finished job.
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+{{- if .Values.jobDisruptionBudget.enabled }}
+- apiGroups: [policy]
+  resources: [poddisruptionbudgets]
+  verbs: [get, create, update, delete]
+{{- end }}
+{{- $groups := dict "kubernetes" "scheduling.k8s.io" "volcano" "scheduling.volcano.sh" "coscheduling" "scheduling.x-k8s.io" }}
+{{- with get $groups .Values.gang.scheduler }}
+- apiGroups: [{{ . }}]
+  resources: [podgroups]
+  verbs: [get, create, update, delete]
+{{- end }}
 {{- if .Values.jobNetworkPolicy.enabled }}
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [get, create, update, delete]
 {{- end }}
+# Kueue. The operator updates a job only to set its queue label.
+- apiGroups: [kueue.x-k8s.io]
+  resources: [workloads]
+  verbs: [get, watch, create, update, delete]
+- apiGroups: [kueue.x-k8s.io]
+  resources: [workloads/status]
+  verbs: [update]
+- apiGroups: [kueue.x-k8s.io]
+  resources: [localqueues]
+  verbs: [get]
+- apiGroups: [disttrain.dev]
+  resources: [disttrainjobs]
+  verbs: [update]
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]
@@ -55,6 +83,59 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $global }}-token-review
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+---
+# Jobs in every namespace can refer to a ClusterTrainRuntime.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [disttrain.dev]
+    resources: [clustertrainruntimes]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-runtimes
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-runtimes
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+---
+# A Workload needs the value of its priority class, and its pods need the node labels of its flavors.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-queueing
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [kueue.x-k8s.io]
+    resources: [resourceflavors, workloadpriorityclasses]
+    verbs: [get]
+  - apiGroups: [scheduling.k8s.io]
+    resources: [priorityclasses]
+    verbs: [get, list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-queueing
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-queueing
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---

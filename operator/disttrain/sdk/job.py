@@ -39,10 +39,16 @@ class Job:
     def uid(self) -> str:
         return str(self.raw["metadata"].get("uid", ""))
 
-    @property
+    @cached_property
     def spec(self) -> Raw:
-        """The spec as raw JSON."""
-        return self.raw.get("spec") or {}
+        """The spec as raw JSON. Once the operator has copied the job's runtime, the template includes it."""
+        spec: Raw = self.raw.get("spec") or {}
+        if copy := (self.raw.get("status") or {}).get("runtime"):
+            from disttrain_operator.manifests.runtime import apply_runtime, from_wire
+
+            if (runtime := from_wire(copy)) is not None:
+                return apply_runtime(spec, runtime)
+        return spec
 
     @property
     def created(self) -> datetime | None:
@@ -91,6 +97,14 @@ class Job:
     def suspended(self) -> bool:
         """Whether the workers have stopped and the job is waiting to be resumed."""
         return self.is_condition_true("Suspended")
+
+    @property
+    def wait_condition(self) -> Condition | None:
+        """The condition that says why the job is not training, or None if it is, or has finished or is suspended."""
+        if self.finished or self.spec.get("suspend"):
+            return None
+        kinds = ("Admitted",) if self.is_condition_true("Running") else ("Admitted", "WorkersReady")
+        return next((c for c in map(self.condition, kinds) if c is not None and c.status == "False"), None)
 
     @property
     def has_managed_checkpoints(self) -> bool:

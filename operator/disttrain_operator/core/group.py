@@ -14,7 +14,7 @@ from itertools import count, islice
 from math import gcd
 
 from disttrain_contract import topology
-from disttrain_contract.messages import AgentState, Assignment, Membership
+from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership
 from disttrain_operator.core import node_health, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -197,6 +197,13 @@ def is_resizing(status: Status) -> bool:
     return running is not None and (running.status, running.reason) == ("False", "Resized")
 
 
+def is_reforming(status: Status) -> bool:
+    """Return whether a group that has run is between two incarnations, so that its pods may have the training state."""
+    running = find(status.conditions, ConditionType.RUNNING)
+    is_restarting = running is not None and (running.status, running.reason) == ("False", "Restarting")
+    return status.first_run is not None and (is_restarting or is_planned_restart(status))
+
+
 def describe_process_mismatch(snapshot: JobSnapshot) -> str | None:
     """Return a message if the ready members have different numbers of ranks and so cannot form a group."""
     counts = {p.name: p.report.processes for p in member_pods(snapshot).values() if p.report and is_ready(p)}
@@ -232,9 +239,10 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         processes_per_worker=processes_per_worker(members),
         completed_launches=completed_launches,
         master_addr=master.ip,
-        master_port=topology.master_port(job.status.incarnation),
+        master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
+        uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 
 

@@ -31,6 +31,7 @@ from disttrain_operator.core import (
     etcd_rollback,
     failure,
     finish,
+    gang,
     goodput,
     graceful_stop,
     group,
@@ -38,7 +39,10 @@ from disttrain_operator.core import (
     launch,
     program,
     progress,
+    queueing,
+    refusal,
     restart,
+    runtime,
     script_health,
     standby,
     timing,
@@ -52,6 +56,7 @@ from disttrain_operator.core.status import (
     compute_state,
     list_events,
     next_connect_warning,
+    next_scheduler_warning,
     next_volume_warning,
     set_job_condition,
     update_committed,
@@ -77,7 +82,7 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     Returns:
         The status to write, the actions to execute after that, the events to record, and when to plan again.
     """
-    decision = _decide(snapshot, now)
+    decision = queueing.apply_admission(snapshot, _decide(queueing.limit_to_quota(snapshot), now), now)
     status = _update_derived_fields(snapshot, decision.status, now)
     return replace(decision, status=status, events=decision.events + list_events(snapshot.job.status, status))
 
@@ -91,18 +96,27 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
-    if waiting.is_waiting(status):
-        return waiting.resume_when_due(snapshot, now)
-    if finish.was_suspended(status) and status.incarnation > 0:
-        return finish.resume(snapshot, status, now)
+    decision = runtime.record_copy(snapshot, now) or refusal.fail_if_refused(snapshot, now)
+    if (decision := decision or refusal.keep_suspended(snapshot, now)) is not None:
+        return decision
     if status.incarnation == 0:
         return _admit(snapshot, now)
+    if (decision := queueing.wait_for_admission(snapshot, status, now) or _resume(snapshot, now)) is not None:
+        return decision
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:
         message = f"active for longer than spec.activeDeadlineSeconds ({_to_seconds(job.spec.active_deadline)} s)"
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, "DeadlineExceeded", message)
     if (pod := etcd_rollback.find_pod_ahead(snapshot)) is not None:
         return etcd_rollback.skip_incarnations(snapshot, pod, now)
     return _recover(snapshot, now) or _reconcile_group(snapshot, now)
+
+
+def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+    """Start a job again that has given up its pods. Return None for any other job."""
+    status = snapshot.job.status
+    if waiting.is_waiting(status):
+        return waiting.resume_when_due(snapshot, now)
+    return finish.resume(snapshot, status, now) if finish.was_suspended(status) else None
 
 
 def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
@@ -129,6 +143,8 @@ def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
         reason, message = rejection.reason, rejection.message
         status = set_job_condition(snapshot, status, ConditionType.ADMITTED, False, reason, message, now)
         return Plan(status=status, requeue_at=now + timing.CLAIM_RETRY if rejection.retryable else None, reason=message)
+    if (decision := queueing.wait_for_admission(snapshot, status, now)) is not None:
+        return decision
     workers = format_count(job.spec.workers, "worker")
     placement = admission.describe_placement(admission.apply_claim_access_modes(job, snapshot.claim))
     message = f"accepted: {workers}; {placement}" if placement else f"accepted: {workers}"
@@ -149,7 +165,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     existing = {pod.uid for pod in snapshot.pods}
     status = replace(status, replacing=tuple(uid for uid in status.replacing if uid in existing))
     status = standby.record_failures(snapshot, status, now)
-    status = update_conditions(snapshot, status, now)
+    status = gang.update_timeout(snapshot, update_conditions(snapshot, status, now), now)
 
     if len(status.finished) == len(group.member_indices(job)):
         return finish.succeed(snapshot, status, now)
@@ -159,6 +175,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     resize = None if observe_only else elastic.propose_resize(snapshot, status, now)
     if resize is not None and resize.at <= now:
         return elastic.start_resize(snapshot, status, resize.members, now)
+    if not observe_only and status.gang.release_at is not None and status.gang.release_at <= now:
+        return gang.release_pods(snapshot, status, now)
     if not observe_only and (next_drill := drill.find_due_drill(snapshot, status)) is not None:
         status = replace(status, drills=(*status.drills, next_drill))
         return Plan(status=status, requeue_at=now, reason=f"drill: {next_drill.fault}, {next_drill.where}")
@@ -181,11 +199,13 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         status.restart_after if backing_off else None,
         timing.active_deadline(job),
         startup_deadline,
+        None if observe_only else status.gang.release_at,
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
         in_process.find_deadline(snapshot, now),
         next_connect_warning(snapshot, now),
         next_volume_warning(snapshot, status, now),
+        next_scheduler_warning(snapshot, status, now),
         resize.at if resize is not None else None,
     )
     reason = _describe_group(status, backing_off, saving)

@@ -33,7 +33,7 @@ from disttrain_operator.core.model import (
     RuleAction,
     Spec,
 )
-from disttrain_operator.manifests import drills, quantity, raw, status
+from disttrain_operator.manifests import drills, quantity, raw, runtime, status, workload
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
@@ -50,17 +50,20 @@ _CHECKPOINT_DEFAULTS = {
     "resume": None,
 }
 _DEFAULT_SPEC = Spec(workers=1)
+MAX_SPEC_DEPTH = 32
 MAX_SPEC_VALUES = 10_000
 MAX_SPEC_SIZE = 256 * 1024
 """The limit on a spec's JSON in characters.
 
 All jobs are cached, and a few hundred of 1.4 MB would exhaust the memory.
 """
+_UNINHERITED_LABELS = ("kueue.x-k8s.io/", "applyset.kubernetes.io/")
+"""On a pod, these would make Kueue queue it a second time, or `kubectl apply --prune` delete it."""
 _DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 
 def parse_job(obj: Raw, previous: Job | None = None) -> Job:
-    """Parse a DistTrainJob, as far as possible even if it is invalid.
+    """Parse a DistTrainJob, as far as possible even if it is invalid. Its template includes that of `status.runtime`.
 
     Args:
         obj: The object from the API server.
@@ -70,12 +73,21 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     name = raw.text(meta, "name") or ""
     annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
     marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
-    if previous is not None and previous.uid == meta.get("uid") and previous.raw_spec == spec:
+    kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
+    queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
+    own_spec, state = spec, status.from_wire(obj.get("status"))
+    if state.runtime is not None and _check_spec_size(spec) is None:
+        spec = runtime.apply_runtime(spec, state.runtime)
+    is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
+    if previous is not None and is_same_job and previous.raw_spec == spec:
         return replace(
             previous,
+            spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
+            kueue_labels=kueue_labels,
             generation=raw.integer(meta, "generation") or 0,
-            status=status.from_wire(obj.get("status")),
+            status=state,
             deleting="deletionTimestamp" in meta,
+            labels=_parse_inherited_labels(meta),
             drill_marker=marker,
             drill_result=result,
         )
@@ -86,18 +98,29 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
-        spec=_parse_spec(spec, name),
-        status=status.from_wire(obj.get("status")),
+        spec=replace(_parse_spec(spec, name), queue=queue),
+        kueue_labels=kueue_labels,
+        status=state,
         deleting="deletionTimestamp" in meta,
         invalid=size_error or _validate_spec(spec),
         raw_spec=spec if size_error is None else {},
+        labels=_parse_inherited_labels(meta),
         drill_marker=marker,
         drill_result=result,
     )
-    return job if job.invalid is not None else _check_pod_manifest(job)
+    if job.invalid is None and state.runtime is not None:
+        job = replace(job, invalid=runtime.describe_forbidden_overrides(own_spec, state.runtime))
+    lacks_runtime = job.spec.runtime is not None and state.runtime is None
+    return job if job.invalid is not None or lacks_runtime else _check_pod_manifest(job)
+
+
+def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
+    return {k: v for k, v in raw.strings(meta, "labels").items() if not k.startswith(_UNINHERITED_LABELS)}
 
 
 def _check_spec_size(spec: Raw) -> str | None:
+    if _is_deeper_than(spec, MAX_SPEC_DEPTH):
+        return f"spec is nested more than {MAX_SPEC_DEPTH} levels deep, which no pod is"
     size = len(json.dumps(spec))
     if size > MAX_SPEC_SIZE:
         return (
@@ -106,6 +129,11 @@ def _check_spec_size(spec: Raw) -> str | None:
         )
     count = _count_values(spec)
     return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None
+
+
+def _is_deeper_than(value: object, depth: int) -> bool:
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(depth == 0 or _is_deeper_than(child, depth - 1) for child in children)
 
 
 def _count_values(value: object) -> int:
@@ -130,7 +158,7 @@ def _check_pod_manifest(job: Job) -> Job:
     try:
         pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
-        return replace(job, invalid=str(error))
+        return replace(job, invalid=str(error), has_invalid_pod=True)
     problem = find_spec_problem(job.raw_spec)
     return replace(job, invalid=f"spec.command: {problem}") if problem else job
 
@@ -155,7 +183,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
     checkpoint = raw.obj(spec, "checkpoint")
     policy = spec.get("cleanPodPolicy")
     parallelism = raw.obj(raw.obj(spec, "strategy"), "parallelism")
-    pod_affinity = raw.obj(raw.obj(raw.obj(spec, "podTemplate"), "affinity"), "podAffinity")
+    pod_affinity = raw.obj(raw.obj(raw.obj(raw.obj(spec, "template"), "spec"), "affinity"), "podAffinity")
     return Spec(
         workers=max(1, raw.integer(spec, "workers") or 1),
         min_workers=raw.integer(raw.obj(spec, "elastic"), "minWorkers"),
@@ -172,6 +200,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         refill_on_progress=budget.get("refillOnProgress") is not False,
         claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
+        runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,
         checkpoint_settings=tuple(k for k, v in _CHECKPOINT_DEFAULTS.items() if checkpoint.get(k, v) != v),
         resumes_always=checkpoint.get("resume") == ResumePolicy.ALWAYS,

@@ -21,6 +21,8 @@ Raw = Mapping[str, Any]
 _NORMAL_WAITING_REASONS = frozenset({"ContainerCreating", "PodInitializing"})
 """The waiting reasons of a normal start."""
 NO_INDEX = -1
+STOP_DEADLINE_SECONDS = 1
+"""The value of `activeDeadlineSeconds` that makes the kubelet stop a pod at once."""
 _DIGEST = re.compile(r"sha\d+:[0-9a-f]{32,128}$")
 MAX_MESSAGE = 1000
 _UNREACHABLE_REASONS = frozenset({"NodeLost"})
@@ -37,7 +39,7 @@ def parse_pod(obj: Raw) -> Pod:
     pod_labels = raw.obj(meta, "labels")
     index = _parse_number(pod_labels.get(labels.WORKER_INDEX))
     name = raw.text(meta, "name") or ""
-    terminated = _parse_exit(status)
+    terminated, gang = _parse_exit(status), raw.text(pod_labels, labels.GANG)
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -45,11 +47,14 @@ def parse_pod(obj: Raw) -> Pod:
         incarnation=_parse_number(pod_labels.get(labels.INCARNATION)) or 0,
         ip=raw.text(status, "podIP"),
         node=raw.text(raw.obj(obj, "spec"), "nodeName"),
+        created=parse_time(meta.get("creationTimestamp")) if gang is not None else None,
+        gang=gang,
         deleting="deletionTimestamp" in meta,
         has_finalizers=bool(meta.get("finalizers")),
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,
         exit=terminated,
         outlives_trainer=terminated is not None and status.get("phase") == "Running",
+        is_stopping=raw.obj(obj, "spec").get("activeDeadlineSeconds") == STOP_DEADLINE_SECONDS,
         lost=_describe_loss(name, status),
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),

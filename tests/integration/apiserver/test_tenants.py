@@ -88,6 +88,9 @@ def operator(server: ApiServer) -> Iterator[Account]:
         for name in (*NAMESPACES, "kube-system")
     ]
     server.apply(*namespaces, *accounts, *yaml.safe_load_all(text))
+    # The policies treat a patch like an update, and it needs no resourceVersion.
+    server.kubectl("create", "role", "patch", "-n", "tenant-plain", "--verb=patch", "--resource=disttrainjobs,pods")
+    server.kubectl("create", "rolebinding", "patch", "-n", "tenant-plain", "--role=patch", f"--user={OPERATOR}")
     account, probes = Account(server, OPERATOR), (change_metadata(WORKER, labels={}), change_spec(hostPID=True))
 
     def wait_until_enforced(is_enforced: bool) -> None:
@@ -170,7 +173,14 @@ def test_operator_writes_only_objects_of_jobs(operator: Account, server: ApiServ
     assert "may not change the containers" in operator.send("PATCH", f"{path}/mnist-1", image, **merge)
     assert "belong to a DistTrainJob" in operator.send("DELETE", f"{path}/database")
     assert "belong to a DistTrainJob" in operator.send("PATCH", f"{path}/database", deadline, **merge)
-    server.kubectl("delete", "pods", "--all", "-n", "tenant-plain")
+
+    job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "spec": {"image": "x", "command": ["x"]}}
+    server.apply(job | {"metadata": {"name": "edited", "namespace": "tenant-plain"}})
+    path = "/apis/disttrain.dev/v1alpha1/namespaces/tenant-plain/disttrainjobs/edited"
+    merge = {"content_type": "application/merge-patch+json"}
+    assert not operator.send("PATCH", path, {"metadata": {"labels": {"queue": "a"}}}, **merge)
+    assert "spec of a job" in operator.send("PATCH", path, {"spec": {"suspend": True}}, **merge)
+    server.kubectl("delete", "dtj,pods", "--all", "-n", "tenant-plain")
 
 
 @pytest.mark.more

@@ -244,7 +244,7 @@ def build_apiserver_command(folder: Path, etcd: Sequence[str], port: int) -> lis
         f"--cert-dir={folder / f'certificates-{port}'}", f"--token-auth-file={folder / 'tokens'}",
         "--authorization-mode=RBAC", "--service-account-issuer=https://localhost", "--endpoint-reconciler-type=none",
         f"--service-account-signing-key-file={folder / 'sa.key'}", f"--service-account-key-file={folder / 'sa.key'}",
-        "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false",
+        "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false", "--allow-privileged=true",
         "--disable-admission-plugins=StorageObjectInUseProtection",  # No controller would remove its finalizer.
         *make_storage_flags(version), *(BETA_MUTATING_POLICIES if version == PREBUILT_VERSION else ()),
     ]  # fmt: skip

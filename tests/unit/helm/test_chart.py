@@ -221,7 +221,7 @@ def test_network_policy_admits_workers_of_any_namespace(render: Render) -> None:
 
 def test_stream_is_open_to_nodes_if_host_networking_is_allowed(render: Render) -> None:
     objects = render(podPermissions={"a": {"hostNetwork": True}, "b": {"root": True}})
-    assert "from" not in get_one(objects, "NetworkPolicy")["spec"]["ingress"][0]
+    assert {"ports": [{"port": "stream"}]} in get_one(objects, "NetworkPolicy")["spec"]["ingress"]
 
 
 def test_job_network_policy_values_reach_the_operator(render: Render) -> None:
