@@ -67,7 +67,9 @@ class Cluster:
         secret = next(volume["secret"]["secretName"] for volume in pod["volumes"] if volume["name"] == "tls")
         for name, data in helm.read_secret(secret).items():
             (self.tls_dir / name).write_bytes(base64.b64decode(data))
-        token = self.server.kubectl("create", "token", pod["serviceAccountName"], "-n", SYSTEM_NAMESPACE, "--duration=6h")
+        token = self.server.kubectl(
+            "create", "token", pod["serviceAccountName"], "-n", SYSTEM_NAMESPACE, "--duration=6h"
+        )
         config = yaml.safe_load(self.server.kubeconfig("admin").read_text())
         config["users"][0]["user"]["token"] = token.strip()
         (kubeconfig := self.server.folder / "account.kubeconfig").write_text(json.dumps(config))

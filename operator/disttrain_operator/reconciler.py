@@ -25,6 +25,7 @@ from disttrain_operator.core.gang import may_join_pod_group
 from disttrain_operator.core.group import member_indices
 from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.queueing import list_changes
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
@@ -38,6 +39,7 @@ from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
+from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.workqueue import MAX_BACKOFF, backoff
@@ -99,6 +101,7 @@ class Reconciler:
         leading_seconds: Returns `AgentHub.leading_seconds`.
         accepting_seconds: Returns `AgentHub.accepting_seconds`.
         owned: Maintains the objects beside the pods. A local run has none.
+        workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
         trusted_nodes: Nodes that are never avoided.
         may_drill: Whether jobs may use `spec.drill`.
@@ -118,6 +121,7 @@ class Reconciler:
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
     owned: OwnedObjects | None = None
+    workloads: Workloads | None = None
     gang: GangPolicy = field(default_factory=GangPolicy)
     trusted_nodes: frozenset[str] = frozenset()
     may_drill: bool = False
@@ -138,8 +142,7 @@ class Reconciler:
         """
         cached = self.cache.job(key)
         if cached is None:
-            self._memory.pop(key, None)
-            self.lookups.forget(key)
+            self._forget(key)
             return None
         job = cached.job
         if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
@@ -147,31 +150,30 @@ class Reconciler:
         if not cached.is_complete:
             await self._complete_job(key, job)
             return await self.reconcile(key)
+        return await self._reconcile_job(key, cached)
+
+    async def _reconcile_job(self, key: Key, cached: CachedJob) -> float | None:
+        job = cached.job
         logs.add_context(incarnation=job.status.incarnation)
         now = self.now()
         self._require_leadership()
 
+        queue = await self.workloads.observe(job, now) if self.workloads is not None else None
         pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
         pods_only = self._burst.may_postpone(job.status, now) and not self._has_agent(pods)
         children, memory = await self._get_children(key, job, now, pods_only=pods_only), self._get_memory(key, job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
-        decision = await self._plan(
-            self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory), now
-        )
+        snapshot = self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory)
+        snapshot = replace(snapshot, queue=queue)
+        decision = await self._plan(snapshot, now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
         memory.steps_per_second = pacing.steps_per_second(memory.speed_window, decision.status, now)
 
-        last_write = memory.last_write if self.paces_writes else None
-        write_at = pacing.next_write_time(job.status, decision.status, last_write, now)
         pods_only = pods_only and self._burst.may_postpone(decision.status, now)
+        write_at = self._get_write_time(job, decision, memory, now, pods_only=pods_only)
         if pacing.has_same_intent(job.status, decision.status):
-            if pods_only and decision.requeue_at != now and job.status.state is not None:
-                write_at = None
-            is_due = self.paces_writes and write_at is not None and write_at <= now
-            if is_due and decision.requeue_at != now and not memory.write_limiter.try_acquire(now):
-                write_at = now + pacing.PROGRESS_INTERVAL  # A pod keeps changing its report.
             self._require_leadership()
             self.applier.send_assignments(decision.actions)  # They depend only on what is already stored.
         if write_at is not None and write_at <= now:
@@ -183,20 +185,50 @@ class Reconciler:
                 return REQUEUE_NOW
 
         self._require_leadership()
-        if await self._execute(job, decision, children, memory, now, pods_only=pods_only):
-            return REQUEUE_NOW
-        if pods_only:
-            return RECHECK_INTERVAL.total_seconds()
+        try:
+            if await self._execute(job, decision, children, memory, now, pods_only=pods_only):
+                return REQUEUE_NOW
+        finally:  # A refused action must not keep the quota from being given back.
+            await self._sync_workloads(snapshot, now)
+        owned_check = memory.owned.next_check if memory.owned is not None else None
         requeue_at = earliest(
             decision.requeue_at,
             write_at,
             self._get_reconnect_deadline(now),
             self.lookups.next_expiry(key),
+            self.workloads.next_retry(key) if self.workloads is not None else None,
             memory.pod_timers.next_deadline,
-            memory.owned.next_check if memory.owned is not None else None,
+            now + RECHECK_INTERVAL if pods_only else owned_check,
             *(retry_at for _, retry_at in memory.pod_retries.values()),
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
+
+    def _get_write_time(
+        self, job: Job, decision: Plan, memory: JobMemory, now: datetime, *, pods_only: bool
+    ) -> datetime | None:
+        """Return when to write the planned status, or None if it is unchanged or left to a later reconcile."""
+        is_observation = pacing.has_same_intent(job.status, decision.status) and decision.requeue_at != now
+        if is_observation and pods_only and job.status.incarnation > 0:
+            return None
+        last_write = memory.last_write if self.paces_writes else None
+        write_at = pacing.next_write_time(job.status, decision.status, last_write, now)
+        is_due = self.paces_writes and write_at is not None and write_at <= now
+        if is_observation and is_due and not memory.write_limiter.try_acquire(now):
+            return now + pacing.PROGRESS_INTERVAL  # A pod keeps changing its report.
+        return write_at
+
+    def _forget(self, key: Key) -> None:
+        self._memory.pop(key, None)
+        self.lookups.forget(key)
+        if self.workloads is not None:
+            self.workloads.forget(key)
+
+    async def _sync_workloads(self, snapshot: JobSnapshot, now: datetime) -> None:
+        if self.workloads is None or snapshot.queue is None:
+            return
+        self._require_leadership()
+        if (error := await self.workloads.apply(snapshot.job, list_changes(snapshot), now)) is not None:
+            await self.recorder.record_warning(snapshot.job, "ActionRefused", error, now)
 
     def _get_memory(self, key: Key, job: Job) -> JobMemory:
         memory = self._memory.setdefault(key, JobMemory())

@@ -62,7 +62,16 @@ class CheckpointVolume(ApiModel):
             ),
         )
     )
-    claim_name: DnsName | None = Field(None, description="An existing PersistentVolumeClaim in the job's namespace.")
+    claim_name: DnsName | None = Field(
+        None,
+        description="An existing PersistentVolumeClaim in the job's namespace. The job sees only its own folder of "
+        "it, at /checkpoints/JOB.",
+    )
+    whole_claim: bool | None = Field(
+        None,
+        description="Mounts all of the claim in claimName at /checkpoints, including the folders of other jobs. A "
+        "claim that is created for the job is always mounted whole.",
+    )
     size: Quantity | None = Field(
         None,
         description="Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is deleted; "
@@ -641,8 +650,11 @@ class DistTrainJobSpec(ApiModel):
         "Running (terminated pods are kept for their logs), All "
         "or None.",
     )
-    queue_name: DnsName | None = Field(
-        None, description="Name of the Kueue queue.", json_schema_extra=editable_while_suspended()
+    queue_name: Annotated[str, Field(max_length=63, pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")] | None = Field(
+        None,
+        description="Name of the Kueue LocalQueue in which the job waits for quota. It takes precedence over the "
+        "label kueue.x-k8s.io/queue-name, which the operator sets to this value.",
+        json_schema_extra=editable_while_suspended(),
     )
     managed_by: Annotated[str, Field(max_length=63)] | None = Field(
         None,

@@ -130,8 +130,8 @@ def find_lost_members(snapshot: JobSnapshot, timeout: float = SILENCE_TIMEOUT_SE
     """
     members = group.member_pods(snapshot).values()
     silent = [pod for pod in members if _is_silent(pod, timeout)]
-    nodes = {pod.node for pod in silent if pod.node is not None}
-    return tuple(_from_silent_pod(p) for p in members if p in silent or (p.node in nodes and _is_silent(p, 0.0)))
+    uids, nodes = {pod.uid for pod in silent}, {pod.node for pod in silent if pod.node is not None}
+    return tuple(_from_silent_pod(p) for p in members if p.uid in uids or (p.node in nodes and _is_silent(p, 0.0)))
 
 
 def next_silence_timeout(snapshot: JobSnapshot, now: datetime) -> datetime | None:

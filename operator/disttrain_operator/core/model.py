@@ -20,6 +20,7 @@ from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
+from disttrain_operator.core.workload import QueueState
 
 MAX_CAUSE_LENGTH = 1000
 """The number of characters of a failure's cause that the status stores."""
@@ -394,9 +395,13 @@ class Job:
     deleting: bool = False
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
+    has_invalid_pod: bool = False
+    """Whether `invalid` is set because no pod can be built from the spec."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""
+    kueue_labels: Mapping[str, str] = field(default_factory=dict)
+    """The few labels that say how Kueue should queue the job."""
     drill_marker: DrillMarker | None = None
     """The fault that `disttrain drill` is about to inject, from the job's annotation."""
     drill_result: DrillRecord | None = None
@@ -459,6 +464,8 @@ class Pod:
 
     The kubelet needs about a second to update the phase, and an injected sidecar may run indefinitely.
     """
+    is_stopping: bool = False
+    """Whether `StopPod` has been applied to the pod."""
     scheduled_at: datetime | None = None
     running_seconds: float | None = None
     """The time since the operator observed the trainer container running."""
@@ -511,6 +518,8 @@ class JobSnapshot:
     runtime: Runtime | RuntimeProblem | None = None
     """The current state of the job's runtime. It is read only if `runtime.is_needed`."""
     service_exists: bool = False
+    queue: QueueState | None = None
+    """None if the job has nothing to do with Kueue, or runs without a cluster."""
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
     claim_create_error: str | None = None

@@ -217,13 +217,14 @@ class Cache:
 
 def _measure_large_fields(job: Job) -> int:
     """Return the approximate bytes that `_drop_large_fields` frees."""
-    return _measure((job.raw_spec, job.invalid, job.status.earlier_recoveries, job.status.drills))
+    status = job.status
+    return _measure((job.raw_spec, job.labels, job.invalid, status.runtime, status.earlier_recoveries, status.drills))
 
 
 def _drop_large_fields(job: Job) -> Job:
     """Return the job without the fields whose size its author controls. Metrics and other jobs do not read them."""
-    status = replace(job.status, earlier_recoveries=(), drills=())
-    return replace(job, raw_spec={}, invalid=job.invalid and "invalid", status=status)
+    status = replace(job.status, runtime=None, earlier_recoveries=(), drills=())
+    return replace(job, raw_spec={}, labels={}, invalid=job.invalid and "invalid", status=status)
 
 
 def _measure(root: object) -> int:

@@ -33,7 +33,7 @@ from disttrain_operator.core.model import (
     RuleAction,
     Spec,
 )
-from disttrain_operator.manifests import drills, quantity, raw, runtime, status
+from disttrain_operator.manifests import drills, quantity, raw, runtime, status, workload
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
@@ -50,6 +50,7 @@ _CHECKPOINT_DEFAULTS = {
     "resume": None,
 }
 _DEFAULT_SPEC = Spec(workers=1)
+MAX_SPEC_DEPTH = 32
 MAX_SPEC_VALUES = 10_000
 MAX_SPEC_SIZE = 256 * 1024
 """The limit on a spec's JSON in characters.
@@ -72,6 +73,8 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     name = raw.text(meta, "name") or ""
     annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
     marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
+    kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
+    queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     own_spec, state = spec, status.from_wire(obj.get("status"))
     if state.runtime is not None and _check_spec_size(spec) is None:
         spec = runtime.apply_runtime(spec, state.runtime)
@@ -79,6 +82,8 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     if previous is not None and is_same_job and previous.raw_spec == spec:
         return replace(
             previous,
+            spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
+            kueue_labels=kueue_labels,
             generation=raw.integer(meta, "generation") or 0,
             status=state,
             deleting="deletionTimestamp" in meta,
@@ -93,7 +98,8 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
-        spec=_parse_spec(spec, name),
+        spec=replace(_parse_spec(spec, name), queue=queue),
+        kueue_labels=kueue_labels,
         status=state,
         deleting="deletionTimestamp" in meta,
         invalid=size_error or _validate_spec(spec),
@@ -113,6 +119,8 @@ def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
 
 
 def _check_spec_size(spec: Raw) -> str | None:
+    if _is_deeper_than(spec, MAX_SPEC_DEPTH):
+        return f"spec is nested more than {MAX_SPEC_DEPTH} levels deep, which no pod is"
     size = len(json.dumps(spec))
     if size > MAX_SPEC_SIZE:
         return (
@@ -121,6 +129,11 @@ def _check_spec_size(spec: Raw) -> str | None:
         )
     count = _count_values(spec)
     return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None
+
+
+def _is_deeper_than(value: object, depth: int) -> bool:
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(depth == 0 or _is_deeper_than(child, depth - 1) for child in children)
 
 
 def _count_values(value: object) -> int:
@@ -145,7 +158,7 @@ def _check_pod_manifest(job: Job) -> Job:
     try:
         pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
-        return replace(job, invalid=str(error))
+        return replace(job, invalid=str(error), has_invalid_pod=True)
     problem = find_spec_problem(job.raw_spec)
     return replace(job, invalid=f"spec.command: {problem}") if problem else job
 
