@@ -33,7 +33,11 @@ def test_early_stop_keeps_best_checkpoint(cluster: Cluster) -> None:
     assert (progress["step"], progress["best"]["step"]) == (60, 20)
     assert progress["best"]["value"] < progress["metrics"]["accuracy"]
     cluster.apply(
-        job("inspect", command=python(INSPECT_VOLUME), checkpoint={"volume": {"claimName": "enough-checkpoints", "wholeClaim": True}})
+        job(
+            "inspect",
+            command=python(INSPECT_VOLUME),
+            checkpoint={"volume": {"claimName": "enough-checkpoints", "wholeClaim": True}},
+        )
     )
     cluster.job("inspect").wait("Succeeded")
     log = cluster.job("inspect").wait_logs(0, "found [")

@@ -35,7 +35,9 @@ touch "$DISTTRAIN_JOB_DIR/own" && echo own
 
 def test_every_probe_is_denied(cluster: Cluster, other_cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "64Mi"}, "everySteps": 20}
-    cluster.apply(job("victim", workers=2, args=["--epochs=100000"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION))
+    cluster.apply(
+        job("victim", workers=2, args=["--epochs=100000"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
+    )
     idle, shared = python("import time; time.sleep(600)"), {"claimName": "victim-checkpoints"}
     cluster.apply(
         job("neighbor", command=idle, checkpoint={"volume": shared}),

@@ -43,7 +43,13 @@ def test_rerun_with_changed_args(cluster: Cluster) -> None:
         "import glob, json; (path, *_) = glob.glob('/checkpoints/again/previous/*/run.json'); "
         "print('record', json.dumps(json.load(open(path))))"
     )
-    cluster.apply(job("inspect", command=python(code), checkpoint={"volume": {"claimName": "again-checkpoints", "wholeClaim": True}}))
+    cluster.apply(
+        job(
+            "inspect",
+            command=python(code),
+            checkpoint={"volume": {"claimName": "again-checkpoints", "wholeClaim": True}},
+        )
+    )
     cluster.job("inspect").wait("Succeeded")
     record = json.loads(cluster.job("inspect").wait_logs(0, "record {").split("record ")[-1].splitlines()[0])
     assert record["args"][-1] == "0.00001"

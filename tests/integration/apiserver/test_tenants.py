@@ -167,7 +167,9 @@ def test_operator_writes_only_objects_of_jobs(operator: Account, server: ApiServ
     worker = change_metadata(WORKER, namespace="tenant-plain", name="mnist-1")
     server.apply(worker, change_metadata(worker, name="database", labels={}, ownerReferences=[]))
     path, merge = COLLECTIONS["Pod"].format("tenant-plain"), {"content_type": "application/strategic-merge-patch+json"}
-    deadline, image = ({"spec": s} for s in ({"activeDeadlineSeconds": 1}, {"containers": [{"name": "trainer", "image": "x"}]}))
+    deadline, image = (
+        {"spec": s} for s in ({"activeDeadlineSeconds": 1}, {"containers": [{"name": "trainer", "image": "x"}]})
+    )
     assert not operator.send("DELETE", f"{path}/mnist-1")
     assert not operator.send("PATCH", f"{path}/mnist-1", deadline, **merge)
     assert "may not change the containers" in operator.send("PATCH", f"{path}/mnist-1", image, **merge)
@@ -190,7 +192,11 @@ async def test_job_runs_under_the_policies_and_is_isolated(operator: Account, ha
     second = await harness.run_job("second")
     policy = await harness.driver.until(lambda: harness.driver.api.get(NETWORK_POLICIES, "team", "first"))
     pods = {"matchLabels": {"disttrain.dev/job": "first"}}
-    assert policy["spec"] == {"podSelector": pods, "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": pods}]}]}
+    assert policy["spec"] == {
+        "podSelector": pods,
+        "policyTypes": ["Ingress"],
+        "ingress": [{"from": [{"podSelector": pods}]}],
+    }
 
     (secret,), (other,) = ({agent.assignment.membership.secret for agent in agents} for agents in (first, second))
     assert secret and secret != other

@@ -82,7 +82,9 @@ def test_rules_drop_what_policies_do_not_allow(node: Node) -> None:
     monitoring = {"matchExpressions": [{"key": "role", "operator": "In", "values": ["monitoring"]}]}
     exception = {"from": [{"namespaceSelector": monitoring}], "ports": [{"port": "metrics"}]}
     node.enforce(build_network_policy_spec(replace(job, status=replace(job.status, incarnation=1)), [exception]))
-    assert [name for name in ("peer", "other job", "same label", "node") if node.can_connect(name, "worker", STORE)] == [
+    assert [
+        name for name in ("peer", "other job", "same label", "node") if node.can_connect(name, "worker", STORE)
+    ] == [
         "peer",
         "node",
     ]
@@ -110,6 +112,8 @@ def test_mirror_keeps_pods_that_have_their_own_address() -> None:
         {"type": "ADDED", "object": make_pod("host network", "198.18.1.2")},
     ]
     listing = {"items": pods, "metadata": {"resourceVersion": "1"}}
-    mirror = Mirror(SimpleNamespace(get=lambda _: listing, watch=lambda *_: events), "", parse_endpoint, threading.Event())
+    mirror = Mirror(
+        SimpleNamespace(get=lambda _: listing, watch=lambda *_: events), "", parse_endpoint, threading.Event()
+    )
     mirror._list_and_watch()
     assert [pod.address for pod in mirror.list_items()] == ["198.19.1.4"]

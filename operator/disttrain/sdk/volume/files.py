@@ -289,7 +289,9 @@ class JobFilesFinder:
         except errors.NotFound:
             return False
 
-    def _make_volume(self, claim: str, spec: Mapping[str, Any] | None = None, seconds: float = START_SECONDS, folder: str = "") -> Volume:
+    def _make_volume(
+        self, claim: str, spec: Mapping[str, Any] | None = None, seconds: float = START_SECONDS, folder: str = ""
+    ) -> Volume:
         request = AccessRequest(claim=claim, spec=spec or {}, folder=folder)
         return Volume(AccessPod(self._transport, self._namespace, request, self._on_status, seconds))
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from disttrain.sdk import Client, NotAllowed, VolumeError
-from disttrain.sdk.volume.pod import find_usable_worker
 from disttrain.sdk.volume import manifest
 from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod
+from disttrain.sdk.volume.pod import find_usable_worker
 from disttrain_contract import labels
 from disttrain_operator.manifests.pod import RuntimeImage
 from support.api_objects import pod
