@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
+from typing import Any
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
@@ -21,7 +22,8 @@ from disttrain_contract.drill import DrillReport, DrillRequest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Stall
 
-VERSION = 1
+VERSION = 2
+FIRST_VERSION_WITH_SECRET = 2
 MAX_MESSAGE_BYTES = 64 * 1024
 """A typical report has about 1 KB. The operator closes the stream on a message that exceeds this limit."""
 MAX_TRACEBACK = 6000
@@ -355,6 +357,8 @@ class Membership:
     """The value of `Assignment.joins_survivors`, for the environment of the ranks."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
+    uses_secret: bool = True
+    """False while the group has a pod from before an upgrade, whose ranks would not take part in the proof."""
     secret: str = field(default="", repr=False)
     """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 
@@ -440,7 +444,12 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
 
 def encode(message: Report | Assignment) -> str:
     """Encode a message as one WebSocket text frame."""
-    return json.dumps(asdict(message), separators=(",", ":"))
+    return json.dumps(message, separators=(",", ":"), default=_get_fields)
+
+
+def _get_fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass. `asdict` copies every value, which is too slow for a thousand assignments."""
+    return {f.name: getattr(value, f.name) for f in fields(value)}
 
 
 def encode_rank_message(event: RankEvent, body: RankBody) -> bytes:

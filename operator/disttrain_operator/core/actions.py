@@ -12,6 +12,7 @@ from typing import assert_never
 
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core.model import ClaimSpec, GangPolicy, Status
+from disttrain_operator.core.workload import Placement
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,7 @@ class CreatePod:
     avoid: tuple[str, ...] = ()
     gang: GangPolicy | None = None
     """Set by the reconciler if the pod joins the job's PodGroup."""
+    placement: Placement | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,11 @@ class ServerProcess:
     def ended(self) -> bool:
         return self._process is None or self._process.poll() is not None
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def signal(self, number: int) -> None:
         assert self._process is not None
         self._process.send_signal(number)
@@ -244,7 +249,7 @@ def build_apiserver_command(folder: Path, etcd: Sequence[str], port: int) -> lis
         f"--cert-dir={folder / f'certificates-{port}'}", f"--token-auth-file={folder / 'tokens'}",
         "--authorization-mode=RBAC", "--service-account-issuer=https://localhost", "--endpoint-reconciler-type=none",
         f"--service-account-signing-key-file={folder / 'sa.key'}", f"--service-account-key-file={folder / 'sa.key'}",
-        "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false",
+        "--service-cluster-ip-range=198.19.0.0/24", "--profiling=false", "--allow-privileged=true",
         "--disable-admission-plugins=StorageObjectInUseProtection",  # No controller would remove its finalizer.
         *make_storage_flags(version), *(BETA_MUTATING_POLICIES if version == PREBUILT_VERSION else ()),
     ]  # fmt: skip

@@ -224,7 +224,7 @@ def build_position_environment(
     position = rank_env(members, group_rank, local_rank, worker.job_uid)
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
     incarnation = {env.INCARNATION: str(members.incarnation), env.JOINS_SURVIVORS: str(int(members.joins_survivors))}
-    secret = {env.JOB_SECRET: members.secret} if members.secret else {}
+    secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a survivor's.
     return position | digest | incarnation | secret | {env.ASSIGNED_ADDRESS: members.master_addr}
 
 
