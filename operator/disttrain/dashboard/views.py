@@ -17,6 +17,7 @@ from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
+from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]
 
@@ -33,7 +34,7 @@ _PROBLEMS = (
     ("RemoteCopied", "False"),
 )
 _ROUTINE_REASONS = frozenset(
-    {"WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
+    {"Stopped", "WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
 )
 
 
@@ -95,7 +96,7 @@ def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> J
     summary = summarize_job(entry, now)
     return summary | {
         "command": shlex.join(str(word) for word in (*program, *(job.spec.get("args") or ()))),
-        "image": job.spec.get("image"),
+        "image": fill_short_fields(job.spec).get("image"),
         "integration": (status.get("instrumentation") or {}).get("integration"),
         "incarnation": status.get("incarnation", 0),
         "hasVolume": bool(job.spec.get("checkpoint")),
@@ -142,6 +143,8 @@ def _list_notices(entry: JobEntry) -> list[Json]:
 
 
 def _get_level(condition: str, reason: str) -> str:
+    if condition == "Admitted" and reason in ("Queued", "Preempted", "Evicted"):
+        return "info" if reason == "Queued" else "warning"
     if condition in ("Failed", "Admitted") or reason == "NonFiniteWeights":
         return "error"
     return "info" if condition in ("Succeeded", "Suspended") or reason in _ROUTINE_REASONS else "warning"

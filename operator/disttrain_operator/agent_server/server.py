@@ -1,4 +1,4 @@
-"""The TLS server in front of `AgentHub`, tuned to use little memory for each of thousands of connections.
+"""The TLS server in front of `AgentHub`.
 
 The port is reachable before authentication, so timeouts and limits bound what an unauthenticated client can consume.
 """
@@ -6,68 +6,37 @@ The port is reachable before authentication, so timeouts and limits bound what a
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
-from asyncio.sslproto import SSLProtocol
 from collections import Counter
-from contextlib import suppress
-
-from aiohttp import web
-from typing_extensions import override
+from http import HTTPStatus
 
 from disttrain_contract.names import STREAM_PATH
+from disttrain_operator.agent_server.connection import Connection
 from disttrain_operator.agent_server.hub import AgentHub
 
+logger = logging.getLogger(__name__)
+
 FIRST_REQUEST_SECONDS = 10
-"""The timeout for the TLS handshake, and again for the request that follows it."""
-MAX_HEADER_SIZE = 4096
-"""The limit on a header in bytes. A token has about 1,300 characters."""
+"""The timeout for the TLS handshake and the request that follows it."""
 MAX_CONNECTIONS_PER_ADDRESS = 512
 """The limit on connections from one IP address. All pods of a node may share an address."""
 BACKLOG = 1024
 """The listen backlog. The kernel's limit may be lower."""
-
-
-class _LimitedSSLProtocol(SSLProtocol):
-    """A TLS protocol with a small read buffer and a limit on connections per address."""
-
-    max_size = 4 * 1024
-    """With asyncio's default of 256 KiB a connection takes 292 KiB, and with this size 41 KiB. A report is about 1 KB.
-    """
-    connections: Counter[str] = Counter()
-    """The number of open connections by peer address."""
-    _peer = ""
-
-    @override
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._peer = str((transport.get_extra_info("peername") or ("",))[0])
-        self.connections[self._peer] += 1
-        super().connection_made(transport)
-        if self.connections[self._peer] > MAX_CONNECTIONS_PER_ADDRESS and isinstance(transport, asyncio.Transport):
-            transport.abort()
-
-    @override
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self.connections[self._peer] -= 1
-        if not self.connections[self._peer]:
-            del self.connections[self._peer]
-        super().connection_lost(exc)
+ACCEPT_RETRY_SECONDS = 0.5
 
 
 class AgentServer:
-    """Serves the stream endpoint of a hub. `tls` is None only in tests."""
+    """Serves the stream endpoint of a hub. `tls` is None only in tests and local runs."""
 
     def __init__(self, hub: AgentHub, tls: ssl.SSLContext | None) -> None:
         self._hub = hub
         self._tls = tls
-        application = web.Application()
-        application.router.add_get(STREAM_PATH, hub.handle)
-        self._runner = web.AppRunner(
-            application, access_log=None, keepalive_timeout=FIRST_REQUEST_SECONDS, shutdown_timeout=1.0,
-            max_headers=24, max_field_size=MAX_HEADER_SIZE,
-        )  # fmt: skip
-        self._listener: asyncio.Server | None = None
-        self._sweeper: asyncio.Task[None] | None = None
+        self._addresses: dict[Connection, str] = {}
+        self._connections_by_address: Counter[str] = Counter()
+        self._listener: socket.socket | None = None
+        self._task: asyncio.Task[None] | None = None
 
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the bound port. Port 0 selects a free one."""
@@ -78,41 +47,83 @@ class AgentServer:
 
     async def serve(self, listener: socket.socket) -> None:
         """Start serving on a bound socket, which `stop` closes."""
-        await self._runner.setup()
-        loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(self._build_protocol, sock=listener, backlog=BACKLOG)
-        self._sweeper = loop.create_task(self._hub.run(), name="streams")
+        listener.setblocking(False)
+        listener.listen(BACKLOG)
+        self._listener = listener
+        self._task = asyncio.create_task(self._run(listener), name="streams")
 
     @property
     def sweeper(self) -> asyncio.Task[None]:
-        """The task that runs `AgentHub.run`. If it ends, expired leases go unnoticed, so the operator must exit."""
-        assert self._sweeper is not None, "start first"
-        return self._sweeper
+        """The task that accepts agents and runs `AgentHub.run`. If it ends, the operator must exit."""
+        assert self._task is not None, "start first"
+        return self._task
 
     async def stop(self) -> None:
         """Stop listening and close all streams. The agents then reconnect to the next leader."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
         if self._listener is not None:
             self._listener.close()
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._sweeper
         self._hub.drop_all()
-        await self._runner.cleanup()
+        for connection in list(self._addresses):
+            connection.abort()
 
-    def _build_protocol(self) -> asyncio.BaseProtocol:
-        """Build the protocol that `create_server(ssl=...)` would build, but with `_LimitedSSLProtocol`."""
-        server = self._runner.server
-        if server is None:
-            raise RuntimeError("start() first")
-        if self._tls is None:
-            return server()
-        return _LimitedSSLProtocol(
-            asyncio.get_running_loop(),
-            server(),
-            self._tls,
-            None,  # type: ignore[arg-type]  # No future waits for the handshake.
-            server_side=True,
-            ssl_handshake_timeout=FIRST_REQUEST_SECONDS,
-            ssl_shutdown_timeout=1,
-        )
+    async def _run(self, listener: socket.socket) -> None:
+        loop, acceptable = asyncio.get_running_loop(), asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._hub.run())
+            while True:
+                loop.add_reader(listener.fileno(), acceptable.set)
+                try:
+                    await acceptable.wait()
+                finally:
+                    loop.remove_reader(listener.fileno())
+                acceptable.clear()
+                try:
+                    for _ in range(BACKLOG):
+                        if (connection := self._accept(listener)) is not None:
+                            tasks.create_task(self._open_stream(connection))
+                except BlockingIOError:
+                    pass
+                except OSError as error:  # For example, no file descriptor is left.
+                    logger.warning("cannot accept a connection: %s", error)
+                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+
+    def _accept(self, listener: socket.socket) -> Connection | None:
+        """Return the next connection, or None if it is over the limit or already closed."""
+        sock, (address, *_) = listener.accept()
+        try:
+            if self._connections_by_address[address] >= MAX_CONNECTIONS_PER_ADDRESS:
+                raise ConnectionRefusedError
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self._tls is not None:
+                sock = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+        except OSError:
+            sock.close()
+            return None
+        connection = Connection(sock, self._forget)
+        self._addresses[connection] = address
+        self._connections_by_address[address] += 1
+        return connection
+
+    def _forget(self, connection: Connection) -> None:
+        address = self._addresses.pop(connection)
+        self._connections_by_address[address] -= 1
+        if not self._connections_by_address[address]:
+            del self._connections_by_address[address]
+
+    async def _open_stream(self, connection: Connection) -> None:
+        try:
+            async with asyncio.timeout(FIRST_REQUEST_SECONDS):
+                request = await connection.read_request()
+            if request.path == STREAM_PATH:
+                await self._hub.handle(connection, request)
+            else:
+                connection.refuse(HTTPStatus.NOT_FOUND, f"the only path is {STREAM_PATH}")
+        except OSError:  # This includes timeouts and TLS errors.
+            connection.abort()
+        except Exception:  # A bug that affects one client must not stop the server.
+            logger.exception("cannot open a stream")
+            connection.abort()

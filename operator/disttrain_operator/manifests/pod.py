@@ -18,6 +18,7 @@ from disttrain_operator.core.admission import is_kept_on_one_node
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.job_folder import limit_to_job_folder
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
 from disttrain_operator.manifests.run import build_source_config, container_env, grace_seconds
 from disttrain_operator.manifests.security import (
@@ -27,9 +28,9 @@ from disttrain_operator.manifests.security import (
 )
 from disttrain_operator.manifests.template import (
     TEMPLATE_PATH,
-    build_user_pod_spec,
     build_user_template,
     check_template,
+    get_limits,
     get_trainer,
     list_containers,
 )
@@ -133,7 +134,7 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
             "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER}
             | raw.strings(metadata, "annotations"),
         },
-        "spec": _build_pod_spec(job, index, endpoint, template["spec"], avoid),
+        "spec": limit_to_job_folder(job, _build_pod_spec(job, index, endpoint, template["spec"], avoid)),
     }
 
 
@@ -299,8 +300,7 @@ def shared_memory_size(job: Job) -> str:
     size = job.raw_spec.get("sharedMemory")
     if isinstance(size, str | int):
         return str(size)
-    resources = raw.obj(get_trainer(build_user_pod_spec(job.raw_spec)), "resources")
-    limit = quantity.parse(raw.obj(resources, "limits").get("memory"))
+    limit = quantity.parse(get_limits(job.raw_spec).get("memory"))
     return quantity.format_mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
 
 
