@@ -157,6 +157,7 @@ test-cluster: setup install ## run the API server tests, and the cluster tests o
 test-release: ## run the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
 	@$(MAKE) --no-print-directory cluster-down
 	@DISTTRAIN_KUBERNETES=1.37 TORCH_VARIANT=cuda $(MAKE) --no-print-directory test-cluster
+	@$(PY) -m pytest -q tests/integration/apiserver/test_pod_groups.py
 	@$(MAKE) --no-print-directory cluster-down
 
 .PHONY: cluster-up
@@ -189,7 +190,7 @@ bench-compare: setup ## compare step time, final weights and recovery time with 
 	@$(PY) -m benchmarks.compare_commits $(or $(BASELINE),647bbbd)
 
 .PHONY: bench-scale
-bench-scale: setup cluster-up ## measure the operator's time, memory and API writes for 1,000 jobs of 4 pods on KWOK
+bench-scale: setup ## compare the operator with JobSet and a raw client for 1,000 jobs on KWOK (20 minutes; needs the tools of cluster-up)
 	@$(PY) -m benchmarks.scale
 
 .PHONY: bench-recovery

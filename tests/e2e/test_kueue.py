@@ -56,7 +56,7 @@ def test_preempted_trainer_job_ends_with_the_same_weights(cluster: Cluster, queu
         "volumes": [{"name": "code", "configMap": {"name": "code"}}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
     }
-    slowed = ["python", "/code/with_fault.py", "kill", "1", str(10 * STEPS), *script]  # That step is never reached.
+    slowed = ["python", "/code/with_fault.py", "none", "0", "0", *script]
     cluster.apply(job("low", command=slowed, env=[{"name": "STEP_SECONDS", "value": "0.4"}], **spec))
     low, high = cluster.job("low"), cluster.job("high")
     reached = low.wait_step(5, timeout=300)

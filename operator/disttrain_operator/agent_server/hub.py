@@ -13,12 +13,14 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 
-from aiohttp import WebSocketError, WSCloseCode, WSMessage, WSMsgType, hdrs, web
+from websockets.frames import CloseCode, Frame, Opcode
+from websockets.http11 import Request, Response
 
-from disttrain_contract.messages import LEASE_SECONDS, MAX_MESSAGE_BYTES, Assignment, Progress, Report, decode_report
+from disttrain_contract.messages import LEASE_SECONDS, Assignment, Progress, Report, decode_report
 from disttrain_operator.agent_server.authentication import Authenticate, CachedAuthenticator, PodIdentity
-from disttrain_operator.agent_server.connection import Connection
+from disttrain_operator.agent_server.connection import Connection, build_upgrade
 
 SWEEP_SECONDS = 0.25
 """The interval at which leases are checked. A sweep over 4,000 agents takes about a millisecond."""
@@ -30,6 +32,7 @@ SLOW_REVIEW_SECONDS = 1.0
 """A token review normally takes milliseconds. A slower one suggests that other agents are still waiting for theirs."""
 FORGET_SECONDS = 600.0
 """How long the record of a disconnected pod is retained. The pod may belong to no job, so `forget` may never come."""
+_NOT_LEADER = "this replica is not the leader, try again"
 
 logger = logging.getLogger(__name__)
 
@@ -167,109 +170,83 @@ class AgentHub:
             if record.connection is not None:
                 record.connection.abort()
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Authenticate an agent's WebSocket request and read its stream until it closes."""
-        socket = web.WebSocketResponse(autoping=False, compress=False, max_msg_size=MAX_MESSAGE_BYTES, timeout=1.0)
+    async def handle(self, connection: Connection, request: Request) -> None:
+        """Authenticate an agent's request, and open its stream or refuse it."""
+        if (upgrade := build_upgrade(request)) is None:
+            return connection.refuse(HTTPStatus.BAD_REQUEST, "not a WebSocket handshake")
         if not self._is_leader():
-            return _refuse(503, "this replica is not the leader, try again")
-        if not socket.can_prepare(request):
-            return _refuse(400, "not a WebSocket handshake")
+            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
         started = self._clock()
         try:
             identity = await self._authenticate(_get_bearer_token(request))
         except Exception as error:  # The agent retries, whatever the error was.
             self._last_review_delay = self._clock()
             logger.warning("cannot review an agent's token: %s: %s", type(error).__name__, error)
-            return _refuse(503, "the token cannot be reviewed now, try again")
+            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, "the token cannot be reviewed now, try again")
         if self._clock() - started > SLOW_REVIEW_SECONDS:
             self._last_review_delay = self._clock()
         if identity is None:
-            return _refuse(401, "the token was not issued to a pod for this audience")
+            return connection.refuse(HTTPStatus.UNAUTHORIZED, "the token was not issued to a pod for this audience")
         record = self._records.get(identity.uid)
         if record is not None and self._clock() < record.refused_until:
-            return _refuse(429, "the previous stream violated the protocol, try again later")
-        await socket.prepare(request)
+            message = "the previous stream violated the protocol, try again later"
+            return connection.refuse(HTTPStatus.TOO_MANY_REQUESTS, message)
         if not self._is_leader():  # Leadership was lost during the review.
-            await socket.close(code=WSCloseCode.TRY_AGAIN_LATER)
-            return socket
-        record, connection = self._register(identity, socket, request.transport)
-        try:
-            await self._read_stream(record, connection, socket)
-        finally:
-            self._unregister(record, connection)
-        return socket
+            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
+        return self._open_stream(identity, connection, upgrade)
 
-    def _register(
-        self, identity: PodIdentity, socket: web.WebSocketResponse, transport: asyncio.Transport | None
-    ) -> tuple[_Record, Connection]:
+    def _open_stream(self, identity: PodIdentity, connection: Connection, upgrade: Response) -> None:
         now = self._clock()
         record = self._records.setdefault(identity.uid, _Record(identity, now, now))
         if record.connection is not None:
             record.connection.abort()  # The older connection is half-open.
-        record.connection = connection = Connection(socket, transport, now)
-        record.last_seen, record.lease_expired = now, False
+        record.connection, record.last_seen, record.lease_expired = connection, now, False
+        connection.open(upgrade, lambda frame: self._on_frame(record, frame), lambda why: self._on_end(record, why))
         self._notify(record, now)
-        return record, connection
 
-    def _unregister(self, record: _Record, connection: Connection) -> None:
-        if record.connection is connection:
-            record.connection = None
-            self._notify(record, self._clock())
+    def _on_end(self, record: _Record, violation: str | None) -> None:
+        record.connection = None
+        if violation is not None:
+            record.refused_until = self._clock() + PENALTY_SECONDS
+            pod = record.identity
+            logger.warning("closed the stream of pod %s/%s: %s", pod.namespace, pod.name, violation[:200])
+        self._notify(record, self._clock())
 
-    async def _read_stream(self, record: _Record, connection: Connection, socket: web.WebSocketResponse) -> None:
-        async for message in socket:
-            if record.connection is not connection:
-                return
-            record.last_seen = self._clock()
-            if message.type is WSMsgType.PING and connection.count_frame(record.last_seen):
-                await socket.pong(message.data)
-            elif (violation := self._handle_message(record, connection, message)) is not None:
-                code, reason = violation
-                self._penalize(record, reason)
-                await socket.close(code=code, message=reason.encode("ascii", "replace")[:120])
+    def _on_frame(self, record: _Record, frame: Frame) -> None:
+        connection = record.connection
+        assert connection is not None
+        record.last_seen = now = self._clock()
+        if not connection.count_frame(now):
+            connection.fail(CloseCode.POLICY_VIOLATION, "too many frames")
+        elif frame.opcode in (Opcode.PING, Opcode.PONG):
+            pass
+        elif frame.opcode is not Opcode.TEXT or not frame.fin:
+            connection.fail(CloseCode.UNSUPPORTED_DATA, "not a single text frame")
+        elif connection.count_report():
+            self._store_report(record, connection, bytes(frame.data), now)
+        else:
+            connection.deferred = bytes(frame.data)
 
-    def _handle_message(self, record: _Record, connection: Connection, message: WSMessage) -> tuple[int, str] | None:
-        """Handle any message except a ping within the rate limit. Return a close code and reason for a violation."""
-        # aiohttp has closed the stream: the message was too large or malformed, or the connection broke.
-        if message.type is WSMsgType.ERROR:
-            error = message.data
-            return (error.code, str(error)) if isinstance(error, WebSocketError) else None
-        if message.type is WSMsgType.PING or not connection.count_frame(record.last_seen):
-            return WSCloseCode.POLICY_VIOLATION, "too many frames"
-        if message.type is WSMsgType.PONG:
-            return None
-        if message.type is not WSMsgType.TEXT:
-            return WSCloseCode.UNSUPPORTED_DATA, "not text"
-        if not connection.count_report():
-            connection.deferred = message.data
-            return None
-        problem = self._store_report(record, connection, message.data, record.last_seen)
-        return None if problem is None else (WSCloseCode.INVALID_TEXT, problem)
-
-    def _store_report(self, record: _Record, connection: Connection, text: str, now: float) -> str | None:
-        """Decode and store a report. Return an error message if it is invalid."""
+    def _store_report(self, record: _Record, connection: Connection, text: bytes, now: float) -> None:
+        """Decode and store a report. An invalid one closes the stream."""
         connection.deferred = None
         try:
             report = decode_report(text)
         except ValueError as error:
-            return f"not a report: {error}"
+            connection.fail(CloseCode.INVALID_DATA, f"not a report: {error}")
+            return
         old, record.report, record.report_time = record.report, report, now
         if old is None or _strip_volatile_fields(old) != _strip_volatile_fields(report):
             self._notify(record, now)
         elif old.progress != report.progress:
             record.has_new_progress = True
-        return None
 
     def _sweep_one(self, uid: str, record: _Record, now: float) -> None:
         connection = record.connection
         if connection is not None and now - record.last_seen > LEASE_SECONDS:
             connection.abort()
-            record.connection = None
         elif connection is not None and connection.deferred is not None:
-            problem = self._store_report(record, connection, connection.deferred, now)
-            if problem is not None:
-                self._penalize(record, problem)
-                connection.abort()
+            self._store_report(record, connection, connection.deferred, now)
         if record.connection is None and now - record.last_seen > LEASE_SECONDS and not record.lease_expired:
             record.lease_expired = True
             self._notify(record, now)
@@ -277,11 +254,6 @@ class AgentHub:
             self._notify(record, now)
         if record.connection is None and now - record.last_seen > FORGET_SECONDS:
             del self._records[uid]
-
-    def _penalize(self, record: _Record, reason: str) -> None:
-        record.refused_until = self._clock() + PENALTY_SECONDS
-        pod = record.identity
-        logger.warning("closed the stream of pod %s/%s: %s", pod.namespace, pod.name, reason[:200])
 
     def _notify(self, record: _Record, now: float) -> None:
         record.notified, record.has_new_progress = now, False
@@ -300,11 +272,5 @@ def _strip_volatile_fields(report: Report) -> Report:
     return replace(report, progress=_ANY_PROGRESS if report.progress is not None else None, failure=failure)
 
 
-def _get_bearer_token(request: web.Request) -> str:
-    return request.headers.get(hdrs.AUTHORIZATION, "").removeprefix("Bearer ").strip()
-
-
-def _refuse(status: int, text: str) -> web.Response:
-    response = web.Response(status=status, text=text)
-    response.force_close()
-    return response
+def _get_bearer_token(request: Request) -> str:
+    return next(iter(request.headers.get_all("Authorization")), "").removeprefix("Bearer ").strip()

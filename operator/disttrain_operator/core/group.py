@@ -14,7 +14,7 @@ from itertools import count, islice
 from math import gcd
 
 from disttrain_contract import topology
-from disttrain_contract.messages import AgentState, Assignment, Membership
+from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership
 from disttrain_operator.core import node_health, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -242,6 +242,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
+        uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 
 

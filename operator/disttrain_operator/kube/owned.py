@@ -123,12 +123,12 @@ class OwnedObjects:
                 return _ABSENT
             stored = await self._write(job, owned, build_owned_object(job, owned, spec), is_absent=known is _ABSENT)
         except ClusterError as error:
-            is_lasting = isinstance(error, Rejected | NotFound)
+            is_rejected = isinstance(error, Rejected | NotFound)
             message = f"cannot {'delete' if spec is None else 'write'} {owned.name} {job.name}: {error}"
             if isinstance(error, NotFound):
                 message += f". Check that the cluster serves {owned.kind.root.partition('/')[2]}"
-            failure = (Rejected if is_lasting else ClusterError)(message, code=error.code)
-            return OwnedState(digest, now + (REJECTED_RETRY_INTERVAL if is_lasting else RETRY_INTERVAL), failure)
+            failure = (Rejected if is_rejected else ClusterError)(message, code=error.code)
+            return OwnedState(digest, now + (REJECTED_RETRY_INTERVAL if is_rejected else RETRY_INTERVAL), failure)
         # A PodGroup that was deleted remains, and works, for as long as pods refer to it.
         is_terminating = "deletionTimestamp" in stored["metadata"]
         return OwnedState(digest, now + (TERMINATING_INTERVAL if is_terminating else RECHECK_INTERVAL))

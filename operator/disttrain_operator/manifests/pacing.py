@@ -25,7 +25,7 @@ SPEED_WINDOW = timedelta(seconds=60)
 
 def next_write_time(old: Status, new: Status, last_write: datetime | None, now: datetime) -> datetime | None:
     """Return when `new` should be written, which may be `now`, or None if it does not differ from `old` in JSON."""
-    if to_wire(old) == to_wire(new):
+    if old == new or to_wire(old) == to_wire(new):
         return None
     if last_write is None:
         return now
@@ -42,8 +42,8 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 
 def _get_intent(status: Status) -> tuple[object, ...]:
-    group = status.incarnation, status.members, status.replacing, waiting.is_waiting(status)
-    return *group, status.attempts, status.completion_time
+    counters = status.incarnation, status.attempts, status.gang.releases
+    return counters, status.members, status.replacing, status.completion_time, waiting.is_waiting(status)
 
 
 def _is_recovering(status: Status) -> bool:
