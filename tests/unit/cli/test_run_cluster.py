@@ -114,10 +114,10 @@ def test_options_become_a_job_with_uploaded_source(cli: Cli, cluster: FakeCluste
     Path(".env").write_text("TOKEN=1")
     cluster.api.put(CLAIMS, {"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteMany"]}})
     options = "--workers 2 --gpus 4 --pip requirements.txt --pip rich -e A=1 --secret tokens --volume data:/data:ro"
-    name = start(cli, *options.split(), *TRAIN, "--lr", "1")
+    name = start(cli, *options.split(), "--queue", "team-a", *TRAIN, "--lr", "1")
     spec = cluster.api.objects[JOBS, "ml", name]["spec"]
     assert (spec["image"], spec["workers"], spec["args"]) == ("trainer:dev", 2, ["--lr", "1"])
-    assert spec["resources"] == {"limits": {"nvidia.com/gpu": "4"}}
+    assert spec["resources"] == {"limits": {"nvidia.com/gpu": "4"}} and spec["queueName"] == "team-a"
     assert spec["pip"] == {"requirementsFile": "requirements.txt", "packages": ["rich"]}
     assert [variable["name"] for variable in spec["env"]] == ["HF_TOKEN", "WANDB_API_KEY", "A"]
     assert [(volume["mountPath"], volume["readOnly"]) for volume in spec["volumes"]] == [("/data", True)]
