@@ -8,7 +8,6 @@ since it was read. The actions are idempotent, and any later reconcile that sees
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -35,6 +34,7 @@ from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
+from disttrain_operator.kube.pod_retries import PodRetries
 from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
@@ -42,7 +42,7 @@ from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.workqueue import MAX_BACKOFF, backoff
+from disttrain_operator.workqueue import MAX_BACKOFF
 
 REQUEUE_NOW = 0.0
 EVENT_WAIT_SECONDS = 0.5
@@ -77,11 +77,7 @@ class JobMemory:
     steps_per_second: float = 0.0
     claim_create_error: str | None = None
     pod_create_error: str | None = None
-    pod_retries: dict[int, tuple[int, datetime]] = field(default_factory=dict)
-    """For each worker index whose pod could not be created, the number of failures and the time of the next attempt.
-
-    The back-off is per pod, so that a standby that exceeds the quota does not delay a recovery.
-    """
+    pod_retries: PodRetries = field(default_factory=PodRetries)
     pod_timers: PodTimers = field(default_factory=PodTimers)
     seen_indices: set[int] = field(default_factory=set)
     """The worker indices for which this process has seen a pod."""
@@ -199,7 +195,7 @@ class Reconciler:
             self.workloads.next_retry(key) if self.workloads is not None else None,
             memory.pod_timers.next_deadline,
             now + RECHECK_INTERVAL if pods_only else owned_check,
-            *(retry_at for _, retry_at in memory.pod_retries.values()),
+            memory.pod_retries.next_retry,
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
 
@@ -346,8 +342,7 @@ class Reconciler:
         With `pods_only`, whatever the pods do not wait for is left to a later reconcile. See `start_burst`.
         """
         to_create = {action.index for action in decision.actions if isinstance(action, CreatePod)}
-        memory.pod_retries = {index: retry for index, retry in memory.pod_retries.items() if index in to_create}
-        backing_off = {index for index, (_, retry_at) in memory.pod_retries.items() if now < retry_at}
+        backing_off = {index for index in to_create if memory.pod_retries.is_backing_off(index, now)}
         actions = [a for a in decision.actions if not isinstance(a, CreatePod) or a.index not in backing_off]
         actions = [a for a in actions if not (pods_only and isinstance(a, CreateService))]
 
@@ -363,8 +358,9 @@ class Reconciler:
 
         failed_pods = {f.action.index: f for f in failed if isinstance(f.action, CreatePod)}
         postponed = {index for index, f in failed_pods.items() if isinstance(f.error, Postponed)}
-        max_delay = self._get_max_pod_backoff(job.namespace) if failed_pods else MAX_BACKOFF
-        _update_pod_retries(memory, to_create - backing_off - postponed, failed_pods, now, max_delay)
+        refused = {index: f for index, f in failed_pods.items() if index not in postponed}
+        memory.pod_retries.retain(backing_off | failed_pods.keys())
+        _record_pod_failures(memory, refused, now, self._get_max_pod_backoff(job.namespace) if refused else MAX_BACKOFF)
         claim_errors = (f.message for f in failed if isinstance(f.action, CreateClaim) and _is_reportable(f.error))
         memory.claim_create_error = next(claim_errors, None)
         await self._report_errors(job, children, [f for f in failed if not isinstance(f.action, CreatePod)], now)
@@ -431,18 +427,10 @@ class Reconciler:
             raise ActionsFailed("; ".join(f.message for f in failed), retry_after=max(delays, default=None))
 
 
-def _update_pod_retries(
-    memory: JobMemory, attempted: set[int], failed: dict[int, FailedAction], now: datetime, max_delay: float
-) -> None:
+def _record_pod_failures(memory: JobMemory, failed: dict[int, FailedAction], now: datetime, max_delay: float) -> None:
     """Back off the pods whose creation failed, and remember the error for the job's conditions."""
-    jitter = random.random()
-    for index in attempted:
-        failures, _ = memory.pod_retries.pop(index, (0, now))
-        if index in failed:
-            error = failed[index].error
-            retry_after = (error.retry_after or 0.0) if isinstance(error, ClusterError) else 0.0
-            delay = max(backoff(failures + 1, jitter, max_delay), retry_after)
-            memory.pod_retries[index] = failures + 1, now + timedelta(seconds=delay)
+    delays = (f.error.retry_after or 0.0 for f in failed.values() if isinstance(f.error, ClusterError))
+    memory.pod_retries.record_failures(failed, now, max(delays, default=0.0), max_delay)
     message = next((failed[index].message for index in sorted(failed) if _is_reportable(failed[index].error)), None)
     memory.pod_create_error = (message or memory.pod_create_error) if memory.pod_retries else None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -86,7 +86,7 @@ class Applier:
                 self.assign(action.pod_uid, action.assignment)
 
     async def apply(
-        self, job: Job, actions: Iterable[Action], now: datetime, refused: Collection[int] = ()
+        self, job: Job, actions: Iterable[Action], now: datetime, refused: Container[int] = ()
     ) -> tuple[FailedAction, ...]:
         """Execute the actions concurrently and return those that failed.
 

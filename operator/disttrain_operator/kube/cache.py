@@ -5,8 +5,8 @@ higher resourceVersion wins. Versions are documented as comparable since Kuberne
 they are not numeric, the last update wins. A stale cache is safe, because status writes carry the resourceVersion,
 deletes carry the UID, and pods have fixed names.
 
-A job's spec can take a megabyte. Such fields share a fixed budget. Beyond it, the cache drops them from the jobs that
-need them least, and the reconciler reads such a job again before it uses it.
+A job's spec can take a megabyte. All jobs share a fixed budget. Beyond it, the cache drops the large fields of the
+jobs that need them least, and the reconciler reads such a job again before it uses it.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, replace
 
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import Job, NodeFailure, Pod
+from disttrain_operator.core.model import Job, NodeFailure, Pod, Spec
 from disttrain_operator.kube import observe
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
 from disttrain_operator.kube.observe_pod import parse_pod
@@ -29,8 +29,8 @@ Key = tuple[str, str]
 
 MAX_TOMBSTONES = 4096
 """The number of deleted UIDs to remember. The response to a write can arrive after the object's deletion event."""
-MAX_LARGE_FIELD_BYTES = 64 * 2**20
-"""The memory for the large fields of all jobs together. Those of a typical job take 5 to 25 KB."""
+MAX_JOB_BYTES = 64 * 2**20
+"""The memory for all complete jobs together. A typical one takes 10 to 30 KB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +55,11 @@ class CachedPod:
 class Cache:
     """Jobs and pods by job key. The watch handlers, the reconciler's writes and `Resync` update it."""
 
-    def __init__(self, max_large_field_bytes: int = MAX_LARGE_FIELD_BYTES) -> None:
+    def __init__(self, max_job_bytes: int = MAX_JOB_BYTES) -> None:
         self._jobs: dict[Key, CachedJob] = {}
         self._sizes: dict[Key, int] = {}
-        """The bytes in the large fields of each complete job, least recently updated first."""
-        self._free_bytes = max_large_field_bytes
+        """The bytes of each complete job, least recently updated first."""
+        self._free_bytes = max_job_bytes
         self._pods: dict[Key, dict[str, CachedPod]] = {}
         self._key_of_pod: dict[str, Key] = {}
         self._key_of_job: dict[str, Key] = {}
@@ -123,7 +123,7 @@ class Cache:
             self._jobs[key] = cached = CachedJob(observe.parse_job(obj, previous), version)
             self._key_of_job[uid] = key
             self._index_node_failures(cached.job)
-            self._make_room(key, _measure_large_fields(cached.job))
+            self._make_room(key, _measure(cached.job))
         return key
 
     def _make_room(self, key: Key, size: int) -> None:
@@ -215,29 +215,44 @@ class Cache:
             self._tombstones.popitem(last=False)
 
 
-def _measure_large_fields(job: Job) -> int:
-    """Return the approximate bytes that `_drop_large_fields` frees."""
-    status = job.status
-    return _measure((job.raw_spec, job.labels, job.invalid, status.runtime, status.earlier_recoveries, status.drills))
-
-
 def _drop_large_fields(job: Job) -> Job:
-    """Return the job without the fields whose size its author controls. Metrics and other jobs do not read them."""
-    status = replace(job.status, runtime=None, earlier_recoveries=(), drills=())
-    return replace(job, raw_spec={}, labels={}, invalid=job.invalid and "invalid", status=status)
+    """Return only what is read outside the job's own reconcile: its identity, and the status for the metrics."""
+    return Job(
+        namespace=job.namespace,
+        name=job.name,
+        uid=job.uid,
+        generation=job.generation,
+        created=job.created,
+        deleting=job.deleting,
+        spec=Spec(workers=job.spec.workers, managed_by=job.spec.managed_by),
+        status=replace(
+            job.status,
+            members=(),
+            finished=(),
+            replacing=(),
+            runtime=None,
+            last_recovery=None,
+            earlier_recoveries=(),
+            drills=(),
+            goodput=replace(job.status.goodput, timeline=()),
+        ),
+    )
 
 
 def _measure(root: object) -> int:
+    """Return the approximate bytes of an object and everything in it."""
     size, pending = 0, [root]
     while pending:
         value = pending.pop()
+        if value is None or isinstance(value, bool):
+            continue
         size += sys.getsizeof(value)
         if isinstance(value, dict):
             pending += (*value, *value.values())
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, list | tuple | frozenset):
             pending += value
-        elif not isinstance(value, str) and is_dataclass(value):
-            pending += (getattr(value, f.name) for f in fields(value))
+        else:
+            pending += [getattr(value, name) for name in getattr(value, "__dataclass_fields__", ())]
     return size
 
 

@@ -203,3 +203,45 @@ async def test_new_leader_resets_wait_times() -> None:
     await asyncio.sleep(0)
     assert [h.waited for h in handled] == [0.0]
     work.cancel()
+
+
+async def test_namespaces_take_turns() -> None:
+    order: list[str] = []
+
+    async def handle(key: str) -> None:
+        order.append(key)
+
+    queue: WorkQueue[str] = WorkQueue(handle, get_group=lambda key: key[0], concurrency=1)
+    for key in ("a1", "a2", "a3", "a4", "b1", "b2", "c1"):
+        queue.add(key)
+    work = asyncio.create_task(queue.run())
+    while len(order) < 7:
+        await asyncio.sleep(0)
+    work.cancel()
+    assert order == ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]
+
+
+async def test_hanging_namespace_leaves_workers_for_others() -> None:
+    time, done = 0.0, asyncio.Event()
+    started: list[str] = []
+
+    async def handle(key: str) -> None:
+        started.append(key)
+        if key == "b":
+            done.set()
+        await asyncio.Event().wait()
+
+    queue: WorkQueue[str] = WorkQueue(
+        handle, get_group=lambda key: key[0], concurrency=4, group_concurrency=2, clock=lambda: time
+    )
+    for number in range(100):
+        queue.add(f"a{number}")
+    time = 1000.0
+    assert queue.stuck_seconds == 1000.0, "nothing is being processed"
+    work = asyncio.create_task(queue.run())
+    await asyncio.sleep(0.01)
+    queue.add("b")
+    await asyncio.wait_for(done.wait(), 10)
+    assert started == ["a0", "a1", "b"]
+    assert (queue.oldest_seconds, queue.stuck_seconds) == (1000.0, 0.0), "a backlog must not fail the liveness probe"
+    work.cancel()

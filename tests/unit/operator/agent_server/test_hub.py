@@ -28,6 +28,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.agent_server import connection as limits
 from disttrain_operator.agent_server import hub as hub_module
+from disttrain_operator.agent_server import server as server_module
 from tests.support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
 
 IDLE = Report(incarnation=0, state=AgentState.IDLE)
@@ -356,3 +357,38 @@ async def test_many_concurrent_agents(rig: Rig) -> None:
     for number in range(40):
         report = rig.view(f"pod-{number}").report
         assert report and report.incarnation == number
+
+
+@pytest.mark.parametrize("request_text", [b"not HTTP\r\n\r\n", b"GET /v1/stream HTTP/1.1\r\n" + b"X: y\r\n" * 2000])
+async def test_malformed_request_closes_connection(rig: Rig, request_text: bytes) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", rig.port, ssl=rig.certificates.client())
+    writer.write(request_text)
+    with suppress(ConnectionError):
+        assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+    writer.close()
+    assert rig.reviews == 0
+
+
+async def test_connections_per_address_are_limited(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "MAX_CONNECTIONS_PER_ADDRESS", 1)
+    async with agent(rig) as first:
+        with pytest.raises(OSError):
+            async with agent(rig, "b"):
+                pass
+        first.transport.abort()
+    await rig.until(lambda: not rig.view("a").connected)
+    async with agent(rig, "b"):
+        await rig.until(lambda: rig.view("b").connected)
+
+
+async def test_report_larger_than_a_tls_record_is_stored(rig: Rig) -> None:
+    async with agent(rig, ping_interval=None) as stream:
+        await stream.send(encode(replace(FAILED, failure=replace(FAILURE, traceback="x" * 50_000))))
+        await rig.until(lambda: rig.view("a").report)
+
+
+async def test_debug_log_contains_no_token(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG")
+    async with agent(rig):
+        await rig.until(lambda: rig.view("a").connected)
+    assert not [r for r in caplog.records if "token-of" in r.getMessage() and r.name != "websockets.client"]

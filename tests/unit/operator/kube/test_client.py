@@ -248,3 +248,21 @@ async def test_service_account_token_is_reloaded(tmp_path: Path, monkeypatch: py
     later = SimpleNamespace(now=lambda: datetime.now() + timedelta(seconds=61))  # noqa: DTZ005, TID251 - as the client does
     monkeypatch.setattr(loader, "datetime", SimpleNamespace(datetime=later, timedelta=timedelta))
     assert (await configuration.auth_settings())["BearerToken"]["value"] == "bearer new"
+
+
+async def test_hanging_namespace_leaves_connections_for_others(server: Server, cluster: KubeClient) -> None:
+    release = asyncio.Event()
+
+    async def respond(request: web.Request) -> web.StreamResponse:
+        if "/slow/" in request.path:
+            await release.wait()
+        return web.json_response({})
+
+    server.responses = [respond] * 101
+    slow = asyncio.gather(*(cluster.get(PODS, "slow", f"pod-{number}") for number in range(100)))
+    while len(server.requests) < module.NAMESPACE_CONNECTIONS:
+        await asyncio.sleep(0.01)
+    await cluster.get(PODS, "team", "mnist-0")
+    assert len(server.requests) == module.NAMESPACE_CONNECTIONS + 1
+    release.set()
+    await slow
