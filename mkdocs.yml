@@ -62,6 +62,7 @@ nav:
           - From Python: guides/sdk.md
           - Code from git or a ConfigMap: guides/source.md
           - Your own image: guides/images.md
+          - Customize the pods: guides/pods.md
           - Launch lines: guides/launch.md
           - Run a job again: guides/rerun.md
           - Hyperparameter search: guides/tune.md

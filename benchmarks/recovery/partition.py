@@ -110,9 +110,9 @@ def build_job() -> dict[str, Any]:
             "image": "docker.io/disttrain/trainer:dev", "entrypoint": "digits.task:build",
             "args": ["--epochs", "100000"],
             "workers": 4, "elastic": {"minWorkers": 2, "maxWorkers": 4},
-            "podTemplate": {"affinity": {"podAntiAffinity": {
+            "template": {"spec": {"affinity": {"podAntiAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": affinity_term}],
-            }}},
+            }}}},
             "checkpoint": {"volume": {"size": "1Gi"}, "everySteps": EVERY_STEPS, "keep": 1000},
             "recovery": {"budget": {"failures": 100}},
         },

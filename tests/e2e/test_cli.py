@@ -43,7 +43,12 @@ def job(name: str, code: str, **spec: Any) -> dict[str, Any]:
         "command": ["python", "-c", code],
         "workers": 2,
         "resources": {"limits": {"memory": "256Mi"}},
-        "podTemplate": {"imagePullPolicy": "IfNotPresent", "terminationGracePeriodSeconds": 5},
+        "template": {
+            "spec": {
+                "containers": [{"name": "trainer", "imagePullPolicy": "IfNotPresent"}],
+                "terminationGracePeriodSeconds": 5,
+            }
+        },
         **spec,
     }
     return {

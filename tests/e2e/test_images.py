@@ -16,7 +16,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 SUPPORT = Path(__file__).parents[1] / "support"
 VOLUME = {"volume": {"size": "256Mi"}}
-CODE_VOLUME = {"name": "code", "mountPath": "/code", "configMap": {"name": "code"}}
+CODE_VOLUME = {
+    "volumes": [{"name": "code", "configMap": {"name": "code"}}],
+    "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+}
 OUT = ["--output-dir", "$(DISTTRAIN_JOB_DIR)/out"]
 WHEEL = """
 import sys, zipfile
@@ -60,7 +63,7 @@ def submit(cluster: Cluster, name: str, target: str, **spec: Any) -> Job:
     files["lightning_fit.py"] = f"{before}{activation}nn.Dropout(0.2), {after}"  # The Trainer's GPT-2 has dropout too.
     if cluster.kubectl("get", "configmap", "code", check=False).returncode:
         cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files})
-    cluster.apply(job(name, image=find_image(target), volumes=[CODE_VOLUME], **spec))
+    cluster.apply(job(name, image=find_image(target), **CODE_VOLUME, **spec))
     return cluster.job(name)
 
 
@@ -178,7 +181,7 @@ def test_pip_install_at_start_as_any_user(cluster: Cluster, target: str) -> None
         "touch ~/file"
     )
     template = {"securityContext": {"runAsUser": 54321}}
-    install = submit(cluster, "install", target, command=["bash", "-c", line], podTemplate=template)
+    install = submit(cluster, "install", target, command=["bash", "-c", line], template={"spec": template})
     install.wait("Succeeded")
     install.wait_logs(0, "extra has version 1", "typing_extensions has version 99", "user trainer")
 

@@ -52,7 +52,7 @@ def create_elastic_job(cluster: Cluster, name: str) -> Job:
     cluster.apply(
         job(
             name, workers=2, args=["--epochs", "100000"], elastic={"minWorkers": 1, "maxWorkers": 2},
-            podTemplate={"affinity": {"podAntiAffinity": anti_affinity}},
+            template={"spec": {"affinity": {"podAntiAffinity": anti_affinity}}},
             checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20, "keep": 1000},  # Keep every checkpoint.
         )
     )  # fmt: skip

@@ -140,7 +140,9 @@ def test_large_upload_and_deleted_job_of_another_user_on_a_shared_claim(cluster:
     cluster.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "team"}, "spec": claim})
     template = {"securityContext": {"runAsUser": 1234}}
     code = "import os; os.chmod('/checkpoints/other/work/data.bin', 0o600)"
-    manifest = job("other", command=python(code), checkpoint={"volume": {"claimName": "team"}}, podTemplate=template)
+    manifest = job(
+        "other", command=python(code), checkpoint={"volume": {"claimName": "team"}}, template={"spec": template}
+    )
     (tmp_path / "data.bin").write_bytes(data := os.urandom(100 * 1024 * 1024))
     client = Client.connect(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
     with client.open_volume("team", manifest["spec"], writable=True) as volume:

@@ -75,7 +75,7 @@ def test_failure_is_raised(cluster: Cluster) -> None:
 
 @pytest.mark.more
 def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
-    data = {"name": "data", "mountPath": "/data", "persistentVolumeClaim": {"claimName": "data"}}
+    data = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
     cases = {
         "gpu": ({"resources": {"limits": {"nvidia.com/gpu": 1}}}, "install the NVIDIA device plugin"),
         "memory": ({"resources": {"requests": {"memory": "100Ti"}}}, "but the largest node has"),

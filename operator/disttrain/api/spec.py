@@ -441,8 +441,8 @@ class DistTrainJobSpec(ApiModel):
     )
     runtime_ref: RuntimeRef | None = Field(
         None,
-        description="An administrator's pod template, over which spec.template and the short fields are merged as far as "
-        "it allows. The job keeps a copy in status.runtime, so later edits of the runtime do not affect it.",
+        description="An administrator's pod template, over which spec.template and the short fields are merged as far "
+        "as it allows. The job keeps a copy in status.runtime, so later edits of the runtime do not affect it.",
         json_schema_extra=immutable(),
     )
     source: Source | None = Field(

@@ -392,3 +392,18 @@ async def test_ca_bundle_allows_rotation(
     await rig.restart()
     await wait_for_state(rig, AgentState.RUNNING, 1)
     assert agent.ranks == ranks
+
+
+@pytest.mark.more
+async def test_agent_with_host_networking_holds_its_ports(
+    rig: Rig, connected_agent: MakeAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DISTTRAIN_HOST_NETWORK", "1")
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    agent = connected_agent(python("import os; print('interface', os.environ['GLOO_SOCKET_IFNAME'])")).start()
+    block = (await wait_for_state(rig, AgentState.IDLE, 0)).port_block
+    assert block is not None
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("", block))
+    rig.hub.assign(UID, make_assignment(1))
+    assert await agent.wait_for_exit() == 0 and agent.output.count("interface lo") == 2

@@ -66,7 +66,6 @@ def job(name: str, **spec: Any) -> dict[str, Any]:
         ({"workers": "three"}, 'spec.workers: "string": must be of type integer'),
         ({"workers": 0}, "spec.workers: 0: should be greater than or equal to 1"),
         ({"entrypoint": "a:b"}, "spec: set exactly one of entrypoint"),
-        ({"queueName": "q"}, "spec.queueName: not implemented yet: spec.queueName"),
     ],
 )
 def test_invalid_job_is_rejected_by_field(real_cli: Cli, spec: dict[str, Any], expected: str) -> None:
@@ -89,8 +88,8 @@ def test_submit_uses_server_side_apply(real_cli: Cli) -> None:
     taken_back = real_cli("submit", "-f", "-", stdin=job("applied"))
     assert "disttrainjob applied changed" in taken_back.err
     assert "activeDeadlineSeconds" not in real_cli("get", "applied", "-o", "yaml").out
-    refused = real_cli("submit", "-f", "-", stdin=job("applied", workers=5))
-    assert "spec.workers: spec.workers cannot be changed after creation" in refused.err
+    refused = real_cli("submit", "-f", "-", stdin=job("applied", args=["a"]))
+    assert "spec.args: spec.args cannot be changed after creation" in refused.err
 
 
 def test_field_of_another_manager_conflicts(real_cli: Cli, kubeconfig: Path, namespace: str) -> None:
@@ -154,7 +153,7 @@ CANDIDATES: list[dict[str, Any]] = [
     {"recovery": {"rules": [{"action": "Fail"}]}},
     {"recovery": {"rules": [{"action": "RestartWorker", "onExitCodes": [1]}]}},
     {"recovery": {"budget": {"failures": 0}}},
-    {"volumes": [{"name": "token", "mountPath": "/x", "emptyDir": {}}]},
+    {"volumes": [{"name": "token", "nfs": {"server": "filer", "path": "/"}}]},
     {"volumes": [{"name": "x", "mountPath": "x", "emptyDir": {}}]},
     {"strategy": {"parallelism": {"data": 2}}},
     {"strategy": {"compression": {"method": "none"}}},
@@ -165,7 +164,10 @@ CANDIDATES: list[dict[str, Any]] = [
     {"seed": 0},
     {"checkpoint": {"volume": {"size": "1Gi"}, "async": False}},
     {"checkpoint": {"volume": {"size": "1Gi"}, "keep": 3}},
-    {"podTemplate": {"securityContext": {"runAsUser": 0}}},
+    {"template": {"spec": {"securityContext": {"runAsUser": 0}}}},
+    {"template": {"containers": []}},
+    {"node_selector": {"a": "b"}},
+    {"image": None},
     {"nodeSelector": {"a": 1}},
     {"cleanPodPolicy": "Some"},
     {"activeDeadlineSeconds": 2**31},
@@ -174,9 +176,9 @@ CANDIDATES: list[dict[str, Any]] = [
     {"command": ["torchrun", "--standalone", "a.py"]},
     {"workers": 2, "command": ["torchrun", "--standalone", "a.py"]},
     {"workers": 2, "command": ["torchrun", "a.py"], "args": ["--standalone"]},
-    {"volumes": [{"name": "x", "mountPath": "/dev/shm", "emptyDir": {}}]},
-    {"volumes": [{"name": n, "mountPath": "/a", "emptyDir": {}} for n in "xy"]},
-    {"volumes": [{"name": n, "mountPath": f"/{n}", "emptyDir": {}} for n in "xy"]},
+    {"volumeMounts": [{"name": "x", "mountPath": "/scratch"}]},
+    {"volumeMounts": [{"name": n, "mountPath": "/a"} for n in "xy"]},
+    {"volumes": [{"name": n, "emptyDir": {}} for n in "xx"]},
     {"drill": [{"fault": "kill-rank", "rank": 1}]},
     {"workers": 2, "drill": [{"fault": "kill-rank", "rank": 1}]},
 ]

@@ -23,10 +23,13 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 FULL_SPEC = {
     "resources": {"limits": {"cpu": "2", "memory": "1Gi", "nvidia.com/gpu": 1}},
     "checkpoint": {"volume": {"size": "1Gi"}},
-    "volumes": [{"name": "data", "mountPath": "/data", "configMap": {"name": "c"}}],
+    "volumes": [{"name": "data", "configMap": {"name": "c"}}], "volumeMounts": [{"name": "data", "mountPath": "/data"}],
     "env": [{"name": "A", "value": "$(B)"}, {"name": "P", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}],
     "tolerations": [{"key": "gpu", "operator": "Exists"}], "nodeSelector": {"a": "b"},
-    "podTemplate": {"labels": {"team": "vision"}, "securityContext": {"runAsUser": 2000, "supplementalGroups": [3000]}},
+    "template": {
+        "metadata": {"labels": {"team": "vision"}},
+        "spec": {"securityContext": {"runAsUser": 2000, "supplementalGroups": [3000]}},
+    },
 }  # fmt: skip
 
 
@@ -163,7 +166,7 @@ async def test_elastic_job_shrinks_and_only_it_can_be_scaled(harness: OperatorHa
     refused = harness.server.kubectl(
         "patch", "dtj", "rigid", "-n", "team", "--type=merge", "-p", '{"spec": {"workers": 3}}', check=False
     )
-    assert "spec.workers cannot be changed after creation without spec.elastic" in refused
+    assert "spec.workers can be changed only while the job is suspended or has spec.elastic" in refused
 
 
 async def test_deleted_pod_is_recreated(harness: OperatorHarness) -> None:

@@ -99,7 +99,9 @@ def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> N
 @pytest.mark.more
 def test_second_interrupt_kills(tmp_path: Path) -> None:
     template = {"terminationGracePeriodSeconds": 3600}
-    with LocalRun(tmp_path, ["bash", "-c", f"trap '' TERM; {DAEMON}{WAIT}"], workers=2, podTemplate=template) as run:
+    with LocalRun(
+        tmp_path, ["bash", "-c", f"trap '' TERM; {DAEMON}{WAIT}"], workers=2, template={"spec": template}
+    ) as run:
         wait_for_ranks(run)
         processes = run.list_processes()
         run.process.send_signal(signal.SIGINT)
@@ -151,8 +153,13 @@ def test_concurrent_runs_are_separate(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_job_file_with_config_map(tmp_path: Path) -> None:
     files = {"kind": "ConfigMap", "metadata": {"name": "code"}, "data": {"run.sh": "cat /job/text", "text": "hello\n"}}
-    volumes = [{"name": "code", "mountPath": "/job", "configMap": {"name": "code"}}]
-    spec = {"image": "pytorch/pytorch", "command": ["bash", "/job/run.sh"], "volumes": volumes}
+    volumes = [{"name": "code", "configMap": {"name": "code"}}]
+    spec = {
+        "image": "pytorch/pytorch",
+        "command": ["bash", "/job/run.sh"],
+        "volumes": volumes,
+        "volumeMounts": [{"name": "code", "mountPath": "/job"}],
+    }
     job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "cat"}, "spec": spec}
     (tmp_path / "job.yaml").write_text(yaml.safe_dump_all([files, job]))
     result = run_cli("-f", "job.yaml", "-o", "json", cwd=tmp_path)

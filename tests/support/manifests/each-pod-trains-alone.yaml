@@ -19,4 +19,5 @@ spec:
   image: disttrain/trainer:dev
   command: [bash, -c, "cd /job && torchrun --standalone --nnodes=1 train.py"]
   workers: 2
-  volumes: [{name: code, mountPath: /job, configMap: {name: alone}}]
+  volumeMounts: [{name: code, mountPath: /job}]
+  volumes: [{name: code, configMap: {name: alone}}]

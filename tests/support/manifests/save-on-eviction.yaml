@@ -34,5 +34,6 @@ spec:
   workers: 2
   env: [{name: SAVE_SECONDS, value: "20"}]
   checkpoint: {volume: {size: 1Gi}}
-  podTemplate: {terminationGracePeriodSeconds: 120}
-  volumes: [{name: code, mountPath: /job, configMap: {name: evicted}}]
+  template: {spec: {terminationGracePeriodSeconds: 120}}
+  volumeMounts: [{name: code, mountPath: /job}]
+  volumes: [{name: code, configMap: {name: evicted}}]

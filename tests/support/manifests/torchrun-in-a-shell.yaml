@@ -19,4 +19,5 @@ spec:
   command: [bash, -c, "cd /job && torchrun train.py"]
   workers: 2
   processesPerWorker: 2        # what "auto" gives on a pod with two GPUs
-  volumes: [{name: code, mountPath: /job, configMap: {name: in-a-shell}}]
+  volumeMounts: [{name: code, mountPath: /job}]
+  volumes: [{name: code, configMap: {name: in-a-shell}}]

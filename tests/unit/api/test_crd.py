@@ -29,10 +29,6 @@ def root() -> dict:
     return crd.crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 
 
-def messages() -> str:
-    return "\n".join(rule["message"] for _, node in walk(root()) for rule in node.get(schema.RULES, []))
-
-
 def test_crd_file_is_up_to_date() -> None:
     assert CRDS.read_text() == crd.crd_yaml(), "run `make crd` and commit the difference"
 
@@ -54,19 +50,8 @@ def test_spec_lists_and_strings_are_bounded() -> None:
     for path, node in walk(spec):
         if node.get("type") == "array":
             assert "maxItems" in node, path
-        if node.get("type") == "string" and "enum" not in node:
+        if node.get("type") == "string" and "enum" not in node and path != ".template.metadata.annotations[]":
             assert "maxLength" in node, path
-
-
-@pytest.mark.parametrize(
-    "field",
-    [
-        "spec.runtimeRef", "spec.queueName",
-        "spec.recovery.rules[].onLog", "spec.recovery.rules[].action",
-    ],
-)  # fmt: skip
-def test_unimplemented_field_is_rejected(field: str) -> None:
-    assert f"not implemented yet: {field}" in messages()
 
 
 @pytest.mark.parametrize(
@@ -74,15 +59,15 @@ def test_unimplemented_field_is_rejected(field: str) -> None:
     [
         ({"workers": 3}, {"workers": 4}, False),
         ({"workers": 3}, {"workers": 3}, True),
+        ({"workers": 3, "suspend": True}, {"workers": 4}, True),
         ({"workers": 3}, {"workers": 4, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, True),
         ({"workers": 4, "elastic": {"minWorkers": 2, "maxWorkers": 4}}, {"workers": 3}, False),
     ],
 )
-def test_workers_is_mutable_only_when_elastic(old: dict, new: dict, allowed: bool) -> None:
+def test_workers_is_mutable_only_when_elastic_or_suspended(old: dict, new: dict, allowed: bool) -> None:
     rules = root()["properties"]["spec"][schema.RULES]
-    (rule,) = [r for r in rules if "oldSelf.workers" in r["rule"]]
-    assert evaluate(rule["rule"], {"self": new, "oldSelf": old}) is allowed
-    assert rule["message"].startswith("spec.workers cannot be changed after creation without spec.elastic. ")
+    (rule,) = [r for r in rules if r.get("fieldPath") == ".workers"]
+    assert evaluate(rule["rule"], {"self": new, "oldSelf": {"suspend": False} | old}) is allowed
 
 
 @pytest.mark.parametrize(
@@ -180,13 +165,16 @@ def test_worker_privacy_combinations(strategy: dict, because: str | None) -> Non
 )
 def test_worker_privacy_requires_one_fixed_replica_per_worker(unit: str, rest: dict, because: str | None) -> None:
     rules = [r for r in root()["properties"]["spec"][schema.RULES] if "strategy.privacy.unit" in r["rule"]]
+    rules = [r for r in rules if "oldSelf" not in r["rule"]]
     assert len(rules) == 2
     strategy = {"privacy": {**PRIVACY, "unit": unit}}
     broken = [r["message"] for r in rules if not evaluate(r["rule"], {"self": {"strategy": strategy, **rest}})]
     assert broken == [] if because is None else [m for m in broken if because in m] == broken
 
 
-GPUS = {"resources": {"limits": {"cpu": "4", "nvidia.com/gpu": 2}}}
+GPU = "nvidia__dot__com__slash__gpu"
+"""The name under which the API server presents nvidia.com/gpu to a rule."""
+GPUS = {"resources": {"limits": {"cpu": "4", GPU: 2}}}
 
 
 @pytest.mark.parametrize(
@@ -197,8 +185,8 @@ GPUS = {"resources": {"limits": {"cpu": "4", "nvidia.com/gpu": 2}}}
         ({"processesPerWorker": 1, **GPUS}, False),
         ({"processesPerWorker": "auto"}, False),
         ({"processesPerWorker": "auto", **GPUS}, True),
-        ({"processesPerWorker": "auto", "resources": {"limits": {"nvidia.com/gpu": "8"}}}, True),
-        ({"processesPerWorker": "auto", "resources": {"limits": {"nvidia.com/gpu": "1"}}}, False),
+        ({"processesPerWorker": "auto", "resources": {"limits": {GPU: "8"}}}, True),
+        ({"processesPerWorker": "auto", "resources": {"limits": {GPU: "1"}}}, False),
         ({"processesPerWorker": "auto", "resources": {"requests": {"cpu": "4"}}}, False),
         ({}, False),
     ],
@@ -230,10 +218,11 @@ def test_hybrid_shard_requires_more_ranks_than_tensor(tensor: int, allowed: bool
         ({"tensor": 2}, GPUS, True),
         ({"tensor": 2, "pipeline": {"stages": 2}}, GPUS, False),
         ({"tensor": 2, "pipeline": {"stages": 3}}, GPUS, True),
-        ({"tensor": 1, "pipeline": {"stages": 4}}, {"resources": {"limits": {"nvidia.com/gpu": "8"}}}, True),
-        ({"tensor": 1, "pipeline": {"stages": 2}}, {"resources": {"limits": {"nvidia.com/gpu": "0"}}}, False),
+        ({"tensor": 1, "pipeline": {"stages": 4}}, {"resources": {"limits": {GPU: "8"}}}, True),
+        ({"tensor": 1, "pipeline": {"stages": 2}}, {"resources": {"limits": {GPU: "0"}}}, False),
         ({"tensor": 1}, {}, True),
-        ({"tensor": 2}, {"resources": {"limits": {"nvidia.com/gpu.shared": 2}}}, True),
+        ({"tensor": 2}, {"resources": {"limits": {"amd__dot__com__slash__gpu": 2}}}, True),
+        ({"tensor": 2}, {"template": {}}, True),
     ],
 )
 def test_model_parallel_size_divides_ranks(parallelism: dict, rest: dict, allowed: bool) -> None:

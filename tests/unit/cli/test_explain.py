@@ -108,10 +108,10 @@ def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any]
         ({"strategy": {"parallelism": {"pipeline": {"stages": 3}}, "accumulate": 2}}, "Set pipeline.microbatches"),
         ({"activeDeadlineSeconds": 10**14}, "less than or equal to 2147483647"),
         (
-            {"volumes": [{"name": "dshm", "mountPath": "/dev/shm", "emptyDir": {}}]},
-            "To resize /dev/shm, set spec.sharedMemory",
+            {"volumeMounts": [{"name": "nvme", "mountPath": "/scratch"}]},
+            "Choose another mountPath",
         ),
-        ({"volumes": [{"name": n, "mountPath": "/a", "emptyDir": {}} for n in "xy"]}, "duplicate name or mountPath"),
+        ({"volumeMounts": [{"name": n, "mountPath": "/a"} for n in "xy"]}, "duplicate mountPath"),
         (
             {"strategy": {"parallelism": {"tensor": 2}}, "processesPerWorker": 1},
             "must divide workers × processesPerWorker",
@@ -328,16 +328,15 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
             "spec.processesPerWorker: must be a valid integer or must be 'auto', not 'many'",
         ),
         ({"processesPerWorker": 99}, "spec.processesPerWorker must be auto or a number from 1 to 64"),
-        ({"volumes": [{"name": "x"}]}, "spec.volumes[0].mountPath: is missing"),
+        ({"volumeMounts": [{"name": "x"}]}, "spec.volumeMounts[0].mountPath: is missing"),
         (
             {"volumes": [{"name": "token", "mountPath": "/x", "emptyDir": {}}]},
-            "spec.volumes[0]: checkpoints, disttrain, scratch, shared-memory and",
+            "spec.volumes[0].mountPath: unknown field",
         ),
         ({"command": []}, "spec: set exactly one of entrypoint"),
         ({"entrypoint": "a:b"}, "spec: set exactly one of entrypoint"),
         ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name that is reserved for the runtime"),
         ({"elastic": {"minWorkers": 4, "maxWorkers": 5}}, "spec.workers must be between spec.elastic.minWorkers and"),
-        ({"queueName": "q"}, "spec.queueName: not implemented yet: spec.queueName"),
         (synchronized(method="gossip", maxStaleness=2), "maxStaleness is for parameterServer and asyncRing"),
         (synchronized(method="allReduce", everySteps=2), "everySteps is for methods that exchange parameters"),
         (synchronized(method="diLoCo", globalSyncEverySteps=9), "globalSyncEverySteps is for asyncRing and gossip"),
@@ -402,3 +401,26 @@ def test_command_accepts_volume_and_defaults(explained: Callable[..., str]) -> N
         seed=0, checkpoint={"volume": {"size": "1Gi"}, "keep": 3, "async": True}, recovery={"hangTimeoutSeconds": 5}
     )
     assert "DISTTRAIN_JOB_DIR=/checkpoints/mnist" in output
+
+
+@pytest.mark.parametrize(
+    ("pod", "expected"),
+    [
+        ({"hostNetwrk": True}, "spec.hostNetwrk: unknown field"),
+        ({"nodeSelector": {"a": 1}}, "spec.nodeSelector.a: must be a string"),
+        ({"containers": [{"name": "trainer", "resources": {"limits": {"memory": "4GB"}}}]}, "must be a quantity"),
+        ({"containers": [{"name": "trainer", "volumeMounts": [{"name": "a", "mountPath": "/a"}]}]}, "no volume 'a'"),
+    ],
+)
+def test_invalid_template_is_found_offline(cli: Cli, file: File, pod: dict[str, Any], expected: str) -> None:
+    done = cli("explain", "--offline", "-f", file(job(template={"spec": pod})))
+    assert done.code == 2 and expected in done.err
+
+
+def test_sidecars_and_permissions_are_named(explained: Callable[..., str]) -> None:
+    sidecar = {"name": "proxy", "image": "proxy:1", "readinessProbe": {"httpGet": {"port": 80}}}
+    output = explained(
+        resources={"limits": {"cpu": 0.5}}, template={"spec": {"hostNetwork": True, "containers": [sidecar]}}
+    )
+    assert "each pod also runs proxy" in output and "the pods need hostNetwork" in output
+    assert "checked on this machine only" in output

@@ -64,9 +64,13 @@ def test_ls_and_cp_take_the_paths_of_the_script(cli: Cli, api: FakeApi, job_dir:
 
 
 def test_paths_follow_working_directory_and_other_claims(cli: Cli, pods: VolumePods, job_dir: Path) -> None:
-    volumes = [{"name": "v", "mountPath": "/data", "subPath": "a", "persistentVolumeClaim": {"claimName": "data"}}]
+    volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
+    mounts = [{"name": "v", "mountPath": "/data", "subPath": "a"}]
     checkpoint = {"volume": {"claimName": "team"}}
-    pods.api.put(JOBS, job(checkpoint=checkpoint, workingDir="$(DISTTRAIN_JOB_DIR)/work/out", volumes=volumes))
+    pods.api.put(
+        JOBS,
+        job(checkpoint=checkpoint, workingDir="$(DISTTRAIN_JOB_DIR)/work/out", volumes=volumes, volumeMounts=mounts),
+    )
     write_files(pods.add_claim("data"), {"a/result.pt": b""})
     assert cli("ls", "mnist:model", "-o", "name").out == "model/config.json\n"
     assert cli("ls", "mnist:/data", "-o", "name").out == "/data/result.pt\n"

@@ -120,7 +120,7 @@ def test_options_become_a_job_with_uploaded_source(cli: Cli, cluster: FakeCluste
     assert spec["resources"] == {"limits": {"nvidia.com/gpu": "4"}} and spec["queueName"] == "team-a"
     assert spec["pip"] == {"requirementsFile": "requirements.txt", "packages": ["rich"]}
     assert [variable["name"] for variable in spec["env"]] == ["HF_TOKEN", "WANDB_API_KEY", "A"]
-    assert [(volume["mountPath"], volume["readOnly"]) for volume in spec["volumes"]] == [("/data", True)]
+    assert [(volume["mountPath"], volume["readOnly"]) for volume in spec["volumeMounts"]] == [("/data", True)]
     assert spec["checkpoint"]["volume"] == {"size": "10Gi", "accessModes": ["ReadWriteMany"]}
     digest = spec["source"]["archive"]["sha256"]
     archive = cluster.volumes / f"{name}-checkpoints" / name / "sources" / f"{digest}.tar.gz"

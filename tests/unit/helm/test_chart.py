@@ -136,6 +136,7 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_WATCH_NAMESPACES": "",
         "DISTTRAIN_TRUSTED_NODES": "",
         "DISTTRAIN_ALLOW_DRILLS": "false",
+        "DISTTRAIN_POD_PERMISSIONS": "{}",
         "DISTTRAIN_METRICS_MAX_JOBS": "500",
         "DISTTRAIN_LEASE_NAME": "disttrain",
         "DISTTRAIN_LOG_LEVEL": "info",

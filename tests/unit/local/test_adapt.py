@@ -19,14 +19,22 @@ from disttrain_operator.manifests.run import build_run_config
 from disttrain_runtime.agent.launch import get_job_directory
 
 OUT = Path("/home/me/out")
-CODE = {"name": "code", "mountPath": "/job", "configMap": {"name": "code"}}
+CODE = {
+    "volumes": [{"name": "code", "configMap": {"name": "code"}}],
+    "volumeMounts": [{"name": "code", "mountPath": "/job"}],
+}
 TOKEN = {"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "hub", "key": "token"}}}
 SECRET = {"kind": "Secret", "metadata": {"name": "hub"}, "data": {"token": "c2VjcmV0"}}
 
 
 def adapt(*objects: dict[str, Any], user: dict[str, str] | None = None, **spec: Any) -> LocalJob:
     spec = {"image": "local", "command": ["python", "train.py"], "checkpoint": {"volume": {"size": "1Gi"}}} | spec
-    job = {"metadata": {"name": "mnist", "namespace": "default"}, "spec": spec}
+    job = {
+        "apiVersion": "disttrain.dev/v1alpha1",
+        "kind": "DistTrainJob",
+        "metadata": {"name": "mnist", "namespace": "default"},
+        "spec": spec,
+    }
     return adapt_job(job, objects, OUT, user or {}, exists=lambda path: path == Path("/data"))
 
 
@@ -55,7 +63,7 @@ def test_cluster_fields_are_named_in_a_notice() -> None:
 
 def test_config_map_becomes_a_directory() -> None:
     files = make_config_map(**{"run.sh": "python /job/train.py", "train.py": "open('/job/x')"})
-    job = adapt(files, volumes=[CODE], command=["bash", "/job/run.sh"], args=["/checkpoints/mnist/a"])
+    job = adapt(files, **CODE, command=["bash", "/job/run.sh"], args=["/checkpoints/mnist/a"])
     root = OUT / ".disttrain/volumes/code"
     assert job.manifest["spec"]["command"] == ["bash", f"{root}/run.sh"]
     assert job.manifest["spec"]["args"] == [f"{OUT}/a"]
@@ -79,14 +87,17 @@ def test_only_whole_paths_are_replaced(text: str, expected: str | None) -> None:
 @pytest.mark.parametrize("data", [{"../escape": ""}, {"..": ""}, {"a": 1}])
 def test_invalid_config_map_is_refused(data: dict[str, object]) -> None:
     with pytest.raises(BadInput, match="ConfigMap code"):
-        adapt(make_config_map(**data), volumes=[CODE])
+        adapt(make_config_map(**data), **CODE)
 
 
 def test_claim_needs_a_local_directory() -> None:
     volume = {"name": "data", "persistentVolumeClaim": {"claimName": "imagenet"}}
-    assert "in place of claim imagenet" in adapt(volumes=[volume | {"mountPath": "/data"}]).notices[0]
+    assert (
+        "in place of claim imagenet"
+        in adapt(volumes=[volume], volumeMounts=[{"name": "data", "mountPath": "/data"}]).notices[0]
+    )
     with pytest.raises(BadInput, match="mounts claim imagenet at /absent"):
-        adapt(volumes=[volume | {"mountPath": "/absent"}])
+        adapt(volumes=[volume], volumeMounts=[{"name": "data", "mountPath": "/absent"}])
 
 
 def test_secret_comes_from_the_file_or_the_environment() -> None:
@@ -141,3 +152,19 @@ def test_edited_script_changes_the_digest(program: dict[str, Any], tmp_path: Pat
         (tmp_path / "train.py").write_text(text)
         digests.append(hash_scripts(spec))
     assert digests[0] == digests[1] != digests[2]
+
+
+def test_template_supplies_variables_and_files() -> None:
+    trainer = {
+        "name": "trainer",
+        "env": [{"name": "SCRIPT", "value": "/job/bin/run"}],
+        "envFrom": [{"prefix": "HUB_", "secretRef": {"name": "hub"}}],
+        "volumeMounts": CODE["volumeMounts"],
+    }
+    volume = {"name": "code", "configMap": {"name": "code", "items": [{"key": "run", "path": "bin/run"}]}}
+    pod = {"hostNetwork": True, "containers": [trainer, {"name": "proxy"}], "volumes": [volume]}
+    job = adapt(SECRET, make_config_map(run="text"), template={"spec": pod}, workers=2)
+    found = build_environment(job, {})
+    assert found["HUB_token"] == "secret" and job.files[Path(found["SCRIPT"])] == b"text"
+    assert "DISTTRAIN_HOST_NETWORK" not in found
+    assert job.notices[0].endswith("ignores spec.template.spec.hostNetwork, spec.template.spec.containers[proxy]")

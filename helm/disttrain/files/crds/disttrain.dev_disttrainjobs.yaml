@@ -1463,7 +1463,12 @@ spec:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
-                        description: An existing PersistentVolumeClaim in the job's namespace.
+                        description: An existing PersistentVolumeClaim in the job's namespace. The job sees only its own folder
+                          of it, at /checkpoints/JOB.
+                      wholeClaim:
+                        type: boolean
+                        description: Mounts all of the claim in claimName at /checkpoints, including the folders of other
+                          jobs. A claim that is created for the job is always mounted whole.
                       size:
                         description: Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is
                           deleted; remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job

@@ -19,7 +19,7 @@ from disttrain_contract.messages import (
     Restore,
 )
 from disttrain_contract.stall import Phase, Stall
-from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod
+from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, StopPod
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import (
     AgentView,
@@ -788,11 +788,12 @@ def test_finished_member_pod_may_be_removed() -> None:
     assert (failed_later.status.incarnation, failed_later.status.finished) == (2, ()), "a restart needs it again"
 
 
-def test_sidecar_of_finished_job_is_deleted() -> None:
+def test_sidecar_of_finished_job_is_stopped_once() -> None:
     job = make_job(status=run_plan(make_job(status=running()), done(0), done(1), done(2)).status)
     lingering = replace(done(0), outlives_trainer=True)
     assert run_plan(job, lingering, done(1)).requeue_at == later(15)
-    assert run_plan(job, lingering, done(1), now=later(60)).actions == (DeletePod("mnist-0", "uid-0"),)
+    assert run_plan(job, lingering, done(1), now=later(60)).actions == (StopPod("mnist-0", "uid-0"),)
+    assert run_plan(job, replace(lingering, is_stopping=True), done(1), now=later(60)).actions == ()
 
 
 def test_policy_none_stops_agents_and_deletes_unstarted_pods() -> None:

@@ -111,7 +111,7 @@ FIELDS = st.sampled_from(
         "env",
         "checkpoint",
         "recovery",
-        "podTemplate",
+        "template",
         "strategy",
         "tolerations",
     ]

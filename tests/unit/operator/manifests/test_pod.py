@@ -98,13 +98,13 @@ def test_name_labels_and_owner() -> None:
 
 def test_template_cannot_override_operator_labels() -> None:
     template = {"labels": {labels.JOB: "other", "team": "vision"}, "annotations": {labels.JOB_UID: "other"}}
-    found = render(podTemplate=template)["metadata"]
+    found = render(template={"metadata": template})["metadata"]
     assert found["labels"][labels.JOB] == "mnist" and found["labels"]["team"] == "vision"
     assert found["annotations"][labels.JOB_UID] == "job-uid"
 
 
 def test_pod_meets_restricted_standard() -> None:
-    rendered = render(podTemplate={"securityContext": {"runAsUser": 2000}})
+    rendered = render(template={"spec": {"securityContext": {"runAsUser": 2000}}})
     outer, inner = rendered["spec"]["securityContext"], rendered["spec"]["containers"][0]["securityContext"]
     assert outer["runAsNonRoot"] and outer["runAsUser"] == 2000 and outer["fsGroup"] == 1000
     assert outer["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -132,7 +132,9 @@ def test_s3_packages_are_copied_only_if_needed(remote: str, expected: bool) -> N
 
 def test_runtime_image_and_pull_secrets() -> None:
     endpoint = AgentEndpoint(url="", image=RuntimeImage(name="mirror/operator:1", pull_secrets=("ours", "both")))
-    spec = build_pod(make_parsed_job(podTemplate={"imagePullSecrets": ["both"]}), 0, 1, endpoint)["spec"]
+    spec = build_pod(make_parsed_job(template={"spec": {"imagePullSecrets": [{"name": "both"}]}}), 0, 1, endpoint)[
+        "spec"
+    ]
     assert spec["initContainers"][0]["image"] == "mirror/operator:1"
     assert spec["imagePullSecrets"] == [{"name": "both"}, {"name": "ours"}]
 
@@ -210,7 +212,7 @@ def test_token_has_operator_audience() -> None:
 
 def test_resources_are_copied() -> None:
     limits = {"nvidia.com/gpu": 1, "memory": "16Gi"}
-    assert container(resources={"limits": limits})["resources"] == {"limits": {"nvidia.com/gpu": "1", "memory": "16Gi"}}
+    assert container(resources={"limits": limits})["resources"] == {"limits": limits}
 
 
 def test_checkpoint_claim_is_mounted() -> None:
@@ -220,34 +222,16 @@ def test_checkpoint_claim_is_mounted() -> None:
     assert requested["persistentVolumeClaim"]["claimName"] == "mnist-checkpoints"
 
 
-def test_user_volumes_are_mounted() -> None:
-    spec = [
-        {
-            "name": "data",
-            "mountPath": "/data",
-            "readOnly": True,
-            "subPath": "a",
-            "persistentVolumeClaim": {"claimName": "d"},
-        }
-    ]
-    rendered = render(volumes=spec)
-    assert volume(rendered, "data")["persistentVolumeClaim"] == {"claimName": "d"}
-    mount = next(m for m in rendered["spec"]["containers"][0]["volumeMounts"] if m["name"] == "data")
-    assert mount == {"name": "data", "mountPath": "/data", "readOnly": True, "subPath": "a"}
-
-
-def test_reserved_volume_name_is_rejected() -> None:
-    with pytest.raises(SpecError, match="scratch"):
-        render(volumes=[{"name": "scratch", "mountPath": "/x", "emptyDir": {}}])
-
-
 def test_scheduling_fields_are_copied_only_if_set() -> None:
     template = {
-        "affinity": {"nodeAffinity": {}}, "schedulerName": "volcano", "imagePullSecrets": ["pull"],
-        "imagePullPolicy": "Never", "runtimeClassName": "nvidia", "serviceAccountName": "train",
+        "affinity": {"nodeAffinity": {}}, "schedulerName": "volcano", "imagePullSecrets": [{"name": "pull"}],
+        "containers": [{"name": "trainer", "imagePullPolicy": "Never"}], "runtimeClassName": "nvidia",
+        "serviceAccountName": "train",
     }  # fmt: skip
     toleration = {"key": "gpu", "operator": "Exists"}
-    rendered = render(podTemplate=template, nodeSelector={"a": "b"}, tolerations=[toleration], priorityClassName="high")
+    rendered = render(
+        template={"spec": template}, nodeSelector={"a": "b"}, tolerations=[toleration], priorityClassName="high"
+    )
     found = rendered["spec"]
     assert found["nodeSelector"] == {"a": "b"} and found["tolerations"] == [toleration]
     assert found["priorityClassName"] == "high" and found["schedulerName"] == "volcano"
@@ -277,7 +261,7 @@ def test_elastic_flag() -> None:
 
 
 def test_termination_settings() -> None:
-    rendered = render(podTemplate={"terminationGracePeriodSeconds": 120})
+    rendered = render(template={"spec": {"terminationGracePeriodSeconds": 120}})
     only = rendered["spec"]["containers"][0]
     assert rendered["spec"]["terminationGracePeriodSeconds"] == 120
     assert WorkerEnv.from_env(env_of(only)).run.grace_seconds == 120.0
@@ -295,7 +279,7 @@ PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def affinity_avoiding(*nodes: str, **template: Any) -> Any:
-    return build_pod(make_parsed_job(podTemplate=template), 0, 1, ENDPOINT, nodes)["spec"].get("affinity")
+    return build_pod(make_parsed_job(template={"spec": template}), 0, 1, ENDPOINT, nodes)["spec"].get("affinity")
 
 
 def test_avoided_nodes_become_a_preference() -> None:
@@ -330,7 +314,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def affinity_for_volume(avoid: tuple[str, ...] = (), affinity: Any = None, **volume: Any) -> Any:
-    job = make_parsed_job(checkpoint={"volume": volume}, podTemplate={"affinity": affinity or {}})
+    job = make_parsed_job(checkpoint={"volume": volume}, template={"spec": {"affinity": affinity or {}}})
     return build_pod(job, 0, 1, ENDPOINT, avoid)["spec"].get("affinity")
 
 
@@ -364,8 +348,7 @@ def test_parents_of_mounts_in_scratch_stay_writable() -> None:
     """The container runtime creates the missing parents of a mount as root."""
 
     def scratch_mounts(*from_user: str) -> list[tuple[str, str]]:
-        volumes = [{"name": f"v{i}", "mountPath": path, "emptyDir": {}} for i, path in enumerate(from_user)]
-        mounts = container(volumes=volumes)["volumeMounts"]
+        mounts = container(volumeMounts=[{"name": "v", "mountPath": path} for path in from_user])["volumeMounts"]
         return [(m["mountPath"], m["subPath"]) for m in mounts if m["name"] == "scratch" and "subPath" in m][1:]
 
     assert scratch_mounts() == scratch_mounts("/data/x") == scratch_mounts("/scratch/data") == []
@@ -383,8 +366,3 @@ def test_env_can_reference_job_dir() -> None:
     names = [variable["name"] for variable in found]
     assert names.index("DISTTRAIN_JOB_DIR") < names.index("CKPT_DIR")
     assert found[names.index("DISTTRAIN_JOB_DIR")]["value"] == "/checkpoints/mnist"
-
-
-def test_apparmor_annotation_is_rejected() -> None:
-    with pytest.raises(SpecError, match="AppArmor"):
-        render(podTemplate={"annotations": {"container.apparmor.security.beta.kubernetes.io/trainer": "unconfined"}})

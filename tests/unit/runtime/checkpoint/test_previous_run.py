@@ -269,3 +269,10 @@ def test_new_run_keeps_remote_copies_and_never_restores_them(tmp_path: Path, sto
     assert fetch(store, start(tmp_path / "lost", replacement, policy, 2), replacement, policy).step == 20
     assert read_files(tmp_path / "remote/checkpoints") == before and list_remote_steps(store) == [60]
     assert sorted(store.list_directories("")) == ["checkpoints", "checkpoints-2"]
+
+
+def test_record_follows_edit_of_suspended_job(tmp_path: Path) -> None:
+    make_old_run(tmp_path)
+    edited = replace(OLD, image="trainer:fixed")
+    start(tmp_path, edited)
+    assert read_record(tmp_path) == edited

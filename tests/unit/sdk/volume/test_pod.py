@@ -26,7 +26,7 @@ SPEC = {
     "workers": 2,
     "nodeSelector": {"pool": "gpu"},
     "resources": {"limits": {"nvidia.com/gpu": "4", "memory": "1Ti"}},
-    "podTemplate": {"securityContext": {"runAsUser": 1234, "fsGroup": 77}},
+    "template": {"spec": {"securityContext": {"runAsUser": 1234, "fsGroup": 77}}},
 }
 UNSCHEDULABLE = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "Too many pods"}
 

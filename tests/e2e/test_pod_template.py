@@ -1,0 +1,161 @@
+"""Tests pod templates with a real kubelet: sidecars, service account tokens, edits and host networking."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.cli import run_cli
+from support.harness.cluster import Cluster, job, python, trainer_image
+from support.helm import CHART, Helm
+
+pytestmark = pytest.mark.cluster
+
+TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"
+PROXY = ["sh", "-c", "trap exit TERM; echo proxy; while sleep 1; do :; done"]
+
+
+def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> str:
+    return run_cli([*args, "--kubeconfig", str(cluster.kubeconfig), "-n", cluster.namespace], capfd).out
+
+
+def test_init_container_sidecar_and_token(cluster: Cluster) -> None:
+    account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "trainer"}}
+    mounts = [{"name": "inputs", "mountPath": "/inputs"}]
+    helper = {"image": trainer_image(), "imagePullPolicy": "IfNotPresent", "volumeMounts": mounts}
+    pod = {
+        "serviceAccountName": "trainer",
+        "initContainers": [
+            helper | {"name": "fetch", "command": ["sh", "-c", "echo fetched > /inputs/data"]},
+            helper | {"name": "proxy", "command": PROXY, "restartPolicy": "Always"},
+        ],
+    }
+    manifest = job(
+        "whole",
+        command=["sh", "-c", f"test -s {TOKEN} && cat /inputs/data"],
+        resources={"limits": {"cpu": 0.5}},
+        volumes=[{"name": "inputs", "emptyDir": {}}],
+        volumeMounts=mounts,
+        template={"spec": pod},
+        recovery={"budget": {"failures": 0}},
+    )
+    cluster.apply(account | {"automountServiceAccountToken": True}, manifest)
+    cluster.job("whole").wait("Succeeded")
+    cluster.job("whole").wait_logs(0, "fetched")
+
+
+@pytest.fixture
+def injected_proxy(cluster: Cluster) -> Iterator[None]:
+    """Put a container that never exits before the trainer of each pod in the namespace, as a service mesh does."""
+    group = "admissionregistration.k8s.io"
+    if "mutatingadmissionpolicies" not in cluster.kubectl("get", "--raw", f"/apis/{group}/v1").stdout:
+        pytest.skip("the cluster does not serve MutatingAdmissionPolicy")
+    common = {"apiVersion": f"{group}/v1", "metadata": {"name": cluster.namespace}}
+    container = (
+        f'Object.spec.containers{{name: "proxy", image: "{trainer_image()}", imagePullPolicy: "IfNotPresent", '
+        f"command: {json.dumps(PROXY)}}}"
+    )
+    expression = f'[JSONPatch{{op: "add", path: "/spec/containers/0", value: {container}}}]'
+    policy = {
+        "reinvocationPolicy": "Never",
+        "matchConstraints": {
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": cluster.namespace}},
+            "resourceRules": [
+                {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}
+            ],
+        },
+        "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": expression}}],
+    }
+    cluster.kubectl(
+        "label", "namespace", cluster.namespace, "pod-security.kubernetes.io/enforce=baseline", "--overwrite"
+    )
+    cluster.apply(
+        common | {"kind": "MutatingAdmissionPolicy", "spec": policy},
+        common | {"kind": "MutatingAdmissionPolicyBinding", "spec": {"policyName": cluster.namespace}},
+    )
+    try:
+        trial = ("run", "trial", "--image=x", "--dry-run=server", "-o=json")
+        cluster.until("the policy applies", lambda: '"proxy"' in cluster.kubectl(*trial, check=False).stdout, 60)
+        yield
+    finally:
+        cluster.kubectl("delete", "mutatingadmissionpolicy,mutatingadmissionpolicybinding", cluster.namespace)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("origin", ["template", "injected"])
+def test_sidecar_is_stopped_and_logs_remain(
+    cluster: Cluster, capfd: pytest.CaptureFixture[str], request: pytest.FixtureRequest, origin: str
+) -> None:
+    containers = [{"name": "proxy", "image": trainer_image(), "imagePullPolicy": "IfNotPresent", "command": PROXY}]
+    if origin == "injected":
+        request.getfixturevalue("injected_proxy")
+        containers = []
+    template = {"spec": {"containers": containers}}
+    cluster.apply(job("meshed", command=["sh", "-c", "echo accuracy 0.98"], workers=2, template=template))
+    meshed = cluster.job("meshed")
+    meshed.wait("Succeeded")
+    cluster.until("the pods end", lambda: [p["status"]["phase"] for p in meshed.pods().values()] == ["Failed"] * 2, 120)
+    assert meshed.status["state"] == "Succeeded"
+    meshed.wait_logs(0, "accuracy 0.98")
+    assert "accuracy 0.98" in call(cluster, capfd, "logs", "meshed")
+
+
+@pytest.mark.more
+def test_edited_job_resumes_from_its_checkpoint(cluster: Cluster) -> None:
+    checkpoint = {"volume": {"size": "1Gi"}, "everySteps": 20}
+    cluster.apply(job("edited", args=["--epochs", "100000"], checkpoint=checkpoint))
+    edited = cluster.job("edited")
+    edited.wait_step(30)
+    edited.patch({"suspend": True})
+    edited.wait("Suspended")
+    step = edited.status["checkpoint"]["lastCommitted"]["step"]
+    edited.patch({"workers": 2, "env": [{"name": "EDITED", "value": "1"}], "suspend": False})
+    edited.wait_step(step + 10)
+    assert edited.sh(1, "echo $EDITED").strip() == "1" and not edited.status.get("attempts")
+    assert edited.status["checkpoint"]["lastCommitted"]["step"] >= step
+
+
+@pytest.mark.more
+def test_gpu_without_gpu_nodes(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
+    trainer = {"name": "trainer", "resources": {"limits": {"nvidia.com/gpu": 1}}}
+    cluster.apply(job("gpu", command=["true"], template={"spec": {"containers": [trainer]}}))
+    cluster.job("gpu").wait_state("Unschedulable")
+    assert re.search(r"no node offers nvidia.com/gpu.*device plugin", call(cluster, capfd, "describe", "gpu"))
+
+
+ALL_REDUCE = """
+import os, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+total = torch.tensor([int(os.environ["VALUE"])])
+dist.all_reduce(total)
+print("port", os.environ["MASTER_PORT"], "sum", total.item())
+time.sleep(600)
+"""
+
+
+@pytest.mark.more
+@pytest.mark.disruptive
+@pytest.mark.timeout(600)
+def test_jobs_with_host_networking_share_a_node(cluster: Cluster, system: Cluster, kubeconfig: Path) -> None:
+    helm, namespace = Helm(kubeconfig, system.namespace), cluster.namespace
+    cluster.kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce=privileged", "--overwrite")
+    permission = f"podPermissions.{namespace}.hostNetwork=true"
+    helm("upgrade", "disttrain", str(CHART), "--reuse-values", "--set", permission, "--wait", "--timeout", "120s")
+    try:
+        together = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"group": "host"}}}
+        affinity = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [together]}}
+        template = {"metadata": {"labels": {"group": "host"}}, "spec": {"hostNetwork": True, "affinity": affinity}}
+        for value in (1, 5):
+            variables = [{"name": "VALUE", "value": str(value)}]
+            cluster.apply(job(f"host{value}", command=python(ALL_REDUCE), workers=2, env=variables, template=template))
+        for value in (1, 5):
+            cluster.job(f"host{value}").wait("Running")
+        logs = [cluster.job(f"host{value}").wait_logs(0, f"sum {2 * value}", timeout=180) for value in (1, 5)]
+        assert len({re.findall(r"port (\d+) sum", log)[-1] for log in logs}) == 2
+    finally:
+        cluster.kubectl("delete", "dtj", "--all")
+        helm("rollback", "disttrain", "--wait", "--timeout", "120s")
