@@ -26,19 +26,20 @@ RUNTIMES = 100
 MAX_PODS = 3
 """The limit on valid values of `workers` and `standby`, which bounds the time that the API server needs."""
 STRINGS = (
-    "", " ", "a", "0", "-1", "1Gi", "500m", "1e400", "9e999999999", "0.5", "NaN", "true", "auto", "trainer", "checkpoints",
-    "token", "disttrain", "RANK", "DISTTRAIN_JOB_DIR", "/", "/tmp", "/dev/shm", "/checkpoints", "../..", "$(A)", "$(",
-    "'", "a b", "a\nb", "\x00", "é😀", "{0}%s", "torchrun", "--nproc-per-node=0", "Always", "nvidia.com/gpu", "x" * 300,
-    "y" * 40_000,
+    "", " ", "a", "0", "-1", "1Gi", "500m", "1e400", "9e999999999", "0.5", "NaN", "true", "auto", "trainer",
+    "checkpoints", "token", "disttrain", "RANK", "DISTTRAIN_JOB_DIR", "/", "/tmp", "/dev/shm", "/checkpoints",
+    "../..", "$(A)", "$(", "'", "a b", "a\nb", "\x00", "é😀", "{0}%s", "torchrun", "--nproc-per-node=0", "Always",
+    "nvidia.com/gpu", "x" * 300, "y" * 40_000,
 )  # fmt: skip
 NUMBERS = (0, 1, 2, 3, -1, 0.5, 60, 65536, 2**31 - 1, 2**31, 2**63 - 1, 1e30)
 POD_FIELDS = (
-    "activeDeadlineSeconds", "affinity", "automountServiceAccountToken", "containers", "dnsPolicy", "ephemeralContainers",
-    "hostNetwork", "hostPID", "hostname", "imagePullSecrets", "initContainers", "nodeName", "nodeSelector", "overhead",
-    "priority", "priorityClassName", "resources", "restartPolicy", "schedulingGates", "securityContext",
-    "serviceAccountName", "terminationGracePeriodSeconds", "tolerations", "volumes", "args", "command", "env", "envFrom",
-    "name", "image", "ports", "volumeMounts", "mountPath", "limits", "requests", "memory", "runAsUser", "capabilities",
-    "add", "labels", "annotations", "metadata", "spec", "value", "valueFrom", "hostPath", "podAffinity", "nodeAffinity",
+    "activeDeadlineSeconds", "affinity", "automountServiceAccountToken", "containers", "dnsPolicy",
+    "ephemeralContainers", "hostNetwork", "hostPID", "hostname", "imagePullSecrets", "initContainers", "nodeName",
+    "nodeSelector", "overhead", "priority", "priorityClassName", "resources", "restartPolicy", "schedulingGates",
+    "securityContext", "serviceAccountName", "terminationGracePeriodSeconds", "tolerations", "volumes", "args",
+    "command", "env", "envFrom", "name", "image", "ports", "volumeMounts", "mountPath", "limits", "requests",
+    "memory", "runAsUser", "capabilities", "add", "labels", "annotations", "metadata", "spec", "value", "valueFrom",
+    "hostPath", "podAffinity", "nodeAffinity",
 )  # fmt: skip
 PLAIN_TEMPLATE = {
     "metadata": {"labels": {"team": "a"}},

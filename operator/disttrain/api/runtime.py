@@ -19,6 +19,7 @@ _SHORT_FIELDS = (
     "resources",
     "sharedMemory",
     "volumes",
+    "volumeMounts",
     "nodeSelector",
     "tolerations",
     "priorityClassName",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -27,6 +28,7 @@ def explain(
 
     The output describes what the job creates, how it trains, what it saves, how it recovers and how it finishes, as the
     operator would decide. If a cluster is reachable, its API server validates the job and a worker pod in a dry run.
+    The file may also contain the job's runtime, which is otherwise read from the cluster.
     """
     from rich.text import Text
 
@@ -37,12 +39,12 @@ def explain(
     from disttrain.sdk.job import Job
     from disttrain_operator.kube import observe
 
-    document = manifest.read(filename)
+    document, runtimes = manifest.read_with_runtimes(filename)
     client = None if offline else _connect(kubeconfig, context, namespace)
     raw = manifest.prepare(document, client.namespace if client is not None else namespace or "default")
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
-    defaulted = check.with_defaults(raw)
+    defaulted = _add_runtime(check.with_defaults(raw), runtimes, client)
     view, job = Job(defaulted), observe.parse_job(defaulted)
     if job.invalid is not None:
         raise BadInput(f"{filename} would not be admitted: {job.invalid}")
@@ -50,6 +52,7 @@ def explain(
     console = session.out()
     console.print(Text(f"{view.name} in namespace {view.namespace}", style="bold"))
     for title, lines in (
+        ("runtime", explanation.describe_runtime(job)),
         ("creates", explanation.describe_objects(job)),
         ("prepares", explanation.describe_preparation(job)),
         ("runs", explanation.describe_program(job, format_program(defaulted["spec"]), view.processes)),
@@ -73,6 +76,33 @@ def _connect(kubeconfig: str | None, context: str | None, namespace: str | None)
         if kubeconfig or context:
             raise
         return None
+
+
+def _add_runtime(job: dict[str, Any], in_file: list[dict[str, Any]], client: Client | None) -> dict[str, Any]:
+    """Return the job with the copy of its runtime that the operator would make.
+
+    Raises:
+        BadInput: The runtime is not available, is unusable, or does not allow the job's overrides.
+        Invalid: The API server would reject the runtime in the file.
+    """
+    from disttrain.sdk import check, errors, runtimes
+    from disttrain_operator.manifests import raw
+    from disttrain_operator.manifests.runtime import parse_ref, to_wire
+
+    if (ref := parse_ref(job["spec"])) is None:
+        return job
+    named = (o for o in in_file if (o["kind"], raw.obj(o, "metadata").get("name")) == (ref.kind, ref.name))
+    found: Mapping[str, Any] | None = next(named, None)
+    if found is not None and (field_errors := check.check_runtime_schema(found)):
+        raise errors.Invalid(f"{ref.describe()} would be rejected", status=422, fields=tuple(field_errors))
+    if found is None and client is not None:
+        found = client.get_runtime(ref.name, ref.kind, job["metadata"]["namespace"])
+    if found is None:
+        raise errors.BadInput(
+            f"the job refers to {ref.describe()}, which cannot be read without a cluster",
+            hint="add the runtime to the file as another YAML document",
+        )
+    return job | {"status": {"runtime": to_wire(runtimes.check_runtime(found, job["spec"]))}}
 
 
 def _validate(client: Client | None, manifest: dict[str, Any], job: Job) -> str:

@@ -95,6 +95,10 @@ Format = Annotated[
     _option("--output", "-o", metavar="json|yaml|name", help="Print the job on stdout, and the logs on stderr."),
 ]
 Gpus = Annotated[int | None, _option("--gpus", metavar="N", help="NVIDIA GPUs of each worker.")]
+Runtime = Annotated[
+    str | None,
+    _option("--runtime", metavar="NAME", help="TrainRuntime or ClusterTrainRuntime from which the pods start."),
+]
 Queue = Annotated[str | None, _option("--queue", metavar="NAME", help="Kueue LocalQueue in which the job waits.")]
 Cpus = Annotated[str | None, _option("--cpus", metavar="N", help="CPUs that each worker requests.")]
 Memory = Annotated[str | None, _option("--memory", metavar="SIZE", help="Memory of each worker, such as 16Gi.")]
@@ -168,6 +172,7 @@ def run(
     gpus: Gpus = None,
     cpus: Cpus = None,
     memory: Memory = None,
+    runtime: Runtime = None,
     queue: Queue = None,
     processes_per_worker: Processes = None,
     image: Image = None,
@@ -230,6 +235,7 @@ def run(
         processes_per_worker=processes_per_worker,
         gpus=gpus,
         cpus=cpus,
+        runtime=runtime,
         queue=queue,
         memory=_check_size("--memory", memory),
         env=tuple(env or ()),

@@ -25,7 +25,7 @@ from disttrain_operator.manifests.errors import SpecError
 Manifest = dict[str, Any]
 
 _IGNORED_FIELDS = ("resources", "sharedMemory", "nodeSelector", "tolerations", "priorityClassName", "queueName")
-_REMOVED_FIELDS = ("suspend", "managedBy", "ttlSecondsAfterFinished")
+_REMOVED_FIELDS = ("runtimeRef", "suspend", "managedBy", "ttlSecondsAfterFinished")
 """These would keep the job from starting or delete its result."""
 _GRACE = "terminationGracePeriodSeconds"
 _KEY_REFERENCES = {"configMapKeyRef": "ConfigMap", "secretKeyRef": "Secret"}

@@ -26,6 +26,21 @@ def check(manifest: Mapping[str, Any]) -> list[FieldError]:
     return _check_models(cleaned) or _check_rules(cleaned)
 
 
+def check_runtime_schema(manifest: Mapping[str, Any]) -> list[FieldError]:
+    """Return the errors for which the API server would reject the spec of a runtime."""
+    from pydantic import ValidationError
+
+    from disttrain.api.crd import structural
+    from disttrain.api.runtime import TrainRuntimeSpec
+
+    spec = without_nulls(manifest.get("spec"))
+    try:
+        TrainRuntimeSpec.model_validate(spec, strict=True)
+    except ValidationError as invalid:
+        return [FieldError(_format_location(("spec", *e["loc"])), _describe_error(e)) for e in invalid.errors()]
+    return list(_evaluate_rules(spec, structural(TrainRuntimeSpec), "spec"))
+
+
 def without_nulls(value: Any) -> Any:
     """Remove keys whose value is null, recursively, as the API server does."""
     if isinstance(value, Mapping):

@@ -176,6 +176,16 @@ class Client:
         changed = old is None or old.raw["metadata"].get("generation") != new.raw["metadata"].get("generation")
         return Submitted(new, created=old is None, changed=changed)
 
+    def get_runtime(self, name: str, kind: str | None = None, namespace: str | None = None) -> Mapping[str, Any]:
+        """Return a runtime as raw JSON. Without `kind`, a TrainRuntime takes precedence over a ClusterTrainRuntime.
+
+        Raises:
+            BadInput: If there is no such runtime.
+        """
+        from disttrain.sdk.runtimes import fetch_runtime
+
+        return fetch_runtime(self._transport, namespace or self.namespace, name, kind)
+
     def check_pod(self, pod: Mapping[str, Any]) -> str | None:
         """Validate a worker pod in a dry run. Return why it would have to wait, or None if it is accepted.
 

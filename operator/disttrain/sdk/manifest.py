@@ -36,6 +36,19 @@ def read(path: str) -> dict[str, Any]:
     return job
 
 
+def read_with_runtimes(path: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Return the one DistTrainJob of a file, and the runtimes in it.
+
+    Raises:
+        BadInput: If the file cannot be read or parsed, or contains anything else.
+    """
+    job, objects = read_with_objects(path)
+    if any(str(obj.get("kind")) not in labels.RUNTIME_PLURALS for obj in objects):
+        kinds = _list_kinds([job, *objects])
+        raise BadInput(f"{path} contains other objects besides the job: {kinds}", hint=KUBECTL_HINT)
+    return job, objects
+
+
 def read_with_objects(path: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the one DistTrainJob of a file, and the other objects in it.
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from disttrain_contract import labels
 
 VIEWER, EDITOR, CLUSTER_VIEWER = "disttrain-viewer", "disttrain-editor", "disttrain-cluster-viewer"
+_RUNTIMES = labels.RUNTIME_PLURALS[labels.RUNTIME]
 _DENIAL = re.compile(r'cannot (\w+) resource "([^"]+)"(?: in API group "([^"]*)")?')
 
 
@@ -25,7 +26,7 @@ class Permission(NamedTuple):
 
 
 def _grant(resource: str, verbs: str) -> tuple[Permission, ...]:
-    group = labels.GROUP if resource == labels.PLURAL else ""
+    group = labels.GROUP if resource in (labels.PLURAL, _RUNTIMES) else ""
     return tuple(Permission(verb, resource, group) for verb in verbs.split())
 
 
@@ -49,7 +50,7 @@ _VOLUME = _join(
 )
 _SUBMIT = _join(_FOLLOW, _grant(labels.PLURAL, "create patch"))
 
-VIEWER_PERMISSIONS = _join(_FOLLOW, _DESCRIBE, _POD_LOGS)
+VIEWER_PERMISSIONS = _join(_FOLLOW, _DESCRIBE, _POD_LOGS, _grant(_RUNTIMES, "get list"))
 """What it takes to watch jobs and to read the logs of their pods, but not their volumes."""
 
 REQUIRED: Mapping[str, tuple[Permission, ...]] = {

@@ -1,17 +1,25 @@
-"""Finds the runtime of a job that has not been submitted, so that the job can be checked as the operator will."""
+"""Reads and checks runtimes as the operator will, for `run`, `explain` and `doctor`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Any
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels
-from disttrain_operator.core.model import Runtime, RuntimeProblem
-from disttrain_operator.manifests.runtime import describe_forbidden_overrides, parse_runtime
+from disttrain_operator.core.model import ClaimSpec, Job, Runtime, RuntimeProblem, Spec
+from disttrain.sdk.pod_check import check_pod_offline
+from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.manifests.runtime import apply_runtime, describe_forbidden_overrides, parse_runtime
 
 Raw = Mapping[str, Any]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_SPEC = Spec(workers=1, claim=ClaimSpec(name="claim"))
+"""It has a claim, because a runtime's containers may mount the job's volume."""
 
 
 def fetch_runtime(transport: Transport, namespace: str, name: str, kind: str | None = None) -> Raw:
@@ -47,3 +55,17 @@ def check_runtime(obj: Raw, spec: Raw) -> Runtime:
     if (message := describe_forbidden_overrides(spec, runtime)) is not None:
         raise errors.BadInput(message)
     return runtime
+
+
+def describe_runtime_problem(obj: Raw) -> str | None:
+    """Return why the pods of a job without overrides would be invalid, as far as that is known without a dry run."""
+    runtime = parse_runtime(obj)
+    if isinstance(runtime, RuntimeProblem):
+        return runtime.message
+    spec = apply_runtime({"image": "image", "command": ["true"]}, runtime)
+    job = Job(namespace="", name="job", uid="", generation=0, created=_EPOCH, spec=_SPEC, raw_spec=spec)
+    try:
+        problems = [f"{e.field}: {e.message}" for e in check_pod_offline(build_pod(job, 0, 1, AgentEndpoint(url="")))]
+    except SpecError as error:
+        problems = [str(error)]
+    return f"{runtime.ref.describe()} is invalid: {problems[0]}" if problems else None

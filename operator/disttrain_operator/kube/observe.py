@@ -119,7 +119,7 @@ def _parse_inherited_labels(meta: Raw) -> dict[str, str]:
 
 
 def _check_spec_size(spec: Raw) -> str | None:
-    if _is_deeper_than(spec, MAX_SPEC_DEPTH):
+    if raw.is_deeper_than(spec, MAX_SPEC_DEPTH):
         return f"spec is nested more than {MAX_SPEC_DEPTH} levels deep, which no pod is"
     size = len(json.dumps(spec))
     if size > MAX_SPEC_SIZE:
@@ -129,11 +129,6 @@ def _check_spec_size(spec: Raw) -> str | None:
         )
     count = _count_values(spec)
     return f"spec has {count} values, but the limit is {MAX_SPEC_VALUES}" if count > MAX_SPEC_VALUES else None
-
-
-def _is_deeper_than(value: object, depth: int) -> bool:
-    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return any(depth == 0 or _is_deeper_than(child, depth - 1) for child in children)
 
 
 def _count_values(value: object) -> int:

@@ -32,5 +32,5 @@ async def read_runtime(api: Api, namespace: str, ref: RuntimeRef) -> Runtime | R
             "job again with that kind",
             is_missing=True,
         )
-    except (Rejected, RecursionError) as error:
+    except Rejected as error:
         return RuntimeProblem(f"the operator cannot read {ref.describe()}: {error}")

@@ -15,7 +15,7 @@ from disttrain_contract import labels, names
 from disttrain_operator.core.model import Runtime, RuntimeProblem, RuntimeRef
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.template import build_user_template, check_template, merge_templates
+from disttrain_operator.manifests.template import CONTAINER_FIELDS, POD_FIELDS, build_user_template, check_template, merge_templates
 
 Raw = Mapping[str, Any]
 Path = tuple[str, ...]
@@ -27,9 +27,8 @@ MAX_TEMPLATE_DEPTH = 24
 _MAX_LISTED = 8
 _TRAINER = ("template", "spec", "containers", names.CONTAINER)
 _SHORT_NAMES = {
-    **{(*_TRAINER, name): name for name in ("image", "env", "envFrom", "resources")},
-    (*_TRAINER, "volumeMounts"): "volumes",
-    **{("template", "spec", name): name for name in ("volumes", "nodeSelector", "tolerations", "priorityClassName")},
+    **{(*_TRAINER, name): name for name in CONTAINER_FIELDS},
+    **{("template", "spec", name): name for name in POD_FIELDS},
     ("template", "sharedMemory"): "sharedMemory",
 }
 """The short name of a setting, by its path in the template."""
@@ -50,7 +49,7 @@ def parse_runtime(obj: Raw) -> Runtime | RuntimeProblem:
     """Parse a TrainRuntime or a ClusterTrainRuntime, or return why no job can use it."""
     meta, spec = raw.obj(obj, "metadata"), raw.obj(obj, "spec")
     ref, template = RuntimeRef(raw.text(obj, "kind") or "", raw.text(meta, "name") or ""), raw.obj(spec, "template")
-    if _is_deeper(template, MAX_TEMPLATE_DEPTH):
+    if raw.is_deeper_than(template, MAX_TEMPLATE_DEPTH):
         return RuntimeProblem(f"{ref.describe()} has a template that is nested too deeply to describe a pod")
     text = json.dumps(template, separators=(",", ":"), sort_keys=True)
     if len(text) > MAX_TEMPLATE_SIZE:
@@ -64,11 +63,6 @@ def parse_runtime(obj: Raw) -> Runtime | RuntimeProblem:
         return RuntimeProblem(f"{ref.describe()} is invalid: {error}")
     generation = raw.integer(meta, "generation") or 0
     return Runtime(ref=ref, generation=generation, template=text, allowed_overrides=_read_overrides(spec))
-
-
-def _is_deeper(value: object, depth: int) -> bool:
-    children = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
-    return depth < 0 or any(_is_deeper(child, depth - 1) for child in children)
 
 
 def _read_overrides(data: Raw) -> tuple[str, ...]:
@@ -107,6 +101,7 @@ def describe_forbidden_overrides(spec: Raw, runtime: Runtime) -> str | None:
     before = _collect_settings({"template": json.loads(runtime.template)})
     after = _collect_settings(apply_runtime(spec, runtime))
     allowed = {*runtime.allowed_overrides, *(() if (*_TRAINER, "image") in before else ("image",))}
+    allowed |= {"volumeMounts"} if "volumes" in allowed else set()
     changed = (path for path in before.keys() | after.keys() if before.get(path) != after.get(path))
     forbidden = sorted({_shorten(path) for path in changed if not _is_allowed(path, allowed)})
     if not forbidden:

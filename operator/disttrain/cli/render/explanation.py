@@ -96,6 +96,13 @@ def _describe_resources(container: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} {amount}" for name, amount in amounts.items()) or "no resource requests"
 
 
+def describe_runtime(job: Job) -> Iterator[str]:
+    """Describe the runtime from which the pods start."""
+    if (runtime := job.status.runtime) is not None:
+        allowed = ", ".join(runtime.allowed_overrides) or "nothing"
+        yield f"{runtime.ref.describe()}, copied when the job is accepted; the job may override {allowed}"
+
+
 def describe_preparation(job: Job) -> Iterator[str]:
     """Describe how the source and the packages get into the pods."""
     config, job_dir = run.build_run_config(job), paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)

@@ -17,6 +17,7 @@ from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain.sdk.permissions import REQUIRED
 from disttrain.sdk.run import storage
 from disttrain.sdk.run.options import DEFAULT_VOLUME
+from disttrain.sdk.runtimes import describe_runtime_problem
 from disttrain_contract import labels
 from disttrain_operator.core.admission import CONTROLLER_NAME
 from disttrain_operator.core.wording import format_count
@@ -76,6 +77,7 @@ def run_checks(state: ClusterState, now: datetime, *, gpus: int = 0) -> list[Fin
         *check_nodes(state),
         *check_gpus(state, gpus),
         *check_quotas(state, gpus),
+        *check_runtimes(state),
         *check_permissions(state),
     ]
 
@@ -387,6 +389,18 @@ def _check_required_settings(quota: Raw, state: ClusterState) -> Iterator[Findin
         options = " or pass --cpus and --memory" if "limits.cpu" not in missing else ""
         fix = f"set them in spec.resources{options}, or ask an administrator for a LimitRange with defaults"
         yield Finding("quotas", Severity.WARNING, message, fix)
+
+
+def check_runtimes(state: ClusterState) -> Iterator[Finding]:
+    """List the runtimes that jobs can use, and warn about those from which no pod can be built."""
+    usable = []
+    for runtime in state.runtimes:
+        if (problem := describe_runtime_problem(runtime)) is None:
+            usable.append(runtime["metadata"]["name"])
+        else:
+            yield Finding("runtimes", Severity.WARNING, problem, "ask an administrator to correct the runtime")
+    if usable:
+        yield Finding("runtimes", Severity.OK, f"disttrain run --runtime accepts {', '.join(dict.fromkeys(usable))}")
 
 
 def check_permissions(state: ClusterState) -> Iterator[Finding]:

@@ -40,6 +40,7 @@ class ClusterState:
         installation: The release of the chart that serves the namespace.
         operators: The Deployments of all releases that the user can see.
         jobs: The jobs in the namespace, as are `claims`, `quotas` and `limit_ranges`.
+        runtimes: The TrainRuntimes of the namespace and the ClusterTrainRuntimes, as far as the user may list them.
         denied: The permissions of the commands that the user lacks.
     """
 
@@ -57,6 +58,7 @@ class ClusterState:
     quotas: Sequence[Raw] | Unknown
     limit_ranges: Sequence[Raw] | Unknown
     denied: frozenset[Permission] | Unknown
+    runtimes: Sequence[Raw] = ()
 
 
 class StateReader:
@@ -92,7 +94,12 @@ class StateReader:
             quotas=self._list("ResourceQuotas", paths.core(namespace, "resourcequotas")),
             limit_ranges=self._list("LimitRanges", paths.core(namespace, "limitranges")),
             denied=_try_read("review your permissions", self._read_denied),
+            runtimes=self._read_runtimes(),
         )
+
+    def _read_runtimes(self) -> list[Raw]:
+        lists = (self._list(kind, paths.runtimes(kind, self._namespace)) for kind in labels.RUNTIME_PLURALS)
+        return [runtime for found in lists if not isinstance(found, Unknown) for runtime in found]
 
     def _read_api_versions(self) -> list[str]:
         """Use discovery, which every user may read, unlike the CustomResourceDefinition."""

@@ -71,9 +71,9 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
     generated = meta.pop("generateName", "")
     meta["name"] = make_name_prefix(options.name_prefix or str(meta.get("name") or generated))
     job["spec"] = {"checkpoint": {"volume": DEFAULT_VOLUME}} | job["spec"]
-    if "image" not in fill_short_fields(job["spec"]) and (image := os.environ.get(IMAGE_VARIABLE)):
-        job["spec"]["image"] = image
     job = apply_options(job, replace(options, secrets=()))
+    if _needs_image(job["spec"]) and (image := os.environ.get(IMAGE_VARIABLE)):
+        job["spec"]["image"] = image
     source = job["spec"].get("source") or {}
     is_repeated = previous is not None and not (options.command or options.entrypoint or options.filename)
     if is_repeated or (source and "archive" not in source):
@@ -87,6 +87,11 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
     for notice in archive.describe_selection(job["spec"], files, options.directory):
         report(notice)
     return Draft(set_digest(job, UNKNOWN_DIGEST), files)
+
+
+def _needs_image(spec: Manifest) -> bool:
+    """Return whether a spec has neither an image nor a runtime, which may have one."""
+    return "image" not in fill_short_fields(spec) and "runtimeRef" not in spec
 
 
 def _load_base(options: JobOptions, previous: Job | None) -> Manifest:
@@ -153,7 +158,7 @@ def build_manifest_offline(options: JobOptions, namespace: str, report: Callable
     draft = draft_job(options, namespace, None, report)
     job = apply_options(draft.job, JobOptions(secrets=options.secrets, env=options.env))
     job = set_name(job, options.resume_job or options.name or generate_name(job["metadata"]["name"]))
-    if "image" not in fill_short_fields(job["spec"]):
+    if _needs_image(job["spec"]):
         job["spec"] = {"image": f"docker.io/disttrain/trainer:{metadata.version('disttrain')}"} | job["spec"]
     if draft.files is not None:
         with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:

@@ -41,6 +41,7 @@ class JobOptions:
         gpus: NVIDIA GPUs of each worker.
         cpus: CPUs that each worker requests, as a Kubernetes quantity.
         memory: Memory of each worker, as a Kubernetes quantity.
+        runtime: The name of a TrainRuntime of the namespace, or else of a ClusterTrainRuntime.
         queue: The Kueue LocalQueue in which the job waits for quota.
         env: Variables, as `NAME=VALUE`.
         secrets: Secrets whose keys become variables, as `NAME` or `NAME:KEY,KEY`.
@@ -72,6 +73,7 @@ class JobOptions:
     gpus: int | None = None
     cpus: str | None = None
     memory: str | None = None
+    runtime: str | None = None
     queue: str | None = None
     env: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
@@ -126,7 +128,7 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
     spec |= _without_none(
         image=options.image, workers=options.workers, processesPerWorker=options.processes_per_worker, seed=options.seed
     )
-    spec |= _without_none(queueName=options.queue)
+    spec |= _without_none(runtimeRef={"name": options.runtime} if options.runtime else None, queueName=options.queue)
     variables = [variable for secret in options.secrets for variable in _refer_to_secret(secret)]
     variables += [{"name": name, "value": value} for name, value in _parse_env(options.env).items()]
     spec = _merge_list(spec, "env", variables, key="name")

@@ -6,6 +6,7 @@ comes last, so that a job never waits for this machine and an interrupted upload
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -34,9 +35,11 @@ from disttrain.sdk.run.options import JobOptions, Manifest, apply_options, parse
 from disttrain.sdk.run.pending import PendingUpload
 from disttrain.sdk.run.secret_keys import list_secret_keys
 from disttrain.sdk.run.storage import Claims, StorageChoice
+from disttrain.sdk.runtimes import check_runtime
 from disttrain.sdk.transport import Transport
 from disttrain_contract import names, paths
 from disttrain_contract.failures import FailureClass
+from disttrain_operator.manifests.runtime import apply_runtime, parse_ref
 from disttrain_operator.manifests.template import fill_short_fields
 
 if TYPE_CHECKING:
@@ -66,16 +69,17 @@ class RunStarter:
     ) -> None:
         self._client, self._transport, self._options, self._report = client, transport, options, report
         self._claims = Claims(transport, client.namespace)
+        self._runtime: Raw | None = None
 
     def start(self, *, dry_run: bool = False) -> tuple[Job, Manifest]:
         """Upload the files and submit the job, unless `dry_run` is set. Return the job and its manifest."""
         options, previous = self._options, self._find_previous()
         draft = draft_job(options, self._client.namespace, previous, self._report)
-        job = self._add_cluster_settings(draft.job, may_create=not dry_run)
+        job = self._add_cluster_settings(self._read_runtime(draft.job), may_create=not dry_run)
         prefix = job["metadata"]["name"]
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
         self._client.submit(set_name(job, self._check_name() or generate_name(prefix)), dry_run=True)
-        self._check_volumes(job["spec"])
+        self._check_volumes(self._apply_runtime(job["spec"]))
         key = (self._client.location, Path.cwd(), prefix, options.name, job["spec"]["checkpoint"]["volume"])
         with PendingUpload(repr(key)) as pending, tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
             abandoned = None if dry_run or options.resume_job else pending.take_abandoned(self._has_only_claim)
@@ -129,16 +133,28 @@ class RunStarter:
             raise errors.BadInput(f"job {name!r} already exists", hint=f"choose another name, or pass --resume {name}")
         return name
 
+    def _read_runtime(self, job: Manifest) -> Manifest:
+        """Read the job's runtime, and return the job with that runtime's kind."""
+        if (ref := parse_ref(job["spec"])) is None:
+            return job
+        self._runtime = self._client.get_runtime(ref.name, None if self._options.runtime else ref.kind)
+        return job | {"spec": job["spec"] | {"runtimeRef": job["spec"]["runtimeRef"] | {"kind": self._runtime["kind"]}}}
+
+    def _apply_runtime(self, spec: Raw) -> Raw:
+        """Return the spec as the operator will see it. Raises BadInput if the runtime does not allow it."""
+        return spec if self._runtime is None else apply_runtime(spec, check_runtime(self._runtime, spec))
+
     def _add_cluster_settings(self, job: Manifest, *, may_create: bool) -> Manifest:
         """Add the cluster's default image and the keys of the Secrets."""
-        if "image" not in fill_short_fields(job["spec"]):
-            if self._installation is None or not self._installation.default_image:
+        if "image" not in fill_short_fields(self._apply_runtime(job["spec"])):
+            image = os.environ.get(IMAGE_VARIABLE) or (self._installation and self._installation.default_image)
+            if not image:
                 raise errors.BadInput(
                     "the run has no image, and the cluster has no default image or no operator",
                     hint=f"pass --image, set {IMAGE_VARIABLE}, or ask an administrator to set the chart value "
                     "defaultImage; disttrain doctor checks the operator",
                 )
-            job = job | {"spec": {"image": self._installation.default_image} | job["spec"]}
+            job = job | {"spec": {"image": image} | job["spec"]}
         complete = []
         for name, keys in map(parse_secret, self._options.secrets):
             installation = self._installation if may_create and not keys else None
@@ -209,7 +225,8 @@ class RunStarter:
         failure = previous.condition("Failed")
         # Such a job has not touched the volume, so its spec says nothing about the run that is there.
         is_comparable = failure is None or failure.reason != FailureClass.RUN_CHANGED
-        changes = list_changes(previous.spec, job["spec"]) if is_comparable else []
+        is_comparable &= "runtimeRef" not in previous.spec or previous.status.runtime is not None
+        changes = list_changes(previous.spec, self._apply_runtime(job["spec"])) if is_comparable else []
         if changes and job["spec"]["checkpoint"].get("resume") not in ("Always", "Never"):
             raise errors.BadInput(
                 f"this run differs from job {previous.name} in {' and '.join(changes)}",
