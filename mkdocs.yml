@@ -109,6 +109,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/crd.md
+      - reference/trainruntime.md
       - reference/sdk.md
       - reference/runtime.md
       - reference/chart.md

@@ -20,6 +20,11 @@ A job has `apiVersion: {api_version}` and `kind: DistTrainJob`. Its short name i
 To change an *immutable* field, or anything inside it, delete the job and apply it again."""
 STANDARD_OBJECTS = frozenset({"affinity"})
 """Objects that are the same as in a pod spec, whose fields the Kubernetes documentation describes."""
+RUNTIME_INTRODUCTION = """\
+# TrainRuntime and ClusterTrainRuntime
+
+A `TrainRuntime` serves the jobs of its namespace, and a `ClusterTrainRuntime` those of all namespaces. See
+[Runtimes](../admin/runtimes.md)."""
 
 
 def render_page(definition: Schema) -> str:
@@ -28,6 +33,13 @@ def render_page(definition: Schema) -> str:
     root = version["schema"]["openAPIV3Schema"]["properties"]
     introduction = INTRODUCTION.format(api_version=f"{definition['spec']['group']}/{version['name']}")
     return join_blocks([introduction, *_render_object("spec", root["spec"]), *_render_object("status", root["status"])])
+
+
+def render_runtime_page(definition: Schema) -> str:
+    """Return the page for the CustomResourceDefinition of a runtime. Both kinds have the same fields."""
+    (version,) = definition["spec"]["versions"]
+    spec = version["schema"]["openAPIV3Schema"]["properties"]["spec"]
+    return join_blocks([RUNTIME_INTRODUCTION, *_render_object("spec", spec)])
 
 
 def _render_object(path: str, schema: Schema) -> Iterator[str]:

@@ -38,7 +38,8 @@ def run_on_cluster(client: Client, options: JobOptions, *, detach: bool, output:
     """
     with session.interrupt_on_signals():
         job = client.run(options, on_progress=show_notice).job
-    show_notice(f"job {job.name} created in namespace {job.namespace}, with image {job.spec['image']}")
+    origin = f"image {job.image}" if job.image else f"runtime {job.spec['runtimeRef']['name']}"
+    show_notice(f"job {job.name} created in namespace {job.namespace}, with {origin}")
     show_notice(f"to see its curves and failures: {session.prog()} dashboard {job.name}{session.in_namespace(job)}")
     if detach:
         session.print_object(job.raw, output or "name")

@@ -68,7 +68,10 @@ def print_local_summary(console: Console, job: Job, output_dir: Path) -> None:
     console.print(Text.assemble((f"{job.name} {state}", f"bold {state_style(job.state)}"), detail), soft_wrap=True)
     rows = _build_overview(job, now, None)
     has_checkpoint = job.status.checkpoint is not None
-    _print_rows(console, rows | {"image": "", "runtime": "", "volume": "", "checkpoint": rows["checkpoint"] if has_checkpoint else ""})
+    _print_rows(
+        console,
+        rows | {"image": "", "runtime": "", "volume": "", "checkpoint": rows["checkpoint"] if has_checkpoint else ""},
+    )
     _print_last_failure(console, job, now, [])
     _print_drills(console, job)
     console.print()
@@ -137,7 +140,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
     standbys = formatting.pluralize(job.standby, "standby")
     standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     return {
-        "image": escape_control_chars(str(job.spec.get("image", ""))),
+        "image": escape_control_chars(job.image),
         "runtime": _format_runtime(job),
         "source": escape_control_chars(_format_source(job)),
         "runs": format_program(job.spec),

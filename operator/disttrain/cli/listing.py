@@ -184,4 +184,4 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
         attached = job.status.instrumentation
         yield from (attached.integration, attached.recovery) if attached is not None else (formatting.NONE,) * 2
         yield str(job.status.incarnation or formatting.NONE)
-        yield escape_control_chars(str(job.spec.get("image", formatting.NONE)))
+        yield escape_control_chars(job.image or formatting.NONE)

@@ -16,7 +16,7 @@ from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.manifests.template import get_limits
+from disttrain_operator.manifests.template import fill_short_fields, get_limits
 
 Raw = Mapping[str, Any]
 GPU_SUFFIX = "/gpu"
@@ -50,6 +50,11 @@ class Job:
             if (runtime := from_wire(copy)) is not None:
                 return apply_runtime(spec, runtime)
         return spec
+
+    @property
+    def image(self) -> str:
+        """The trainer's image, or an empty string while it is known only to a runtime that has not been copied."""
+        return str(fill_short_fields(self.spec).get("image", ""))
 
     @property
     def created(self) -> datetime | None:

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from disttrain.sdk import errors, paths
+from disttrain.sdk.pod_check import check_pod_offline
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels
 from disttrain_operator.core.model import ClaimSpec, Job, Runtime, RuntimeProblem, Spec
-from disttrain.sdk.pod_check import check_pod_offline
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.manifests.runtime import apply_runtime, describe_forbidden_overrides, parse_runtime

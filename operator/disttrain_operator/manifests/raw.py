@@ -63,5 +63,3 @@ def is_deeper_than(value: object, depth: int) -> bool:
     """Return whether JSON is nested more than `depth` levels deep, without recursing further than that."""
     children = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
     return depth < 0 or any(is_deeper_than(child, depth - 1) for child in children)
-
-

@@ -15,7 +15,13 @@ from disttrain_contract import labels, names
 from disttrain_operator.core.model import Runtime, RuntimeProblem, RuntimeRef
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.template import CONTAINER_FIELDS, POD_FIELDS, build_user_template, check_template, merge_templates
+from disttrain_operator.manifests.template import (
+    CONTAINER_FIELDS,
+    POD_FIELDS,
+    build_user_template,
+    check_template,
+    merge_templates,
+)
 
 Raw = Mapping[str, Any]
 Path = tuple[str, ...]

@@ -90,3 +90,26 @@ async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) 
     assert outcomes.total() == MANIFESTS
     assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > MANIFESTS // 20, "both kinds must be generated"
     assert (await harness.driver.job("neighbor"))["status"]["recovery"]["count"] == incarnation
+
+
+async def test_deeply_nested_templates_are_reported(harness: OperatorHarness) -> None:
+    """They are written as text, because this process could not encode or decode them."""
+    nested = '{"a":' * 4000 + "1" + "}" * 4000
+    for plural, kind, name, spec in (
+        ("trainruntimes", labels.RUNTIME, "deep", {"template": "NESTED"}),
+        (labels.PLURAL, labels.KIND, "deep", {"template": "NESTED", "command": ["a"]}),
+        (
+            labels.PLURAL,
+            labels.KIND,
+            "user",
+            {"runtimeRef": {"kind": labels.RUNTIME, "name": "deep"}, "command": ["a"]},
+        ),
+    ):
+        manifest = {"apiVersion": labels.API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
+        text = json.dumps(manifest).replace('"NESTED"', nested)
+        harness.server.kubectl("create", "--raw", Kind(JOBS.root, plural).path("team"), "-f", "-", text=text)
+    harness.start_operator()
+    await harness.run_job("neighbor")
+    states = ("get", "dtj", "deep", "user", "-n", "team", "-o", "jsonpath={.items[*].status.state}")
+    await harness.driver.until(lambda: harness.server.kubectl(*states) == "InvalidSpec RuntimeUnusable", 60)
+    harness.server.kubectl("delete", "trainruntime", "deep", "-n", "team")

@@ -35,6 +35,8 @@ def messages() -> str:
 
 def test_crd_file_is_up_to_date() -> None:
     assert CRDS.read_text() == crd.crd_yaml(), "run `make crd` and commit the difference"
+    for kind in ("TrainRuntime", "ClusterTrainRuntime"):
+        assert CRDS.with_name(f"disttrain.dev_{kind.lower()}s.yaml").read_text() == crd.crd_yaml(kind)
 
 
 def test_every_field_has_description() -> None:

@@ -24,6 +24,7 @@ from support.api_objects import condition, event, pod
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
 from support.fakes.volume_pods import VolumePods
+from support.runtimes import make_runtime
 
 CLAIMS = "persistentvolumeclaims"
 GZIP_MAGIC = b"\x1f\x8b"
@@ -292,3 +293,19 @@ def test_function_is_uploaded_and_metrics_are_read(cli: Cli, cluster: FakeCluste
     (folder / "logs").mkdir()
     (folder / "logs/history.jsonl").write_bytes(b"".join(map(encode_record, records)))
     assert client.get_job_metrics(job.name) == {"loss": [(1, 1.0), (2, 0.5)]}
+
+
+def test_runtime_supplies_the_image_and_the_user(
+    cli: Cli, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DISTTRAIN_DEFAULT_IMAGE", "default:1")
+    runtime = make_runtime("env", kind="TrainRuntime")
+    cluster.api.put("trainruntimes", runtime | {"metadata": {"name": "gpu"}})
+    refused = cli("run", "--detach", "--runtime", "gpu", "--gpus", "1", *TRAIN)
+    assert refused.code == 2 and "resources.limits.nvidia.com/gpu" in refused.err and not cluster.list(CLAIMS)
+
+    name = start(cli, "--runtime", "gpu", "-e", "A=1", *TRAIN)
+    spec = cluster.api.objects[JOBS, "ml", name]["spec"]
+    assert spec["runtimeRef"] == {"name": "gpu", "kind": "TrainRuntime"} and not {"image", "template"} & spec.keys()
+    uploader = next(raw for _, _, kind, raw in cluster.api.history if kind == "pods")
+    assert uploader["spec"]["securityContext"]["runAsUser"] == 1234, "the workers must own the uploaded files"

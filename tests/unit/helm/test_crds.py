@@ -20,8 +20,7 @@ def strip_metadata(crd: dict[str, Any]) -> dict[str, Any]:
 
 def test_chart_has_crd_as_regular_file() -> None:
     """Flux drops symbolic links and would install the chart without the CRD."""
-    (link,) = SOURCE.iterdir()
-    assert link.resolve() == CHART / "files" / "crds" / link.name
+    assert {link.resolve() for link in SOURCE.iterdir()} == set((CHART / "files" / "crds").iterdir())
     assert not [file for file in CHART.rglob("*") if file.is_symlink()]
 
 
@@ -32,10 +31,9 @@ def test_rendered_crd_matches_repository(render: Render) -> None:
 
 def test_crd_is_template_with_keep_policy(render: Render) -> None:
     assert not (CHART / "crds").exists()  # Helm never upgrades the files in that directory.
-    (crd,) = of_kind(render(), "CustomResourceDefinition")
-    assert crd["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
-    (crd,) = of_kind(render(**{"crds.keep": False}), "CustomResourceDefinition")
-    assert "annotations" not in crd["metadata"]
+    for keep, annotations in ((True, {"helm.sh/resource-policy": "keep"}), (False, None)):
+        crds = of_kind(render(**{"crds.keep": keep}), "CustomResourceDefinition")
+        assert [crd["metadata"].get("annotations") for crd in crds] == [annotations] * 3
 
 
 def test_crds_can_be_disabled(render: Render) -> None:

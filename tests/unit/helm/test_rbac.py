@@ -12,6 +12,7 @@ Grants = set[tuple[str, str, str]]
 OPERATOR: Grants = {
     *(("disttrain.dev", "disttrainjobs", verb) for verb in ("get", "list", "watch", "delete")),
     ("disttrain.dev", "disttrainjobs/status", "update"),
+    ("disttrain.dev", "trainruntimes", "get"),
     ("disttrain.dev", "disttrainjobs/finalizers", "update"),
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "delete")),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
@@ -29,6 +30,7 @@ QUEUEING: Grants = {
     *(("kueue.x-k8s.io", resource, "get") for resource in ("resourceflavors", "workloadpriorityclasses")),
     *(("scheduling.k8s.io", "priorityclasses", verb) for verb in ("get", "list")),
 }
+RUNTIMES: Grants = {("disttrain.dev", "clustertrainruntimes", "get")}
 LEASE: Grants = {("coordination.k8s.io", "leases", verb) for verb in ("create", "get", "update")}
 
 
@@ -50,7 +52,7 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
     }
     result: dict[tuple[str, str], Grants] = {}
     for binding in of_kind(objects, "RoleBinding", "ClusterRoleBinding"):
-        if binding["metadata"]["name"] == "disttrain-client":
+        if binding["metadata"]["name"] in ("disttrain-client", "disttrain-runtime-viewer"):
             continue
         assert binding["subjects"] == [{"kind": "ServiceAccount", "name": "disttrain", "namespace": "disttrain-system"}]
         namespace = binding["metadata"].get("namespace", "")
@@ -62,14 +64,14 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
 
 def test_cluster_wide_permissions(render: Render) -> None:
     assert collect_bound_grants(render()) == {
-        ("ClusterRoleBinding", ""): OPERATOR | TOKENS | QUEUEING,
+        ("ClusterRoleBinding", ""): OPERATOR | TOKENS | RUNTIMES | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE,
     }
 
 
 def test_namespaced_permissions(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["team-a", "team-b"])) == {
-        ("ClusterRoleBinding", ""): TOKENS | QUEUEING,
+        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE,
         ("RoleBinding", "team-a"): OPERATOR,
         ("RoleBinding", "team-b"): OPERATOR,
@@ -78,7 +80,7 @@ def test_namespaced_permissions(render: Render) -> None:
 
 def test_operator_namespace_can_be_watched(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["disttrain-system"])) == {
-        ("ClusterRoleBinding", ""): TOKENS | QUEUEING,
+        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING,
         ("RoleBinding", "disttrain-system"): LEASE | OPERATOR,
     }
 
@@ -110,7 +112,7 @@ def test_user_roles_grant_exactly_what_commands_need(render: Render) -> None:
     for_kubectl |= {("disttrain.dev", "disttrainjobs/scale", verb) for verb in ("get", "update", "patch")}
     needed = {(p.group, p.resource, p.verb) for required in permissions.REQUIRED.values() for p in required}
     queues = {("kueue.x-k8s.io", resource, "list") for resource in ("workloads", "localqueues")}
-    assert editor == needed | status | queues | for_kubectl
+    assert editor == needed | viewer | status | queues | for_kubectl
     assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status | queues
     assert {verb for _, _, verb in viewer} == {"get", "list", "watch"}
     assert "pods/exec" not in {resource for _, resource, _ in viewer}, "even `get` would allow it"
@@ -127,6 +129,12 @@ def test_users_can_read_only_the_client_config(render: Render) -> None:
     assert [subject["name"] for subject in binding["subjects"]] == ["system:authenticated"]
     namespaced = of_kind(render(watchNamespaces=["team-a", "team-b"]), "ConfigMap")
     assert [config["metadata"]["namespace"] for config in namespaced] == ["team-a", "team-b"]
+
+
+def test_only_administrators_write_runtimes(render: Render) -> None:
+    roles = of_kind(render(), "Role", "ClusterRole")
+    (writer,) = [r for r in roles if any("runtimes" in g[1] and g[2] not in ("get", "list") for g in grants(r))]
+    assert [label.rsplit("-", 1)[1] for label in writer["metadata"]["labels"] if "aggregate-to" in label] == ["admin"]
 
 
 def test_default_image_of_runs(render: Render) -> None:

@@ -53,13 +53,14 @@ spec:
                 maxItems: 64
                 type: array
                 description: The pod settings that a job may add or change. By default, there are none. An entry is a field
-                  of the job (image, env, envFrom, resources, sharedMemory, volumes, nodeSelector, tolerations, priorityClassName
-                  or template), or a path below one, such as env.NCCL_DEBUG, resources.limits.memory or template.spec.affinity.
+                  of the job (image, env, envFrom, resources, sharedMemory, volumes, volumeMounts, nodeSelector, tolerations,
+                  priorityClassName or template), or a path below one, such as env.NCCL_DEBUG, resources.limits.memory or
+                  template.spec.affinity.
                 items:
                   maxLength: 512
                   type: string
                   x-kubernetes-validations:
-                  - message: must be image, env, envFrom, resources, sharedMemory, volumes, nodeSelector, tolerations, priorityClassName
-                      or template, or a path below one of them, such as env.NCCL_DEBUG or template.spec.affinity. template
-                      alone allows everything.
-                    rule: self.matches('^((image|env|envFrom|resources|sharedMemory|volumes|nodeSelector|tolerations|priorityClassName|template[.](spec|metadata))([.][^*]+)?|template)$')
+                  - message: must be image, env, envFrom, resources, sharedMemory, volumes, volumeMounts, nodeSelector, tolerations,
+                      priorityClassName or template, or a path below one of them, such as env.NCCL_DEBUG or template.spec.affinity.
+                      template alone allows everything.
+                    rule: self.matches('^((image|env|envFrom|resources|sharedMemory|volumes|volumeMounts|nodeSelector|tolerations|priorityClassName|template[.](spec|metadata))([.][^*]+)?|template)$')

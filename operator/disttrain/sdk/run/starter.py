@@ -252,7 +252,8 @@ class RunStarter:
         if upload.files is None and not choice.is_guess and not must_find_folder:
             self._report_storage(job, claim, choice)
             return job
-        with self._client.open_volume(claim_name, job["spec"], writable=True, on_status=self._report) as volume:
+        spec = self._apply_runtime(job["spec"])  # It decides the user and the nodes of the pod.
+        with self._client.open_volume(claim_name, spec, writable=True, on_status=self._report) as volume:
             job = upload.add_digest(job)  # The pod starts in the meantime.
             refusal = self._claims.wait_for_refusal(claim_name) if choice.is_guess else None
             if refusal is None:
