@@ -31,9 +31,9 @@ def test_rendered_crd_matches_repository(render: Render) -> None:
 
 def test_crd_is_template_with_keep_policy(render: Render) -> None:
     assert not (CHART / "crds").exists()  # Helm never upgrades the files in that directory.
-    for keep, annotations in ((True, {"helm.sh/resource-policy": "keep"}), (False, None)):
+    for keep, expected in ((True, {"helm.sh/resource-policy": "keep"}), (False, None)):
         crds = of_kind(render(**{"crds.keep": keep}), "CustomResourceDefinition")
-        assert [crd["metadata"].get("annotations") for crd in crds] == [annotations] * 3
+        assert [crd["metadata"].get("annotations") for crd in crds] == [expected] * 3
 
 
 def test_crds_can_be_disabled(render: Render) -> None:

@@ -167,3 +167,13 @@ def test_oversized_spec_is_rejected_and_dropped() -> None:
     obj = make_parsed_job(env=long)
     assert obj.invalid is not None and obj.invalid.startswith("spec is 293 KiB as JSON, but the limit is 256 KiB")
     assert obj.raw_spec == {} and obj.spec.workers == make_parsed_job().spec.workers
+
+
+def test_queue_name_takes_precedence_over_label() -> None:
+    def parse(label: str, previous: Job | None = None, **spec: str) -> Job:
+        meta = {"name": "a", "uid": "1", "labels": {"kueue.x-k8s.io/queue-name": label}}
+        return observe.parse_job({"metadata": meta, "spec": {"image": "i", "command": ["x"], **spec}}, previous)
+
+    assert parse("a", queueName="b").spec.queue == "b"
+    assert parse("b", parse("a")).spec.queue == "b"
+    assert parse("", parse("a")).spec.queue is None
