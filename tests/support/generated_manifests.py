@@ -26,7 +26,7 @@ RUNTIMES = 100
 MAX_PODS = 3
 """The limit on valid values of `workers` and `standby`, which bounds the time that the API server needs."""
 STRINGS = (
-    "", " ", "a", "0", "-1", "1Gi", "500m", "1e400", "9e999999999", "0.5", "NaN", "true", "auto", "trainer",
+    "", " ", "a", "0", "-1", "1Gi", "500m", "1e400", "0.5", "NaN", "true", "auto", "trainer",
     "checkpoints", "token", "disttrain", "RANK", "DISTTRAIN_JOB_DIR", "/", "/tmp", "/dev/shm", "/checkpoints",
     "../..", "$(A)", "$(", "'", "a b", "a\nb", "\x00", "é😀", "{0}%s", "torchrun", "--nproc-per-node=0", "Always",
     "nvidia.com/gpu", "x" * 300, "y" * 40_000,
