@@ -110,6 +110,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/crd.md
+      - reference/trainruntime.md
       - reference/sdk.md
       - reference/runtime.md
       - reference/chart.md

@@ -393,7 +393,7 @@ spec:
                   Required unless spec.template or a runtime sets it.
               runtimeRef:
                 description: An administrator's pod template, over which spec.template and the short fields are merged as
-                  far as it allows. The job keeps a copy in status.runtime, so later edits of the runtime do not affect it.
+                  far as it allows. The job keeps a copy in status.runtime, so later edits do not affect it.
                 required:
                 - name
                 type: object
