@@ -53,7 +53,8 @@ def parse_pod(obj: Raw) -> Pod:
         has_finalizers=bool(meta.get("finalizers")),
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,
         exit=terminated,
-        outlives_trainer=terminated is not None and status.get("phase") == "Running",
+        # A pod stays Pending while one of its sidecars cannot start.
+        outlives_trainer=terminated is not None and status.get("phase") in ("Pending", "Running"),
         is_stopping=raw.obj(obj, "spec").get("activeDeadlineSeconds") == STOP_DEADLINE_SECONDS,
         lost=_describe_loss(name, status),
         disrupted=_describe_disruption(name, status),
