@@ -55,7 +55,7 @@ def up(
             print_line("\n".join(external.describe(paths)))
         case Provider.KIND:
             toolchain.find_or_ensure(paths, USER_TOOLS)
-            kind.up(paths, nodes)
+            kind.up(paths, nodes, os.environ.get(kind.IMAGE_VARIABLE, ""))
         case Provider.LOCAL:
             _local_up(paths, nodes, control_plane_only)
         case _ as never:

@@ -10,7 +10,8 @@ spec:
   args: [--epochs, "40", --lr, "0.004"]
   workers: 3
   checkpoint:
-    volume: {size: 1Gi}
+    # Every StorageClass supports ReadWriteOnce, which keeps the workers on one node. The default is ReadWriteMany.
+    volume: {size: 1Gi, accessModes: [ReadWriteOnce]}
     everySteps: 50
     keep: 3
   evaluation:

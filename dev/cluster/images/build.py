@@ -105,7 +105,7 @@ def build(paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequen
     def build_target(target: str) -> None:
         if docker:
             _build_with_docker(target, build_args, machine)
-            _record(paths, target, digests[target])
+            _record(paths, target, digests[target], docker=True)
         else:
             _build_stages(paths, (*STAGES.get(target, ()), target), build_args, machine)
 
@@ -120,7 +120,7 @@ def build(paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequen
 
 def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
     try:
-        recorded = json.loads((paths.images / f"{stage}.json").read_text())["inputs"]
+        recorded = json.loads(_get_record_path(paths, stage, docker).read_text())["inputs"]
     except (OSError, ValueError, KeyError):
         return False
     if docker:
@@ -130,8 +130,13 @@ def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
     return bool(recorded == wanted) and exists
 
 
-def _record(paths: Paths, stage: str, digest: str) -> None:
-    (paths.images / f"{stage}.json").write_text(json.dumps({"inputs": digest}))
+def _record(paths: Paths, stage: str, digest: str, *, docker: bool) -> None:
+    _get_record_path(paths, stage, docker).write_text(json.dumps({"inputs": digest}))
+
+
+def _get_record_path(paths: Paths, stage: str, docker: bool) -> Path:
+    """Return the record of an image's inputs. Docker and buildah have separate images under the same names."""
+    return paths.images / f"{stage}{'.docker' if docker else ''}.json"
 
 
 def _build_shared_stages(paths: Paths, build_args: Mapping[str, str], machine: PackageSettings) -> None:
@@ -148,7 +153,7 @@ def _build_stages(paths: Paths, stages: Sequence[str], build_args: Mapping[str, 
         wanted = inputs.digest(REPOSITORY, stage, build_args)
         if not _is_current(paths, stage, wanted, docker=False):
             _build_stage(paths, stage, build_args, machine)
-            _record(paths, stage, wanted)
+            _record(paths, stage, wanted, docker=False)
 
 
 def _build_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:

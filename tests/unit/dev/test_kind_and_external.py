@@ -1,11 +1,15 @@
+from pathlib import Path
+
 import yaml
 
 from dev.cluster import external, kind
 from dev.cluster.images.build import TARGETS, image_name
 
 
-def test_kind_cluster_has_one_control_plane():
-    assert [node["role"] for node in yaml.safe_load(kind.config(2))["nodes"]] == ["control-plane", "worker"]
+def test_kind_nodes_share_one_volume_directory():
+    nodes = yaml.safe_load(kind.config(2, Path("/volumes")))["nodes"]
+    assert [node["role"] for node in nodes] == ["control-plane", "worker"]
+    assert [[mount["hostPath"] for mount in node["extraMounts"]] for node in nodes] == [["/volumes"], ["/volumes"]]
 
 
 def test_push_instructions_without_registry():

@@ -109,13 +109,17 @@ def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
             yield f"env {name} was {'added' if before is None else 'removed' if after is None else 'changed'}"
 
 
+def describe_differences(old: RunRecord, new: RunRecord, limit: int = _MAX_DIFFERENCE_CHARS) -> str:
+    """Return all changes in at most `limit` characters, or an empty string if the runs are the same."""
+    return _shorten("; ".join(list_differences(old, new)), limit)
+
+
 def build_refusal(location: str, recorded: RunRecord | None, run: RunRecord) -> RunChangedError:
     """Return the error that names the difference and both ways forward."""
     if recorded is None:
         cause = "have no readable record of the run that wrote them (run.json), so it may have been a different one"
     else:
-        differences = _shorten("; ".join(list_differences(recorded, run)), _MAX_DIFFERENCE_CHARS)
-        cause = f"are from a different run: {differences}"
+        cause = f"are from a different run: {describe_differences(recorded, run)}"
     advice = describe_ways_forward(run.image)
     return RunChangedError(f"the checkpoints in {_shorten(location, 160)} {cause}. Nothing was trained. {advice}")
 

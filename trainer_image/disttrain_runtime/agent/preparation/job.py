@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import hashlib
+import json
 import logging
 import os
 import shutil
@@ -11,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import env, paths
@@ -27,7 +30,7 @@ from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
 from disttrain_runtime.agent.termination import build_failed_report
 from disttrain_runtime.agent.working_directory import find_working_directory
 from disttrain_runtime.checkpoint.fence import file_lock
-from disttrain_runtime.checkpoint.run_record import describe_ways_forward
+from disttrain_runtime.checkpoint.run_record import RunRecord, build_record, describe_ways_forward
 
 logger = logging.getLogger(__name__)
 
@@ -139,12 +142,20 @@ def _prepare_source(
         (root := temporary / temporary.name).mkdir()
         fetched = SourceFetcher(source, job_dir, environment, report).fetch(root)
         advice = describe_ways_forward(environment.get(env.IMAGE, ""))
-        record = copy.install(fetched, worker.run.checkpoint.resume, advice)
+        record = copy.install(fetched, _identify_run(worker, environment), worker.run.checkpoint.resume, advice)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
     version = f"commit {record.commit}" if record.commit else record.digest[:19]
     logger.info("the source (%s) is in %s", version, job_dir / paths.WORK)
     return record
+
+
+def _identify_run(worker: WorkerEnv, environment: Mapping[str, str]) -> RunRecord:
+    """Describe the run before its packages are installed. The source digest covers the requirements file's content."""
+    pip = worker.run.pip
+    requested = json.dumps([sorted(pip.packages), pip.requirements_file] if pip else None)
+    record = build_record(worker.job_uid, worker.run, environment)
+    return replace(record, packages_digest=hashlib.sha256(requested.encode()).hexdigest())
 
 
 @contextmanager

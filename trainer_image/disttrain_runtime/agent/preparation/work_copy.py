@@ -1,8 +1,8 @@
 """Makes a fetched source the job's writable copy, and applies `spec.checkpoint.resume` to what an earlier job saved.
 
-The run record protects the checkpoints that the runtime writes. A plain script loads whatever it finds, so edited code
-must not find the files of the old code unless the user has asked for that. The record here lists the files that came
-from the source, and every other file counts as saved by the program.
+The run record protects the checkpoints that the runtime writes. A plain script loads whatever it finds, so a run with
+other code, arguments or packages must not find the files of the old run unless the user has asked for that. The record
+here lists the files that came from the source, and every other file counts as saved by the program.
 
 The record gets the job's UID last. After a crash, the next agent repeats all steps.
 """
@@ -24,6 +24,7 @@ from disttrain_runtime.agent.preparation.fetch import FetchedSource
 from disttrain_runtime.agent.preparation.files import Listing, has_content, list_files
 from disttrain_runtime.agent.preparation.records import read_record, write_record
 from disttrain_runtime.checkpoint.durable import sync_directory
+from disttrain_runtime.checkpoint.run_record import RunRecord, describe_differences
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ _RUNTIME_ENTRIES = frozenset({
 })  # fmt: skip
 """The entries of a job's directory that the runtime manages, besides hidden files and locks."""
 _NAMED_FILES = 3
+_MAX_DIFFERENCE_CHARS = 300
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +47,8 @@ class SourceRecord:
     """The job for which the copy is complete, or empty while it is being changed."""
     digest: str = ""
     commit: str = ""
+    run: RunRecord | None = None
+    """The rest of what identifies the run. None if no run has used the copy yet."""
     files: Listing = field(default_factory=dict)
     unrelated: Sequence[str] = ()
     """The entries that the job's directory had before it first got a source, such as data. They are never moved."""
@@ -68,11 +72,12 @@ class WorkCopy:
             raise SourceError(f"the job's copy of spec.source in {self._root} was deleted. Submit the job again")
         return record
 
-    def install(self, source: FetchedSource, policy: str, advice: str) -> SourceRecord:
+    def install(self, source: FetchedSource, run: RunRecord, policy: str, advice: str) -> SourceRecord:
         """Make `source` the writable copy. Discarded files are left next to `source.root`.
 
         Args:
             source: The new source, on the same volume.
+            run: The command, image, variables and packages of the job.
             policy: The `ResumePolicy`.
             advice: The ways forward, for the error.
 
@@ -81,8 +86,12 @@ class WorkCopy:
         """
         old = read_record(self._record_path, SourceRecord) or SourceRecord(unrelated=self._list_unrelated_entries())
         saved = [str(path) for path in islice(self._list_saved_files(old, source.files), _NAMED_FILES + 1)]
-        if saved and policy == ResumePolicy.IF_UNCHANGED and old.digest != source.digest:
-            raise SourceChangedError(f"{self._describe_change(old, source, saved)}. Nothing was trained. {advice}")
+        if saved and policy == ResumePolicy.IF_UNCHANGED and (change := _describe_change(old, source, run)):
+            names = ", ".join(name[-100:] for name in saved[:_NAMED_FILES])
+            raise SourceChangedError(
+                f"the files in {self._job_dir} ({names}{' and more' if len(saved) > _NAMED_FILES else ''}) are from a "
+                f"different run: {change}. Nothing was trained. {advice}"
+            )
         if saved and policy == ResumePolicy.NEVER:
             for entry in (*self._list_saved_entries(old), self._root):
                 self._set_aside(entry)
@@ -90,17 +99,11 @@ class WorkCopy:
             self._update(old, source)
         else:
             self._replace(old, source)
-        record = replace(old, job_uid=self._job_uid, digest=source.digest, commit=source.commit, files=source.files)
+        record = replace(
+            old, job_uid=self._job_uid, digest=source.digest, commit=source.commit, run=run, files=source.files
+        )
         write_record(self._record_path, record)
         return record
-
-    def _describe_change(self, old: SourceRecord, source: FetchedSource, saved: Sequence[str]) -> str:
-        names = ", ".join(name[-100:] for name in saved[:_NAMED_FILES])
-        before, after = (version.commit[:12] or version.digest[:19] or "none" for version in (old, source))
-        return (
-            f"the files in {self._job_dir} ({names}{' and more' if len(saved) > _NAMED_FILES else ''}) are from a "
-            f"different run: the source was {before} and is now {after}"
-        )
 
     # Saved files
 
@@ -183,3 +186,11 @@ class WorkCopy:
         """Return whether the copy has this entry, without following a link that the program has created."""
         parents = (self._root / parent for parent in Path(name).parents)
         return os.path.lexists(self._root / name) and not any(parent.is_symlink() for parent in parents)
+
+
+def _describe_change(old: SourceRecord, source: FetchedSource, run: RunRecord) -> str:
+    """Return how the run differs from the recorded one, or an empty string if it is the same."""
+    if old.digest != source.digest:
+        before, after = (version.commit[:12] or version.digest[:19] or "none" for version in (old, source))
+        return f"the source was {before} and is now {after}"
+    return describe_differences(old.run, run, _MAX_DIFFERENCE_CHARS) if old.run else ""

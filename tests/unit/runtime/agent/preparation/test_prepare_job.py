@@ -116,6 +116,23 @@ def test_edited_source_does_not_find_saved_files(volume: Volume, saved: str) -> 
     assert volume.read("previous/files-before-c")[saved] == "weights" and volume.read("data")
 
 
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"args": ("--lr", "2")}, r"args had \[--lr 1\] and now have \[--lr 2\]"),
+        ({"pip": PipConfig(packages=("six",))}, "the requirements of spec.pip have changed"),
+    ],
+)
+def test_changed_run_does_not_find_saved_files(volume: Volume, change: dict[str, Any], expected: str) -> None:
+    run = {"source": volume.upload(OLD), "args": ("--lr", "1")}
+    volume.prepare("a", **run)
+    write_files(volume.work, {"last.pt": "weights"})
+    with pytest.raises(SourceChangedError, match=expected):
+        volume.prepare("b", **run | change)
+    volume.prepare("c", **run)
+    assert volume.read()["last.pt"] == "weights"
+
+
 def test_resume_always_updates_code_and_keeps_saved_files(volume: Volume) -> None:
     volume.prepare("a", source=volume.upload(OLD))
     write_files(volume.work, {"model.pt": "weights", "table.csv": "rows", "lib/added.py": "generated"})
