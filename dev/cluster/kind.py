@@ -55,7 +55,8 @@ def up(paths: Paths, nodes: int, node_image: str = "") -> None:
             file = paths.root / "kind.yaml"
             file.write_text(config(nodes, get_volume_directory(paths)))
             argv = ["kind", "create", "cluster", "--name", NAME, "--config", str(file), "--wait", "180s",
-                    "--kubeconfig", str(kubeconfig(paths)), *(["--image", node_image] if node_image else [])]  # fmt: skip
+                    "--kubeconfig", str(kubeconfig(paths))]  # fmt: skip
+            argv += ["--image", node_image] if node_image else []
             stream(argv, lambda text: setattr(current, "note", text))
             current.note = ""
         _allow_pods_on_control_plane()
