@@ -24,7 +24,7 @@ from disttrain_runtime.agent.preparation.fetch import FetchedSource
 from disttrain_runtime.agent.preparation.files import Listing, has_content, list_files
 from disttrain_runtime.agent.preparation.records import read_record, write_record
 from disttrain_runtime.checkpoint.durable import sync_directory
-from disttrain_runtime.checkpoint.run_record import RunRecord, describe_differences
+from disttrain_runtime.checkpoint.run_record import RunRecord, decode_record, describe_differences, encode_record
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +47,8 @@ class SourceRecord:
     """The job for which the copy is complete, or empty while it is being changed."""
     digest: str = ""
     commit: str = ""
-    run: RunRecord | None = None
-    """The rest of what identifies the run. None if no run has used the copy yet."""
+    run: str = ""
+    """The rest of what identifies the run, as an encoded `RunRecord`."""
     files: Listing = field(default_factory=dict)
     unrelated: Sequence[str] = ()
     """The entries that the job's directory had before it first got a source, such as data. They are never moved."""
@@ -99,9 +99,8 @@ class WorkCopy:
             self._update(old, source)
         else:
             self._replace(old, source)
-        record = replace(
-            old, job_uid=self._job_uid, digest=source.digest, commit=source.commit, run=run, files=source.files
-        )
+        record = replace(old, job_uid=self._job_uid, digest=source.digest, commit=source.commit, files=source.files)
+        record = replace(record, run=encode_record(run).decode())
         write_record(self._record_path, record)
         return record
 
@@ -193,4 +192,5 @@ def _describe_change(old: SourceRecord, source: FetchedSource, run: RunRecord) -
     if old.digest != source.digest:
         before, after = (version.commit[:12] or version.digest[:19] or "none" for version in (old, source))
         return f"the source was {before} and is now {after}"
-    return describe_differences(old.run, run, _MAX_DIFFERENCE_CHARS) if old.run else ""
+    recorded = decode_record(old.run.encode())
+    return describe_differences(recorded, run, _MAX_DIFFERENCE_CHARS) if recorded else "its record is damaged"
