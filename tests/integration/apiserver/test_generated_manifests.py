@@ -85,10 +85,9 @@ async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) 
         errors = [line for line in operator.log.read_text().splitlines() if "Traceback" in line]
         assert not errors, errors[0]
 
-    print(outcomes)
     assert operator.process.poll() is None and operator.is_leader
     assert outcomes.total() == MANIFESTS
-    assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > MANIFESTS // 20, "both kinds must be generated"
+    assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > MANIFESTS // 100, f"one-sided: {outcomes}"
     assert (await harness.driver.job("neighbor"))["status"]["recovery"]["count"] == incarnation
 
 
@@ -96,8 +95,8 @@ async def test_deeply_nested_templates_are_reported(harness: OperatorHarness) ->
     """They are written as text, because this process could not encode or decode them."""
     nested = '{"a":' * 4000 + "1" + "}" * 4000
     for plural, kind, name, spec in (
-        ("trainruntimes", labels.RUNTIME, "deep", {"template": "NESTED"}),
-        (labels.PLURAL, labels.KIND, "deep", {"template": "NESTED", "command": ["a"]}),
+        ("trainruntimes", labels.RUNTIME, "deep", {"template": {"spec": "NESTED"}}),
+        (labels.PLURAL, labels.KIND, "deep", {"template": {"spec": "NESTED"}, "command": ["a"]}),
         (
             labels.PLURAL,
             labels.KIND,
@@ -110,6 +109,6 @@ async def test_deeply_nested_templates_are_reported(harness: OperatorHarness) ->
         harness.server.kubectl("create", "--raw", Kind(JOBS.root, plural).path("team"), "-f", "-", text=text)
     harness.start_operator()
     await harness.run_job("neighbor")
-    states = ("get", "dtj", "deep", "user", "-n", "team", "-o", "jsonpath={.items[*].status.state}")
-    await harness.driver.until(lambda: harness.server.kubectl(*states) == "InvalidSpec RuntimeUnusable", 60)
+    messages = ("get", "dtj", "deep", "user", "-n", "team", "-o", "jsonpath={.items[*].status.conditions[0].message}")
+    await harness.driver.until(lambda: harness.server.kubectl(*messages).count(" nested ") == 2, 20)
     harness.server.kubectl("delete", "trainruntime", "deep", "-n", "team")

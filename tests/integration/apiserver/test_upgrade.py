@@ -102,12 +102,11 @@ async def test_chart_upgrade_and_rollback_keep_the_group(older: Path, tmp_path: 
             uids = {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")}
             changes = ((("upgrade", "disttrain", str(CHART)), REPOSITORY), (("rollback", "disttrain"), older))
             for incarnation, (command, code) in enumerate(changes, start=1):
+                assignments = [agent.assignment for agent in agents]
                 await asyncio.to_thread(helm, *command)
-                for agent in agents:
-                    agent.assignment = None
                 await replace_operator(harness, code)
-                await harness.form_group("mnist", agents, incarnation)
-                assert not any(agent.assignment is None or agent.assignment.stop for agent in agents)
+                await harness.driver.until(lambda: harness.operators[-1].count("agents_connected") == 2, 30)
+                assert [agent.assignment for agent in agents] == assignments, "the ranks are not interrupted"
                 assert (await harness.driver.job("mnist"))["status"]["incarnation"] == incarnation
                 assert helm.read_secret("disttrain-tls") == certificate
                 harness.fail_rank(agents[incarnation % 2], incarnation)
