@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import cache
 from os.path import commonprefix
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,9 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import RecoveryEvent
-    from disttrain.sdk import Client, Event, Job, Worker
+    from disttrain.sdk import Event, Job, Worker
+    from disttrain.sdk.holders import Wait
+    from disttrain.sdk.pending import NodeLister
 
 EVENTS_SHOWN = 15
 HOLDERS_SHOWN = 10
@@ -43,14 +46,15 @@ def describe(
     _print_heading(console, job, now)
     _print_rows(console, _build_overview(job, now, _if_allowed(lambda: client.claim(job))))
     printed: list[str] = []
-    _print_wait(console, client, job, now, printed)
+    list_nodes = cache(client.nodes)
+    _print_wait(console, job, client.find_wait(job, list_nodes), now, printed)
     _print_last_failure(console, job, now, printed)
     _print_drills(console, job)
     _print_conditions(console, job, now, printed)
     _print_workers(console, job, _if_allowed(lambda: client.workers(job)), now)
     events = _if_allowed(lambda: client.events(job))
     _print_events(console, events, now, printed)
-    _print_next_steps(console, client, job, events or ())
+    _print_next_steps(console, job, list_nodes, events or ())
     return CliExitCode.SUCCEEDED
 
 
@@ -233,7 +237,7 @@ def _format_budget(job: Job) -> str:
     return f"; failure budget: {counted} of {allowed} used"
 
 
-def _print_wait(console: Console, client: Client, job: Job, now: datetime, printed: list[str]) -> None:
+def _print_wait(console: Console, job: Job, wait: Wait | None, now: datetime, printed: list[str]) -> None:
     """Print why a job is not training, when that will change, and the workloads that have what it needs."""
     from rich.text import Text
 
@@ -252,7 +256,6 @@ def _print_wait(console: Console, client: Client, job: Job, now: datetime, print
     ):
         if (at := parse_time(stamp)) is not None and now < at:
             console.print(Text(text.format(formatting.format_age(now, at))), soft_wrap=True)
-    wait = client.find_wait(job)
     if wait is None or (wait.is_complete and not wait.holders):
         return
     console.print(Text(f"it waits for {wait.subject}, behind:"), soft_wrap=True)
@@ -406,13 +409,13 @@ def _print_events(console: Console, events: Sequence[Event] | None, now: datetim
     console.print(grid)
 
 
-def _print_next_steps(console: Console, client: Client, job: Job, events: Sequence[Event]) -> None:
+def _print_next_steps(console: Console, job: Job, list_nodes: NodeLister, events: Sequence[Event]) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import advice
 
     _print_title(console, "Next")
-    for suggestion in advice.for_job(job, session.prog(), list_nodes=client.nodes, events=events):
+    for suggestion in advice.for_job(job, session.prog(), list_nodes=list_nodes, events=events):
         console.print(Text(f"  {suggestion}"), soft_wrap=True)
     if job.succeeded and job.claim_name and job.spec.get("source"):
         from disttrain.cli.cluster_run import format_download_command

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from disttrain.api.status import DrillResult
     from disttrain.sdk.doctor.state import ClusterState
     from disttrain.sdk.holders import Wait
+    from disttrain.sdk.pending import NodeLister
     from disttrain.sdk.run.options import JobOptions
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
@@ -432,12 +433,16 @@ class Client:
         except (errors.Refused, errors.Unreachable):
             return None
 
-    def find_wait(self, job: Job) -> Wait | None:
-        """Return the workloads that a job waits for, as far as the caller may list them, or None if there are none."""
+    def find_wait(self, job: Job, list_nodes: NodeLister | None = None) -> Wait | None:
+        """Return the workloads that a job waits for, as far as the caller may list them, or None if there are none.
+
+        `list_nodes` replaces `nodes`, for a caller that has already listed them.
+        """
         from disttrain.sdk import holders
 
-        cause = job.wait_condition
-        return holders.find_wait(job, cause.message, self._list_if_allowed, self.nodes) if cause is not None else None
+        if (cause := job.wait_condition) is None:
+            return None
+        return holders.find_wait(job, cause.message, self._list_if_allowed, list_nodes or self.nodes)
 
     def _list_if_allowed(self, api: str, plural: str, namespace: str | None) -> Sequence[Mapping[str, Any]] | None:
         path = f"{api}/namespaces/{namespace}/{plural}" if namespace else f"{api}/{plural}"

@@ -51,10 +51,14 @@ async def wait_until_placed(harness: OperatorHarness, job: str, count: int) -> N
     await harness.driver.until(poll)
 
 
-async def wait_for_reason(harness: OperatorHarness, job: str, reason: str) -> str:
+async def wait_until_unschedulable(harness: OperatorHarness, job: str) -> str:
+    """Return the message once it has the cause, which the scheduler gives for only one pod of the group."""
+
     async def poll() -> str | None:
         ready = await harness.condition(job, "WorkersReady", "False")
-        return ready["message"] if ready["reason"] == reason else None
+        return (
+            ready["message"] if ready["reason"] == "Unschedulable" and "Insufficient cpu" in ready["message"] else None
+        )
 
     return str(await harness.driver.until(poll))
 
@@ -70,14 +74,13 @@ async def test_scheduler_places_all_pods_or_none(harness: OperatorHarness) -> No
     kubectl("create", "priorityclass", "usual", "--value=5", "--global-default")
     create_node(harness.server, "node-1", cpu="2")
     await harness.submit("first", workers=3, resources=ONE_CPU, priorityClassName="high")
-    message = await wait_for_reason(harness, "first", "Unschedulable")
-    assert "Insufficient cpu" in message and "PodGroup first needs 3 pods at once" in message
+    assert "PodGroup first needs 3 pods at once" in await wait_until_unschedulable(harness, "first")
     assert not await list_placed(harness, "first")
     create_node(harness.server, "node-2", cpu="2")
     await wait_until_placed(harness, "first", 3)
 
     await harness.submit("second", workers=3, resources=ONE_CPU)
-    await wait_for_reason(harness, "second", "Unschedulable")
+    await wait_until_unschedulable(harness, "second")
     assert not await list_placed(harness, "second"), "one pod would fit"
     assert "gang" not in (await harness.driver.job("second"))["status"], "it holds nothing that it should release"
 
