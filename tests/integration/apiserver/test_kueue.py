@@ -281,7 +281,7 @@ async def test_evicted_job_returns_to_its_queue(queues: Queues) -> None:
     await queues.wait_usage("slow", 3)
 
 
-async def test_job_says_why_it_cannot_be_queued(queues: Queues) -> None:
+async def test_queueing_errors_are_reported(queues: Queues) -> None:
     await queues.queue_job("lost", {QUEUE_LABEL: "later"})
     await queues.queue_job("ranked", {"kueue.x-k8s.io/priority-class": "missing"}, queueName="later")
     await queues.queue_job("invalid", queueName="later", template={"spec": {"dnsPolicy": "Wrong"}})

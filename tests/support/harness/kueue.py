@@ -28,6 +28,7 @@ Wire = dict[str, Any]
 API_VERSION = "kueue.x-k8s.io/v1beta2"
 NAMESPACE = "kueue-system"
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
+_CONVERTED = ("clusterqueues", "cohorts", "localqueues", "multikueueclusters", "workloads")
 _WEBHOOKS = ("workload", "clusterqueue", "pod")
 
 
@@ -121,7 +122,8 @@ def _load_crds(module: Path, url: str, ca: str) -> Iterator[Wire]:
     webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": f"{url}/convert", "caBundle": ca}}
     for path in sorted((module / "config/components/crd/bases").glob("*.yaml")):
         crd = yaml.load(path.read_text(), yaml.CSafeLoader)
-        crd["spec"]["conversion"] = {"strategy": "Webhook", "webhook": webhook}
+        if crd["spec"]["names"]["plural"] in _CONVERTED:
+            crd["spec"]["conversion"] = {"strategy": "Webhook", "webhook": webhook}
         yield crd
 
 
