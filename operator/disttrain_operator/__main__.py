@@ -9,6 +9,7 @@ import resource
 import signal
 import socket
 import sys
+from asyncio import sslproto
 
 from disttrain_operator.kube import client, logs
 from disttrain_operator.kube.clock import SteadyClock
@@ -19,6 +20,8 @@ from disttrain_operator.settings import Settings, SettingsError
 logger = logging.getLogger("disttrain_operator")
 
 EXIT_USAGE = 64
+TLS_BUFFER_BYTES = 32 * 1024
+"""The read buffer of each connection to the API server. With asyncio's 256 KiB, they take up to 32 MiB together."""
 
 
 RECURSION_LIMIT = 11_000
@@ -40,6 +43,7 @@ def main() -> int:
         print(f"disttrain-operator: {error}", file=sys.stderr)
         return EXIT_USAGE
     sys.setrecursionlimit(RECURSION_LIMIT)
+    sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES  # type: ignore[misc]
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Each agent needs a socket, and containers start with a limit of 1,024.
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
