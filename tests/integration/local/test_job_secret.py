@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -13,12 +14,20 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 LOSE_SECRET = 'if [ "$DISTTRAIN_INCARNATION" = 2 ]; then export DISTTRAIN_JOB_SECRET=guess; fi; exec "$@"'
 
 
-@pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
-def test_replacement_with_wrong_secret_is_refused(tmp_path: Path, script: str) -> None:
-    command = ["sh", "-c", LOSE_SECRET, "sh", *with_fault("kill", 1, 25, script)]
+@pytest.mark.parametrize(
+    ("script", "options", "reference_options"),
+    [("hf_trainer.py", (), ()), ("lightning_fit.py", ("--num-nodes", "2"), ("--devices", "2"))],
+    ids=["Trainer", "Lightning"],
+)
+def test_replacement_with_wrong_secret_is_refused(
+    tmp_path: Path, script: str, options: tuple[str, ...], reference_options: tuple[str, ...]
+) -> None:
+    command = ["sh", "-c", LOSE_SECRET, "sh", *with_fault("kill", 1, 25, script, *options)]
     with LocalRun(tmp_path, command, workers=2, recovery={"spares": False}) as run:
         status = run.wait()["status"]
 
     assert "does not have the job's secret" in run.log
     assert (status["state"], status["incarnation"]) == ("Succeeded", 3)
-    assert run.digests == reference_digests(script)
+    # After a failed join, the survivor either joins again or saves its state and restarts.
+    assert re.findall(r"(?:resuming at|restored from) step (\d+)", run.log) == ["25"]
+    assert run.digests == reference_digests(script, *reference_options)

@@ -137,6 +137,7 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_TRUSTED_NODES": "",
         "DISTTRAIN_ALLOW_DRILLS": "false",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
+        "DISTTRAIN_JOB_INGRESS": "[]",
         "DISTTRAIN_METRICS_MAX_JOBS": "500",
         "DISTTRAIN_LEASE_NAME": "disttrain",
         "DISTTRAIN_LOG_LEVEL": "info",
