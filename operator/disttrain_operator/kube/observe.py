@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from disttrain.api.schema import MAX_SECONDS
+from disttrain.api.schema import MAX_SECONDS, MAX_WORKERS
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DrillResult
 from disttrain_contract import labels, names
@@ -180,7 +180,8 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
     parallelism = raw.obj(raw.obj(spec, "strategy"), "parallelism")
     pod_affinity = raw.obj(raw.obj(raw.obj(raw.obj(spec, "template"), "spec"), "affinity"), "podAffinity")
     return Spec(
-        workers=max(1, raw.integer(spec, "workers") or 1),
+        # An invalid job is planned too, and the planner lists every worker index.
+        workers=min(max(1, raw.integer(spec, "workers") or 1), MAX_WORKERS),
         min_workers=raw.integer(raw.obj(spec, "elastic"), "minWorkers"),
         standby=max(0, raw.integer(spec, "standby") or 0),
         processes=raw.integer(spec, "processesPerWorker") or count_line_processes(spec),

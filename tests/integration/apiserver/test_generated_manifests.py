@@ -44,13 +44,13 @@ async def submit(harness: OperatorHarness, kind: Kind, manifest: Raw) -> bool:
     return True
 
 
-async def wait_for_outcomes(harness: OperatorHarness) -> list[str]:
-    """Return the outcomes of the namespace's jobs, once each has one."""
+async def wait_for_outcomes(harness: OperatorHarness) -> dict[str, str]:
+    """Return the outcomes of the namespace's jobs by name, once each has one."""
     for _ in range(120):
         jobs = (await harness.driver.api.get(JOBS, NAMESPACE, ""))["items"]
         outcomes = {job["metadata"]["name"]: find_outcome(job) for job in jobs}
         if all(outcomes.values()):
-            return list(filter(None, outcomes.values()))
+            return {name: outcome for name, outcome in outcomes.items() if outcome}
         await asyncio.sleep(1)
     stuck = [job for job in jobs if outcomes[job["metadata"]["name"]] is None]
     raise AssertionError(f"{len(stuck)} jobs have no outcome, such as {json.dumps(stuck[0])[-4000:]}")
@@ -78,9 +78,14 @@ async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) 
         batch = asyncio.gather(*(submit(harness, JOBS, job) for job in jobs))
         harness.fail_rank(agents[0], incarnation)
         await harness.form_group("neighbor", agents, incarnation + 1)
-        accepted = sum(await batch)
-        outcomes[REFUSED] += len(jobs) - accepted
-        outcomes.update(await wait_for_outcomes(harness))
+        accepted = await batch
+        outcomes[REFUSED] += accepted.count(False)
+        states = await wait_for_outcomes(harness)
+        missing = {job["metadata"]["name"] for job, is_accepted in zip(jobs, accepted, strict=True) if is_accepted}
+        missing -= states.keys()
+        expiring = {job["metadata"]["name"] for job in jobs if "ttlSecondsAfterFinished" in job["spec"]}
+        assert missing <= expiring, "only a job whose time to live has passed may be gone"
+        outcomes.update([*states.values(), *["expired"] * len(missing)])
         await asyncio.to_thread(delete_all, harness)
         errors = [line for line in operator.log.read_text().splitlines() if "Traceback" in line]
         assert not errors, errors[0]

@@ -177,3 +177,8 @@ def test_queue_name_takes_precedence_over_label() -> None:
     assert parse("a", queueName="b").spec.queue == "b"
     assert parse("b", parse("a")).spec.queue == "b"
     assert parse("", parse("a")).spec.queue is None
+
+
+def test_worker_count_beyond_the_schema_is_bounded() -> None:
+    job = observe.parse_job(make_raw_job(workers=2**31))
+    assert job.invalid is not None and job.spec.workers == 1024
