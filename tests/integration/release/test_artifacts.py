@@ -64,7 +64,9 @@ def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> No
 
     assert run("kubectl-disttrain", "--version") == f"disttrain {VERSION}\n"
     assert "disttrain.cli.explain" in run("python", "-c", IMPORT_ALL).split()
-    assert "digits" in run("disttrain", "explain", "-f", str(REPOSITORY / "examples" / "digits" / "job.yaml"))
+    assert "digits" in run(
+        "disttrain", "explain", "--offline", "-f", str(REPOSITORY / "examples" / "digits" / "job.yaml")
+    )
     job = json.loads(run("disttrain", "run", "--local", "-o", "json", "--", "sh", "-c", "true"))
     assert job["status"]["state"] == "Succeeded"
 

@@ -19,4 +19,4 @@ def test_documented_exit_codes() -> None:
 def test_documented_explain_output(cli: Cli, tmp_path: Path) -> None:
     job, shown = re.findall(r"```yaml\n(.*?)```\n```\n\$ disttrain explain -f job.yaml\n(.*?)```", TEXT, flags=re.S)[0]
     (tmp_path / "job.yaml").write_text(job)
-    assert cli("explain", "-f", str(tmp_path / "job.yaml")).out == shown, "update docs/guides/jobs.md"
+    assert cli("explain", "--offline", "-f", str(tmp_path / "job.yaml")).out == shown, "update docs/guides/jobs.md"

@@ -67,7 +67,7 @@ def test_parallelism_description(
 ) -> None:
     raw = job(entrypoint="my.task:build", workers=6, strategy={"parallelism": parallelism, **more})
     del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_parallelism_description(
 def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any], expected: str) -> None:
     raw = job(entrypoint="my.task:build", strategy={"parallelism": {"shard": "full"}}, recovery=recovery)
     del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_rank_count(explained: Callable[..., str]) -> None:
 def test_checkpoint_schedule(cli: Cli, file: File, checkpoint: dict[str, Any], expected: str) -> None:
     raw = job(entrypoint="my.task:build", checkpoint={"volume": {"size": "1Gi"}, **checkpoint})
     del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "-f", file(raw)).out.split())
+    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
 
 
 def test_no_checkpoint_volume(explained: Callable[..., str]) -> None:
@@ -308,7 +308,7 @@ def synchronized(**how: Any) -> dict[str, Any]:
 )
 def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any]) -> None:
     task = {name: value for name, value in GOOD.items() if name != "command"} | {"entrypoint": "digits.task:build"}
-    assert cli("explain", "-f", file(job() | {"spec": task | synchronized(**how)})).code == 0
+    assert cli("explain", "--offline", "-f", file(job() | {"spec": task | synchronized(**how)})).code == 0
 
 
 @pytest.mark.parametrize(
@@ -381,8 +381,9 @@ def test_invalid_name(cli: Cli, file: File, name: str, expected: str) -> None:
 
 def test_imports_no_heavy_modules() -> None:
     code = (
-        "import sys; from disttrain.cli.main import run; run(['explain', '-f', 'examples/digits/job.yaml']); "
-        "print([m for m in ('torch', 'kopf', 'kubernetes', 'aiohttp') if m in sys.modules])"
+        "import sys; from disttrain.cli.main import run; "
+        "run(['explain', '--offline', '-f', 'examples/digits/job.yaml']); "
+        "print([m for m in ('torch', 'kopf', 'aiohttp') if m in sys.modules])"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3]

@@ -48,8 +48,8 @@ def test_fresh_applies_to_a_command(cli: Cli, file: File) -> None:
 )
 def test_resume_is_explained_for_a_task_and_a_command(cli: Cli, file: File, policy: str, effect: str) -> None:
     checkpoint = VOLUME | {"resume": policy}
-    assert effect in cli("explain", "-f", file(build_task(checkpoint))).out
-    assert effect in cli("explain", "-f", file(job(checkpoint=checkpoint))).out
+    assert effect in cli("explain", "--offline", "-f", file(build_task(checkpoint))).out
+    assert effect in cli("explain", "--offline", "-f", file(job(checkpoint=checkpoint))).out
 
 
 def test_describe_shows_the_model_of_a_job_that_trained_zero_steps(api: FakeApi, cli: Cli) -> None:

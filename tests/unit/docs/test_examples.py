@@ -46,7 +46,7 @@ def test_manifests_are_accepted(page: Path, capfd: pytest.CaptureFixture[str], t
     """`explain` applies the schema, the CEL rules and the operator's check of the launch line."""
     for manifest in list_manifests(page, "DistTrainJob"):
         (tmp_path / "job.yaml").write_text(yaml.safe_dump_all([manifest, *list_manifests(page, "ClusterTrainRuntime")]))
-        result = run_cli(["explain", "-f", str(tmp_path / "job.yaml")], capfd)
+        result = run_cli(["explain", "--offline", "-f", str(tmp_path / "job.yaml")], capfd)
         assert result.code == 0, result.err
 
 

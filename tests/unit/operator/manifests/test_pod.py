@@ -314,7 +314,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def affinity_for_volume(avoid: tuple[str, ...] = (), affinity: Any = None, **volume: Any) -> Any:
-    job = make_parsed_job(checkpoint={"volume": volume}, template={"spec": {"affinity": affinity or {}}})
+    job = make_parsed_job(checkpoint={"volume": volume}, template={"spec": {"affinity": affinity}})
     return build_pod(job, 0, 1, ENDPOINT, avoid)["spec"].get("affinity")
 
 
