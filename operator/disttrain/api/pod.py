@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import ConfigDict, Field, create_model
+from pydantic import ConfigDict, Field, WithJsonSchema, create_model
 from pydantic.alias_generators import to_snake
 
 from disttrain.api.schema import PRESERVE, Amount, ApiModel, DnsLabel, DnsName, OpenObject, Quantity, Rule, rules
@@ -154,11 +154,27 @@ class TemplateMetadata(ApiModel):
     annotations: dict[str, str] | None = Field(None, max_length=64, description="Annotations of the pods.")
 
 
+_POD_FIELDS = (
+    "activeDeadlineSeconds", "affinity", "automountServiceAccountToken", "containers", "dnsConfig", "dnsPolicy",
+    "enableServiceLinks", "hostAliases", "hostIPC", "hostNetwork", "hostPID", "hostUsers", "imagePullSecrets",
+    "initContainers", "nodeName", "nodeSelector", "priorityClassName", "resourceClaims", "resources",
+    "runtimeClassName", "schedulerName", "schedulingGates", "securityContext", "serviceAccountName",
+    "shareProcessNamespace", "terminationGracePeriodSeconds", "tolerations", "topologySpreadConstraints", "volumes",
+)  # fmt: skip
+_POD_PROPERTIES = {name: {PRESERVE: True, "description": "As in a pod spec."} for name in _POD_FIELDS}
+
+PodSpec = Annotated[dict[str, Any], WithJsonSchema({"type": "object", PRESERVE: True, "properties": _POD_PROPERTIES})]
+"""A pod spec that is stored as it is.
+
+The common fields are named because `==` in CEL does not notice if one undeclared field is replaced by another.
+"""
+
+
 class PodTemplate(ApiModel):
     """A pod template."""
 
     metadata: TemplateMetadata | None = Field(None, description="Labels and annotations of the pods.")
-    spec: OpenObject | None = Field(
+    spec: PodSpec | None = Field(
         None,
         description="A pod spec; see `kubectl explain pod.spec`. The program runs in the container named trainer, "
         "which is added if it is missing. The API server validates the spec when the pods are created.",

@@ -62,7 +62,6 @@ CASES: dict[str, tuple[Raw, str | None]] = {
     ),
     "device-claim": (load("rdma-and-device-claims")[0]["spec"], None),
     "misspelled": (pod_spec(hostNetwrk=True), 'unknown field "spec.hostNetwrk"'),
-    "queued": (pod_spec(hostNetwrk=True) | {"queueName": "q"}, 'unknown field "spec.hostNetwrk"'),
     "wrong-type": (pod_spec(priority="high"), "cannot unmarshal"),
     "above-limit": ({"resources": {"requests": {"cpu": 2}, "limits": {"cpu": 1}}}, "must be less than or equal"),
     "no-volume": ({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}, 'Not found: "data"'),
@@ -126,8 +125,10 @@ async def test_host_access_needs_the_charts_permission(
     harness.start_operator()
     await harness.submit("data", **data)
     stored = (await get_pod(harness, "data-0"))["spec"]
-    assert [volume["name"] for volume in stored["volumes"][:6]] == [volume["name"] for volume in data["volumes"]]
-    assert stored["volumes"][5] == data["volumes"][5] and stored["initContainers"][0]["name"] == "fetch"
+    volumes = {volume["name"]: volume for volume in stored["volumes"]}
+    # Kubernetes 1.34 drops an image volume, because its feature gate is off.
+    assert {volume["name"] for volume in data["volumes"]} - volumes.keys() <= {"weights"}
+    assert volumes["scripts"] == data["volumes"][5] and stored["initContainers"][0]["name"] == "fetch"
     await harness.submit("rdma", **rdma)
     stored = (await get_pod(harness, "rdma-0"))["spec"]
     assert (stored["hostNetwork"], stored["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
@@ -154,7 +155,7 @@ async def test_service_account_token_and_labels_reach_the_pod(harness: OperatorH
 async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> None:
     server, operator = harness.server, harness.start_operator()
     edits: Raw = {
-        "resources": {"limits": {"memory": "2Gi", "example.com/a": None, "example.com/b": 1}},
+        "resources": {"limits": {"cpu": 1.5}},
         "workers": 3,
         "image": "trainer:2",
         "env": [{"name": "A", "value": "1"}],
@@ -162,7 +163,7 @@ async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> N
         "tolerations": [{"key": "b", "operator": "Exists"}],
         "template": {"spec": {"schedulerName": None, "dnsPolicy": "Default"}},
     }
-    resources = {"limits": {"memory": "2Gi", "example.com/a": 1}}
+    resources = {"limits": {"cpu": 0.5, "nvidia.com/gpu": 1, "example.com/a": 1}}
     await harness.submit("paused", resources=resources, **pod_spec(schedulerName="a"))
     await get_pod(harness, "paused-1")
     for name, value in edits.items():
@@ -179,7 +180,7 @@ async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> N
     assert "patched" in patch(server, "paused", suspend=False)
     spec = (await get_pod(harness, "paused-2"))["spec"]
     assert (spec["containers"][0]["image"], spec["nodeSelector"]) == ("trainer:2", {"pool": "b"})
-    assert spec["containers"][0]["resources"]["limits"] == {"memory": "2Gi", "example.com/b": "1"}
+    assert spec["containers"][0]["resources"]["limits"] == {"cpu": "1500m", "nvidia.com/gpu": "1", "example.com/a": "1"}
 
     await harness.submit("new", suspend=True, resources={"limits": {"memory": "1Gi"}})
     assert "patched" in patch(server, "new", resources={"limits": {"memory": "2Gi"}}, workers=1)

@@ -76,6 +76,8 @@ def test_mentioned_spec_fields_exist() -> None:
         for path in re.findall(r"`spec\.([\w.]+\w)", page.read_text()):
             schema = spec
             for name in path.split("."):
+                if schema.get("x-kubernetes-preserve-unknown-fields") and "properties" not in schema:
+                    break  # The rest of the path belongs to Kubernetes.
                 schema = schema.get("items", schema).get("properties", {}).get(name, {})
             if not schema:
                 unknown.append(f"{page.relative_to(ROOT)}: spec.{path}")

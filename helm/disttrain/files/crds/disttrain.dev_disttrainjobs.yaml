@@ -1041,6 +1041,94 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                     description: A pod spec; see `kubectl explain pod.spec`. The program runs in the container named trainer,
                       which is added if it is missing. The API server validates the spec when the pods are created.
+                    properties:
+                      activeDeadlineSeconds:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      affinity:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      automountServiceAccountToken:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      containers:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      dnsConfig:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      dnsPolicy:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      enableServiceLinks:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      hostAliases:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      hostIPC:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      hostNetwork:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      hostPID:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      hostUsers:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      imagePullSecrets:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      initContainers:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      nodeName:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      nodeSelector:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      resourceClaims:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      resources:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      runtimeClassName:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      schedulerName:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      schedulingGates:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      securityContext:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      serviceAccountName:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      shareProcessNamespace:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      terminationGracePeriodSeconds:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      tolerations:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      topologySpreadConstraints:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
+                      volumes:
+                        description: As in a pod spec.
+                        x-kubernetes-preserve-unknown-fields: true
               strategy:
                 description: How the model is parallelized and how its replicas are synchronized (entrypoint jobs).
                 type: object
