@@ -46,7 +46,7 @@ def test_manifests_are_accepted(page: Path, capfd: pytest.CaptureFixture[str], t
     """`explain` applies the schema, the CEL rules and the operator's check of the launch line."""
     for manifest in list_manifests(page, "DistTrainJob"):
         (tmp_path / "job.yaml").write_text(yaml.safe_dump_all([manifest, *list_manifests(page, "ClusterTrainRuntime")]))
-        result = run_cli(["explain", "-f", str(tmp_path / "job.yaml")], capfd)
+        result = run_cli(["explain", "--offline", "-f", str(tmp_path / "job.yaml")], capfd)
         assert result.code == 0, result.err
 
 
@@ -76,6 +76,8 @@ def test_mentioned_spec_fields_exist() -> None:
         for path in re.findall(r"`spec\.([\w.]+\w)", page.read_text()):
             schema = spec
             for name in path.split("."):
+                if schema.get("x-kubernetes-preserve-unknown-fields") and "properties" not in schema:
+                    break  # The rest of the path belongs to Kubernetes.
                 schema = schema.get("items", schema).get("properties", {}).get(name, {})
             if not schema:
                 unknown.append(f"{page.relative_to(ROOT)}: spec.{path}")
