@@ -88,6 +88,8 @@ class SpeedWindow:
 
     base: StepSample
     next_base: StepSample
+    is_recovering: bool = False
+    """Whether a new incarnation has yet to complete a step. The time until then says nothing about its speed."""
 
 
 def update_speed_window(window: SpeedWindow | None, status: Status, now: datetime) -> SpeedWindow | None:
@@ -95,8 +97,12 @@ def update_speed_window(window: SpeedWindow | None, status: Status, now: datetim
     if status.progress is None:
         return None
     sample = StepSample(status.incarnation, status.progress.step, now)
-    if window is None or window.base.incarnation != sample.incarnation or sample.step < window.next_base.step:
+    if window is None:
         return SpeedWindow(sample, sample)
+    if window.base.incarnation != sample.incarnation:
+        return SpeedWindow(sample, sample, is_recovering=True)
+    if window.is_recovering or sample.step < window.next_base.step:
+        return SpeedWindow(sample, sample, is_recovering=window.is_recovering and sample.step <= window.base.step)
     if now - window.next_base.at >= SPEED_WINDOW:
         return SpeedWindow(window.next_base, sample)
     return window

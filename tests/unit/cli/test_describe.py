@@ -203,7 +203,7 @@ BEST = {"step": 20, "best": {"metric": "f1", "value": 0.8, "step": 10}}
             job_with_status(
                 condition("Succeeded", "True"), spec={"checkpoint": {"volume": {"size": "1Gi"}}}, checkpoint=CHECKPOINT
             ),
-            "the trained model: claim mnist-checkpoints, mnist/checkpoints/step-00000020",
+            "the last checkpoint: claim mnist-checkpoints, mnist/checkpoints/step-00000020",
         ),
         (
             job_with_status(

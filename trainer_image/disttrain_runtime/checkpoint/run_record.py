@@ -133,8 +133,8 @@ def describe_ways_forward(image: str) -> str:
         )
     if image:
         return (
-            "Delete this job, then submit it with spec.checkpoint.resume: Always to continue from them, or with "
-            "resume: Never (disttrain submit --fresh) to start from step 0 and keep them under another name"
+            "Recreate this job with spec.checkpoint.resume: Always (run --checkpoint-resume) to continue from them, or "
+            "with Never (submit --fresh) to start from step 0 and keep them under another name"
         )
     return (
         'Pass --resume Always (resume="Always" for a TrainingContext) to continue from them, or choose another '

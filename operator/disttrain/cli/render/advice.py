@@ -37,7 +37,7 @@ def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator
         return
     is_launch_error = failed is not None and failed.reason == FailureClass.LAUNCH
     yield LAUNCH_ADVICE if is_launch_error else f"see the errors: {command('logs')} --errors"
-    yield "after fixing the cause: repeat the command for a new run"
+    yield "after fixing the cause: repeat the command for a new run, without --name or with another name"
     if job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None:
         yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
 
@@ -121,7 +121,9 @@ def _model_locations(job: Job) -> Iterator[str]:
         yield f"the best model ({best.metric} {best.value:.4g} at step {best.step}): {last.rpartition('/')[0]}/{folder}"
         yield f"the last checkpoint: {last}"
     elif last:
-        yield f"{'the last checkpoint' if job.has_non_finite_weights else 'the trained model'}: {last}"
+        # A script saves its model itself, and may choose other weights than the last ones.
+        is_model = not (job.has_non_finite_weights or job.spec.get("command"))
+        yield f"{'the trained model' if is_model else 'the last checkpoint'}: {last}"
 
 
 def _describe_rerun(job: Job) -> str:

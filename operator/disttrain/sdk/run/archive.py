@@ -148,9 +148,12 @@ def check_program(spec: Mapping[str, Any], selection: FileSelection, directory: 
 
 def describe_selection(spec: Mapping[str, Any], selection: FileSelection, directory: Path | None) -> Iterator[str]:
     """Yield notices about what the user may expect in the upload but is not there, and the reverse."""
-    for reason, what in ((CREDENTIALS, "possible credentials"), (OUTSIDE_LINK, "links that lead out of the directory")):
+    for reason, what, advice in (
+        (CREDENTIALS, "possible credentials", "--secret passes a Secret instead, and --include uploads them"),
+        (OUTSIDE_LINK, "links that lead out of the directory", "--include uploads them"),
+    ):
         if names := [name for name, why in selection.left_out.items() if why == reason]:
-            yield f"not uploading {what}: {_join_names(names)} (--include uploads them)"
+            yield f"not uploading {what}: {_join_names(names)} ({advice})"
     if directory is not None:
         root = directory.resolve()
         for word in dict.fromkeys(_SEPARATORS.split(" ".join(_list_words(spec)[1:]))):

@@ -186,6 +186,8 @@ class _Walker:
         default = self._find_default(path, is_directory) if reason is None or is_searched else None
         if default and not (override and (override.can_name_credentials if default == CREDENTIALS else is_named)):
             reason, is_searched = default, is_directory and self._is_on_named_path(text, scope)
+        elif reason and not scope.reason and self._has_credential_name(text, is_directory):
+            reason = CREDENTIALS  # It gets a notice although an ignore file lists it, because the script may need it.
         if is_link and not (is_named or included or scope.follows_links or self._is_inside(path)):
             reason = reason or OUTSIDE_LINK
             is_searched = is_directory and self._is_on_named_path(text, scope)
@@ -239,11 +241,15 @@ class _Walker:
         text, markers = path.as_posix(), _DIRECTORY_MARKERS if is_directory else {}
         if reason := next((why for marker, why in markers.items() if os.path.lexists(path / marker)), None):
             return reason
-        if (rule := find_last_match(self._credentials, text, is_directory=is_directory)) and not rule.is_negated:
+        if self._has_credential_name(text, is_directory):
             return CREDENTIALS
         if rule := find_last_match(self._generated, text, is_directory=is_directory):
             return f"{rule.glob} is left out by default"
         return CREDENTIALS if _has_credentials(path) else None
+
+    def _has_credential_name(self, path: str, is_directory: bool) -> bool:
+        rule = find_last_match(self._credentials, path, is_directory=is_directory)
+        return rule is not None and not rule.is_negated
 
     def _add_rules(self, scope: _Scope, directory: Path) -> _Scope:
         git = () if scope.follows_links else self._read_rules(directory / ".gitignore", directory)

@@ -125,7 +125,7 @@ class RunStarter:
         """Return the name that the user chose, after checking that no job has it."""
         name = None if self._options.resume_job else self._options.name
         if name is not None and self._find_job(name) is not None:
-            raise errors.BadInput(f"job {name!r} already exists", hint=f"choose another name, or pass --resume {name}")
+            raise errors.BadInput(f"job {name!r} already exists", hint=_describe_name_choices(name))
         return name
 
     def _add_cluster_settings(self, job: Manifest, *, may_create: bool) -> Manifest:
@@ -181,7 +181,7 @@ class RunStarter:
         if claim is not None and not (is_resumed or is_own):
             raise errors.BadInput(
                 f"claim {claim_name} has the files of an earlier job named {name}",
-                hint=f"choose another name, or pass --resume {name}",
+                hint=_describe_name_choices(name),
             )
         if claim is None and is_resumed and not (has_files and job["spec"]["checkpoint"].get("remote")):
             raise errors.BadInput(
@@ -331,6 +331,13 @@ class _Upload:
             self._report(f"uploaded {format_size(done)} of {format_size(total)}")
 
 
+def _describe_name_choices(job: str) -> str:
+    return (
+        f"choose another name, or replace --name with --resume {job} to continue that run; add --checkpoint-resume "
+        "Never to start it again with edited code"
+    )
+
+
 def _get_claim_name(job: Manifest) -> str:
     return str(job["spec"]["checkpoint"]["volume"].get("claimName") or names.claim_name(job["metadata"]["name"]))
 
@@ -351,5 +358,5 @@ def _check_folder_is_unused(volume: Volume, job: str) -> None:
         return
     raise errors.BadInput(
         f"claim {volume.claim} has the files of an earlier job named {job}",
-        hint=f"choose another name, or pass --resume {job}",
+        hint=_describe_name_choices(job),
     )

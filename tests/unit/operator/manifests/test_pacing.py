@@ -134,6 +134,18 @@ def test_new_incarnation_resets_speed() -> None:
     assert eta_seconds(update_speed_window(window, status, later(20)), status, later(20)) is None
 
 
+def test_eta_excludes_recovery_time() -> None:
+    window, status, _ = steps((0, 10), (10, 20))
+    assert status.progress is not None
+    progress = status.progress
+    for seconds, step in ((11, 20), (25, 20), (30, 21), (40, 31)):
+        status = replace(
+            status, incarnation=status.incarnation + (seconds == 11), progress=replace(progress, step=step)
+        )
+        window = update_speed_window(window, status, later(seconds))
+    assert eta_seconds(window, status, later(40)) == 69
+
+
 def test_eta_is_zero_at_last_step() -> None:
     assert eta_seconds(*steps((0, 10), (10, 100))) == 0
 

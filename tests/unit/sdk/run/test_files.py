@@ -68,6 +68,12 @@ def test_credentials_and_generated_files_are_left_out(tmp_path: Path) -> None:
     assert list_names(tmp_path, include=["/.env"]) == {*kept, ".gitignore", ".env"}
 
 
+def test_ignored_env_file_gets_a_notice(tmp_path: Path) -> None:
+    write(tmp_path, {"train.py": "", ".env": "", ".gitignore": ".env\n"})
+    notice = next(describe_selection({}, select_files(tmp_path), tmp_path))
+    assert ".env" in notice and "--secret" in notice
+
+
 def test_overrides(tmp_path: Path) -> None:
     files = ["train.py", "notes.md", "ca.pem", "data/a.csv", "data/b.bin", "data/.env", "out/x/c.csv", "out/y/d.txt"]
     write(tmp_path, dict.fromkeys(files, "") | {".gitignore": "data/\nout/\n*.csv\n.*ignore\n"})
