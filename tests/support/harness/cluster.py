@@ -235,11 +235,12 @@ class Job:
     def wait_logs(self, worker: int, *expected: str, timeout: float = 60) -> str:
         """Return a worker's log once it contains all these strings.
 
-        The last lines may arrive after the job has ended.
+        The last lines may arrive after the job has ended. A short job can even end before the kubelet has reported
+        its container as started, and until then the request is refused.
         """
 
         def check() -> str | None:
-            log = self.cluster.kubectl("logs", f"{self.name}-{worker}").stdout
+            log = self.cluster.kubectl("logs", f"{self.name}-{worker}", check=False).stdout
             return log if all(part in log for part in expected) else None
 
         return self.cluster.until(f"{self.name}-{worker} prints {expected}", check, timeout)
