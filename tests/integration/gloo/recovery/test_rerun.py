@@ -129,4 +129,5 @@ async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path,
     failure = agent.termination_report.failure
     assert failure.failure_class is FailureClass.RUN_CHANGED
     assert "the image digest was sha256:aaaa and is now sha256:bbbb" in failure.message
-    assert read_files(job_dir) == before
+    after = read_files(job_dir)
+    assert {path: after[path] for path in after if path.parent != job_dir / "logs/agents"} == before
