@@ -16,4 +16,4 @@ optimizer.step()
 print(f"first step: edit={EDIT} rank={os.environ['RANK']} time={time.time():.3f}\n", end="", flush=True)
 dist.barrier()
 dist.destroy_process_group()
-os._exit(0)  # A gloo thread occasionally aborts the interpreter while it shuts down, which would end the benchmark.
+os._exit(0)  # A rank under torchrun has aborted during the interpreter's shutdown, which ends the benchmark.
