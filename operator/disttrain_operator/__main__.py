@@ -43,7 +43,7 @@ def main() -> int:
         print(f"disttrain-operator: {error}", file=sys.stderr)
         return EXIT_USAGE
     sys.setrecursionlimit(RECURSION_LIMIT)
-    sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES  # type: ignore[misc]
+    sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Each agent needs a socket, and containers start with a limit of 1,024.
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any
 
+from typing_extensions import override
+
 from disttrain_operator.core.refusal import NOT_PERMITTED
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.errors import SpecError
@@ -37,6 +39,7 @@ class Privilege:
     detail: str = ""
     """The path or the capability, or the setting that needs the key."""
 
+    @override
     def __str__(self) -> str:
         return f"{self.key} ({self.detail})" if self.detail else self.key
 

@@ -32,7 +32,7 @@ MAX_TEMPLATE_DEPTH = 24
 """Twice the nesting of the deepest field of a pod. It keeps the recursive functions within Python's limit."""
 _MAX_LISTED = 8
 _TRAINER = ("template", "spec", "containers", names.CONTAINER)
-_SHORT_NAMES = {
+_SHORT_NAMES: dict[tuple[str, ...], str] = {
     **{(*_TRAINER, name): name for name in CONTAINER_FIELDS},
     **{("template", "spec", name): name for name in POD_FIELDS},
     ("template", "sharedMemory"): "sharedMemory",

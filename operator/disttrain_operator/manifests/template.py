@@ -130,7 +130,7 @@ def check_template(spec: Raw) -> None:
 def _check_shape(value: Any, shape: Any, path: str) -> None:
     if value is None:
         return
-    kind = shape if isinstance(shape, type) else type(shape)
+    kind: Any = shape if isinstance(shape, type) else type(shape)
     if type(value) is not kind:
         hint = ". Put the value in quotes" if kind is str and isinstance(value, int | float) else ""
         raise SpecError(path, f"must be {_TYPE_NAMES[kind]}{hint}")
