@@ -348,9 +348,10 @@ class Reconciler:
 
         events = None if pods_only else self._start_events(job, memory)
         claim = children.claim if children is not None else None
-        planned = replace(job, status=decision.status)
+        resolved = apply_claim_access_modes(job, claim)
+        planned = replace(resolved, status=decision.status)
         actions, failed = await self._prepare_pods(planned, actions, memory, now)
-        failed += await self.applier.apply(apply_claim_access_modes(job, claim), actions, now, memory.pod_retries)
+        failed += await self.applier.apply(resolved, actions, now, memory.pod_retries)
         if not pods_only:
             await self._sync_owned(planned, memory, now, before_pods=False)
         if events is not None:

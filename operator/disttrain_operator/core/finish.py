@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from disttrain_operator.core import drill, group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
-from disttrain_operator.core.model import CleanPodPolicy, JobSnapshot, Pod, Spec, Status
+from disttrain_operator.core.model import CleanPodPolicy, Job, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.status import (
     NON_FINITE_WEIGHTS,
     has_non_finite_weights,
@@ -149,16 +149,26 @@ def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
     if job.spec.clean_pod_policy is CleanPodPolicy.NONE:
         yield from group.stop_agents(job, pods, _STOP_REASON)  # Otherwise they would keep training or waiting.
         yield from (_delete(pod) for pod in pods if pod.ip is None and pod.exit is None and not pod.deleting)
+        if job.spec.queue is not None and _has_grace_ended(job, now):  # Kueue gives its quota to the next job.
+            yield from (StopPod(p.name, p.uid) for p in pods if _uses_resources(p) and _can_be_stopped(p))
     elif job.spec.clean_pod_policy is CleanPodPolicy.ALL:
         yield from (_delete(pod) for pod in pods if not pod.deleting)
     else:
         yield from (_delete(pod) for pod in standbys if not pod.deleting)  # They have no training logs.
-        if now < timing.wait_end(job.status.completion_time or now, STOP_GRACE, now):
+        if not _has_grace_ended(job, now):
             yield from group.stop_agents(job, members, _STOP_REASON)
         else:
             active = [pod for pod in members if _uses_resources(pod) and not pod.deleting]
             yield from (_delete(pod) for pod in active if pod.exit is None)
             yield from (StopPod(pod.name, pod.uid) for pod in active if pod.exit is not None and not pod.is_stopping)
+
+
+def _has_grace_ended(job: Job, now: datetime) -> bool:
+    return now >= timing.wait_end(job.status.completion_time or now, STOP_GRACE, now)
+
+
+def _can_be_stopped(pod: Pod) -> bool:
+    return pod.ip is not None and not pod.deleting and not pod.is_stopping
 
 
 def _uses_resources(pod: Pod) -> bool:

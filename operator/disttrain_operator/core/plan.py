@@ -96,8 +96,8 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.clean_up(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
-    decision = runtime.record_copy(snapshot, now) or refusal.fail_if_refused(snapshot, now)
-    if (decision := decision or refusal.keep_suspended(snapshot, now)) is not None:
+    decision = runtime.record_copy(snapshot, now) or refusal.keep_suspended(snapshot, now)
+    if (decision := decision or refusal.fail_if_refused(snapshot, now)) is not None:
         return decision
     if status.incarnation == 0:
         return _admit(snapshot, now)

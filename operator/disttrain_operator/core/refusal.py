@@ -37,7 +37,7 @@ def classify_refusal(message: str) -> str | None:
 def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     """Fail the job if its pods can never be created. Return None otherwise.
 
-    A job that has pods is never failed, and neither is one that ran before an administrator tightened the rules.
+    A job that has pods or has run is never failed. It waits, because an edit or a change of the rules can be undone.
     """
     job, error = snapshot.job, snapshot.pod_create_error or (snapshot.queue and snapshot.queue.error) or ""
     if job.invalid is not None and job.has_invalid_pod:
@@ -46,7 +46,7 @@ def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         reason, message = found, f"the worker pods cannot be created: {_REQUEST.sub('', error)}"
     else:
         return None
-    if any(not pod.foreign for pod in snapshot.pods) or (reason == POD_NOT_ALLOWED and progress.has_run(job.status)):
+    if any(not pod.foreign for pod in snapshot.pods) or progress.has_run(job.status):
         return None
     return finish.fail(snapshot, job.status, now, reason, message)
 

@@ -141,7 +141,7 @@ class Workloads:
         if queue is None and key not in self._entries:
             return None
         entry = self._entries.setdefault(key, _Entry())
-        source = (job.uid, job.generation, queue, *job.kueue_labels.items())
+        source = (job.uid, job.generation, queue, job.status.runtime, *job.kueue_labels.items())
         if source != entry.source or (entry.retry_at is not None and entry.retry_at <= now):
             entry.is_stale, entry.retry_at = True, None
         if entry.is_stale:
@@ -152,8 +152,13 @@ class Workloads:
         return replace(entry.state, error=entry.state.error or entry.write_error)
 
     async def _find_default_queue(self, job: Job, now: datetime) -> str | None:
-        """Return the namespace's default queue for a job that has not started. Its pods would be queued one by one."""
-        if job.status.incarnation > 0 or not await self._discovery.is_served(WORKLOADS, now):
+        """Return the namespace's default queue, in which the job's pods would otherwise be queued one by one.
+
+        A job that is running outside of Kueue is left alone. One whose label was removed gets it back.
+        """
+        has_pods = job.status.incarnation > 0 and not finish.was_suspended(job.status)
+        is_outside = has_pods and not waiting.is_waiting(job.status) and (job.namespace, job.name) not in self._entries
+        if is_outside or not await self._discovery.is_served(WORKLOADS, now):
             return None
         self._default_queues = {name: found for name, found in self._default_queues.items() if now < found[1]}
         if (found := self._default_queues.get(job.namespace)) is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from disttrain_contract import labels
-from disttrain_operator.core import group, program
+from disttrain_operator.core import admission, group, program
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests.meta import Manifest, child_labels
@@ -19,6 +19,8 @@ def build_spec(job: Job) -> Manifest | None:
     is_running = is_true(status.conditions, ConditionType.RUNNING)
     if not is_running and not group.is_reforming(status):
         return None
+    if admission.is_kept_on_one_node(job) and spec.workers + spec.standby > 1:
+        return None  # A replacement must join the survivors on the drained node, so all pods have to leave together.
     members = group.member_indices(job)
     selector: Manifest = {"matchLabels": child_labels(job)}
     if spec.standby or spec.min_workers is not None:

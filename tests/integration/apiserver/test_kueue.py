@@ -241,6 +241,16 @@ async def test_default_queue_counts_each_pod_once(queues: Queues) -> None:
     assert not any(pod["spec"].get("schedulingGates") for pod in await queues.wait_pods("train", 3))
     await queues.wait_usage("fallback", 3)
 
+    job = await queues.driver.api.get(JOBS, "team", "train")
+    uids = {pod["metadata"]["uid"] for pod in await queues.wait_pods("train", 3)}
+    queues.server.kubectl("-n", "team", "label", "dtj", "train", "kueue.x-k8s.io/queue-name-")
+    await queues.wait(
+        "the return of the label",
+        lambda: queues.driver.api.get(JOBS, "team", "train"),
+        lambda found: found["metadata"].get("labels") == job["metadata"]["labels"],
+    )
+    assert {pod["metadata"]["uid"] for pod in await queues.wait_pods("train", 3)} == uids
+
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     created = await queues.driver.api.create(CLAIMS, {"metadata": {"name": "c", "namespace": "team"}, "spec": claim})
     pod = build_access_pod(AccessRequest(claim="c"), created, (), RuntimeImage())

@@ -796,6 +796,14 @@ def test_sidecar_of_finished_job_is_stopped_once() -> None:
     assert run_plan(job, replace(lingering, is_stopping=True), done(1), now=later(60)).actions == ()
 
 
+@pytest.mark.parametrize(("queue", "is_stopped"), [(None, False), ("team", True)])
+def test_policy_none_stops_sidecars_of_queued_job(queue: str | None, is_stopped: bool) -> None:
+    finished = run_plan(make_job(status=running()), done(0), done(1), done(2)).status
+    job = make_job(status=finished, clean_pod_policy=CleanPodPolicy.NONE, queue=queue)
+    actions = run_plan(job, replace(done(0), outlives_trainer=True), done(1), now=later(60)).actions
+    assert (StopPod("mnist-0", "uid-0") in actions) is is_stopped
+
+
 def test_policy_none_stops_agents_and_deletes_unstarted_pods() -> None:
     job = make_job(status=running(), clean_pod_policy=CleanPodPolicy.NONE, active_deadline=timedelta(seconds=60))
     outcome = run_plan(job, active(0), active(2), now=later(60)).status

@@ -47,3 +47,11 @@ def test_invalid_edit_keeps_job_suspended() -> None:
     assert (decision.status.state, decision.status.incarnation, decision.actions) == ("Suspended", 1, ())
     assert "cannot resume: spec.command: wrong size" in condition(decision, ConditionType.SUSPENDED).message
     assert run_plan(replace(job, status=decision.status), now=later(5)).status == decision.status
+
+
+def test_invalid_pod_does_not_fail_job_that_has_run() -> None:
+    suspended = run_plan(make_job(status=running(first_run=later(0)), suspend=True)).status
+    edited = replace(make_job(status=suspended, invalid="spec.template: wrong type"), has_invalid_pod=True)
+    assert run_plan(edited).status.state == "Suspended"
+    resumed = run_plan(make_job(status=suspended)).status
+    assert run_plan(make_job(status=resumed), pod_create_error=INVALID).status.state != "Failed"

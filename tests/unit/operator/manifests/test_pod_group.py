@@ -60,6 +60,12 @@ def test_budget_allows_one_eviction_except_during_recovery() -> None:
     assert get_min_available(replace(suspended, status=run_plan(suspended, idle(0)).status)) is None
 
 
+@pytest.mark.parametrize(("mode", "expected"), [("ReadWriteMany", 2), ("ReadWriteOnce", None)])
+def test_job_on_one_node_has_no_budget(mode: str, expected: int | None) -> None:
+    job = make_parsed_job(checkpoint={"volume": {"size": "1Gi", "accessModes": [mode]}})
+    assert get_min_available(replace(job, status=running(members=(0, 1, 2), first_run=NOW))) == expected
+
+
 def test_budget_counts_only_unfinished_members() -> None:
     spec = disruption_budget.build_spec(make_job(min_workers=1, status=running(members=(3, 0))))
     assert spec is not None and spec["minAvailable"] == 1
