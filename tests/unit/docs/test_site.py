@@ -56,10 +56,7 @@ def pages() -> dict[str, str]:
 
 
 def test_references_show_the_source(pages: dict[str, str]) -> None:
-    assert re.search(
-        r"^\| `workers` \| integer \|.*Default: `1`.*Immutable without spec.elastic", pages["crd.md"], re.M
-    )
-    assert re.search(r"^\| `queueName` \|.*Not implemented yet", pages["crd.md"], re.M)
+    assert re.search(r"^\| `workers` \| integer \|.*Default: `1`.*suspended or has spec.elastic", pages["crd.md"], re.M)
     assert "| `--workers N` |" in pages["cli.md"].partition("## disttrain run\n")[2]
     assert "| `metrics.podMonitor.enabled` | `false` |" in pages["chart.md"]
     assert "### TrainingContext.step\n" in pages["runtime.md"]

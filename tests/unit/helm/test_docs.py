@@ -11,7 +11,7 @@ import yaml
 from support.helm import CHART, Render, of_kind
 
 GUIDES = Path(__file__).parents[3] / "docs" / "guides"
-TEXT = (GUIDES / "install.md").read_text() + (GUIDES / "monitoring.md").read_text()
+TEXT = "".join((GUIDES / page).read_text() for page in ("install.md", "../admin/upgrades.md", "monitoring.md"))
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
 
