@@ -311,7 +311,7 @@ class Reconciler:
         self.cache.update_job(written)
         memory.last_write = now
         if job.status.incarnation == 0 < decision.status.incarnation:
-            self._burst.record_start(now)
+            self._burst.record_start(job.uid, now)
         logs.add_context(incarnation=decision.status.incarnation)
         self.metrics.record_transition(job.status, decision.status)
         return str(written.get("metadata", {}).get("resourceVersion", ""))
@@ -358,6 +358,9 @@ class Reconciler:
             await asyncio.wait({events}, timeout=EVENT_WAIT_SECONDS)
 
         failed_pods = {f.action.index: f for f in failed if isinstance(f.action, CreatePod)}
+        # All admissions can be written long before the last job gets its pods, so creating them prolongs the burst.
+        if to_create - backing_off - failed_pods.keys() and decision.status.incarnation == 1:
+            self._burst.record_start(job.uid, self.now())
         postponed = {index for index, f in failed_pods.items() if isinstance(f.error, Postponed)}
         refused = {index: f for index, f in failed_pods.items() if index not in postponed}
         memory.pod_retries.retain(backing_off | failed_pods.keys())

@@ -6,7 +6,6 @@ events, nor a status that says that it is waiting for workers. During a burst th
 
 from __future__ import annotations
 
-from collections import deque
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Status
@@ -22,15 +21,16 @@ class StartBurst:
     """The times at which the latest jobs started."""
 
     def __init__(self) -> None:
-        self._starts: deque[datetime] = deque(maxlen=BURST_JOBS)
+        self._starts: dict[str, datetime] = {}
 
-    def record_start(self, now: datetime) -> None:
-        """Record that a job is about to create its first pods."""
-        self._starts.append(now)
+    def record_start(self, uid: str, now: datetime) -> None:
+        """Record that a job has been admitted or has created its first pods."""
+        others = [start for start in self._starts.items() if start[0] != uid]
+        self._starts = dict([*others, (uid, now)][-BURST_JOBS:])
 
     def may_postpone(self, status: Status, now: datetime) -> bool:
         """Return whether there is a burst, and the job is new and has nothing to report."""
-        if len(self._starts) < BURST_JOBS or now - self._starts[0] > BURST_WINDOW:
+        if len(self._starts) < BURST_JOBS or now - min(self._starts.values()) > BURST_WINDOW:
             return False
         is_recent = status.start_time is None or abs(now - status.start_time) < MAX_DELAY
         return is_recent and status.incarnation <= 1 and status.first_run is None and status.state in (None, "Starting")

@@ -140,6 +140,18 @@ async def test_burst_postpones_everything_but_pods() -> None:
     assert count_writes(sim) == {"pods": 20, "disttrainjobs": 40, "services": 20, "events": 20}
 
 
+async def test_burst_lasts_while_admitted_jobs_create_pods() -> None:
+    sim, keys = ClusterSimulator(), [("team", f"job-{number}") for number in range(20)]
+    for key in keys:
+        sim.kube.put(JOBS, make_raw_job(key[1], uid=f"uid-{key[1]}", workers=1))
+        sim.kube.deliver(sim.cache)
+        await sim.reconciler.reconcile(key)
+    for key in keys:
+        sim.now += start_burst.BURST_WINDOW / 10
+        await sim.reconciler.reconcile(key)
+    assert count_writes(sim) == {"pods": 20, "disttrainjobs": 20}
+
+
 async def test_connected_agent_ends_postponement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start_burst, "BURST_WINDOW", timedelta(hours=1))
     sim = ClusterSimulator()
