@@ -102,7 +102,7 @@ def run_kueue(kubeconfig: Path, folder: Path, namespace: str, **settings: Any) -
     try:
         applied = kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", objects=objects)
         assert applied.returncode == 0, applied.stderr
-        deadline = time.monotonic() + START_SECONDS
+        deadline = time.monotonic() + 4 * START_SECONDS  # Kueue first rewrites its large CRDs.
         while kubectl("get", "workloads,clusterqueues,localqueues,resourceflavors,topologies,cohorts").returncode:
             assert time.monotonic() < deadline, "Kueue's CRDs are not served"
             time.sleep(0.5)
