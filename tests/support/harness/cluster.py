@@ -29,6 +29,7 @@ API_PATHS = {
     "dtj": "/apis/disttrain.dev/v1alpha1/namespaces/{namespace}/disttrainjobs",
     "lease": "/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases",
     "node": "/api/v1/nodes",
+    "pdb": "/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets",
     "pod": "/api/v1/namespaces/{namespace}/pods",
     "pods": "/api/v1/namespaces/{namespace}/pods",
     "pvc": "/api/v1/namespaces/{namespace}/persistentvolumeclaims",
