@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.access import environment, image
+from dev.cluster import addresses, network
 from dev.cluster.paths import current_paths
 from support.harness.cluster import Cluster, Job, job
 from support.harness.kueue import make, make_queue, run_kueue
@@ -25,7 +26,8 @@ def queue(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     if cluster.kubeconfig != current_paths().kubeconfig:
         pytest.skip("only the API server of the local cluster can reach webhooks on this machine")
     name = cluster.namespace
-    with run_kueue(cluster.kubeconfig, tmp_path, cluster.namespace):
+    prefix = network.inside(addresses.CONTROL_PLANE_NAMESPACE)
+    with run_kueue(cluster.kubeconfig, tmp_path, cluster.namespace, prefix=prefix):
         cluster.apply(*make_queue(name, cluster.namespace, 2), make("WorkloadPriorityClass", name, value=100))
         yield name
         # Kueue must still run to remove its finalizers.

@@ -8,7 +8,7 @@ import fcntl
 import ipaddress
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -65,9 +65,12 @@ def build_kueue() -> Path:
 
 
 @contextmanager
-def run_kueue(kubeconfig: Path, folder: Path, namespace: str, **settings: Any) -> Iterator[None]:
+def run_kueue(
+    kubeconfig: Path, folder: Path, namespace: str, *, prefix: Sequence[str] = (), **settings: Any
+) -> Iterator[None]:
     """Install Kueue's CRDs and run it for one namespace. `settings` are fields of its configuration.
 
+    The API server calls the webhooks on loopback, so `prefix` must enter its network namespace if it has one.
     Afterwards the webhooks are removed. The CRDs remain.
     """
     program, (webhook_port, health_port) = build_kueue(), free_ports(2)
@@ -96,13 +99,13 @@ def run_kueue(kubeconfig: Path, folder: Path, namespace: str, **settings: Any) -
     }
     (folder / "kueue.yaml").write_text(yaml.safe_dump(config | settings))
     process = ServerProcess(
-        [str(program), f"--kubeconfig={kubeconfig}", f"--config={folder / 'kueue.yaml'}", "--zap-log-level=2"],
+        [*prefix, str(program), f"--kubeconfig={kubeconfig}", f"--config={folder / 'kueue.yaml'}", "--zap-log-level=2"],
         folder / "kueue.log",
     )
     try:
         applied = kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", objects=objects)
         assert applied.returncode == 0, applied.stderr
-        deadline = time.monotonic() + 4 * START_SECONDS  # Kueue first rewrites its large CRDs.
+        deadline = time.monotonic() + START_SECONDS
         while kubectl("get", "workloads,clusterqueues,localqueues,resourceflavors,topologies,cohorts").returncode:
             assert time.monotonic() < deadline, "Kueue's CRDs are not served"
             time.sleep(0.5)
