@@ -67,7 +67,7 @@ def make_resnet(**changes: Any) -> nn.Module:
 
 
 def make_lora(**changes: Any) -> nn.Module:
-    """Make a Llama with adapters. They do not start at zero, so that both matrices have a gradient in the first step."""
+    """Make a Llama with adapters. They do not start at zero, so both matrices have a gradient at once."""
     from peft import LoraConfig, get_peft_model
 
     adapter = LoraConfig(r=4, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM", init_lora_weights=False)
