@@ -1,0 +1,63 @@
+"""`ExportPlan`, which tells `disttrain export` how to turn a checkpoint into a folder for `from_pretrained`.
+
+The ranks have the model and its libraries, and the client may not even have torch. The ranks therefore decide which
+files the folder has and what its tensors are called, and store that in the checkpoint. The client only copies bytes.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import zipfile
+from dataclasses import dataclass, field
+
+PLAN_FILE = "export.zip"
+"""The name of the plan among the static files of a checkpoint."""
+MODEL_WEIGHTS = "model.safetensors"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+BASE_FOLDER = "base/"
+"""Contains the model to which an adapter applies."""
+_INDEX, _FILES = "plan.json", "files/"
+
+
+@dataclass(kw_only=True)
+class ExportPlan:
+    """The contents of an exported folder. Paths are relative to it."""
+
+    files: dict[str, bytes] = field(default_factory=dict)
+    """Configuration and tokenizer files by path."""
+    weights: dict[str, dict[str, str]] = field(default_factory=dict)
+    """For each safetensors file, maps the names in it to those in the checkpoint. If empty, the names are kept."""
+    needs_base: bool = False
+    """Whether `BASE_FOLDER` is always exported, because the base model cannot be loaded from anywhere else."""
+    warnings: list[str] = field(default_factory=list)
+    """What the folder lacks, for the user."""
+
+    def encode(self) -> bytes:
+        """Return the plan as a ZIP archive. Equal plans give equal bytes, so that a job stores the archive once."""
+        index = {"weights": self.weights, "needsBase": self.needs_base, "warnings": self.warnings}
+        members = {_FILES + path: data for path, data in self.files.items()}
+        members[_INDEX] = json.dumps(index, sort_keys=True).encode()
+        buffer = io.BytesIO()
+        with zipfile.ZipFile(buffer, "w") as archive:
+            for name in sorted(members):
+                archive.writestr(zipfile.ZipInfo(name), members[name])  # A ZipInfo has a fixed date.
+        return buffer.getvalue()
+
+    @classmethod
+    def decode(cls, data: bytes) -> ExportPlan:
+        """Parse the result of `encode`. The caller must check the paths. Raises ValueError."""
+        try:
+            with zipfile.ZipFile(io.BytesIO(data)) as archive:
+                if any(member.compress_type != zipfile.ZIP_STORED for member in archive.infolist()):
+                    raise ValueError("it is compressed")  # It could expand to any size.
+                index = json.loads(archive.read(_INDEX))
+                files = {n.removeprefix(_FILES): archive.read(n) for n in archive.namelist() if n.startswith(_FILES)}
+            return cls(
+                files=files,
+                weights={path: {k: str(v) for k, v in names.items()} for path, names in index["weights"].items()},
+                needs_base=bool(index["needsBase"]),
+                warnings=[str(warning) for warning in index["warnings"]],
+            )
+        except (zipfile.BadZipFile, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
+            raise ValueError(f"{PLAN_FILE} cannot be read ({error})") from error

@@ -1,0 +1,223 @@
+"""Builds the `ExportPlan` of a task: the files that `save_pretrained` would write, without reading any weights.
+
+`TaskTrainer` calls it before the model is partitioned, which changes modules and their configuration. transformers and
+peft choose the names themselves. They are given a state dict of placeholders on the meta device, and the identity of
+each placeholder in their result tells which tensor of the checkpoint belongs there.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import logging
+import sys
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, ExportPlan
+
+logger = logging.getLogger(__name__)
+
+_MODELING = "transformers.modeling_utils"
+_PEFT_PREFIX = "base_model.model."
+_WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
+"""The children under which peft's layers keep the module that they replace."""
+
+
+def make_export_plan(model: nn.Module, processor: Any) -> ExportPlan:
+    """Describe the folder for a model and its tokenizer or processor. Neither the weights nor the network are needed.
+
+    What cannot be described becomes a warning, because the checkpoints still have all weights.
+    """
+    try:
+        plan = _plan_model(model)
+    except Exception as error:  # The model's class and its libraries may raise anything.
+        problem = f"the model cannot be exported for from_pretrained ({type(error).__name__}: {error})"
+        plan = ExportPlan(warnings=[f"{problem}. Load {MODEL_WEIGHTS} with load_state_dict instead"])
+    if processor is not None:
+        try:
+            plan.files = _capture_files(processor.save_pretrained) | plan.files
+        except Exception as error:
+            plan.warnings.append(f"Task.processor cannot be saved ({type(error).__name__}: {error}). Save it yourself")
+    for warning in plan.warnings:
+        logger.warning("disttrain export: %s", warning)
+    return plan
+
+
+def _plan_model(model: nn.Module) -> ExportPlan:
+    """Describe the outermost transformers or peft model that has all tensors, such as one inside a thin wrapper."""
+    names = list(model.state_dict())
+    for path, module in model.named_modules():
+        prefix = f"{path}." if path else ""
+        is_peft = _is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
+        is_hub_model = _is_instance(module, _MODELING, "PreTrainedModel")
+        # torch.compile forwards attributes to the model that it wraps.
+        if (is_peft or is_hub_model) and not hasattr(module, "_orig_mod") and all(n.startswith(prefix) for n in names):
+            own = {name.removeprefix(prefix): name.removeprefix(prefix) for name in names}
+            plan = _plan_adapters(module) if is_peft else _plan_pretrained(module, own)
+            plan.weights = {file: {k: prefix + v for k, v in keys.items()} for file, keys in plan.weights.items()}
+            return plan
+    return ExportPlan()
+
+
+def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
+    """Describe a transformers model. `names` maps the keys that it has without adapters to those in its state dict."""
+    state = model.state_dict(keep_vars=True)
+    tensors = {name: state[source] for name, source in names.items()}
+    for target, source in (getattr(model, "all_tied_weights_keys", None) or {}).items():
+        if target != source and source in tensors and tensors.get(target) is tensors[source]:
+            del tensors[target]  # from_pretrained ties it again.
+    placeholders = _make_placeholders(tensors)
+    # Some models have other names on the hub than in memory. Where their values differ too, as for fused experts,
+    # the names in memory are kept, as by save_pretrained(save_original_format=False).
+    revert = getattr(sys.modules[_MODELING], "revert_weight_conversion", None)
+    renamed = _find_sources(revert(model, dict(placeholders)), placeholders) if revert else None
+    if renamed is None or len(renamed) != len(tensors):
+        renamed = {name: name for name in tensors}
+
+    config = copy.deepcopy(model.config)
+    config.architectures, config.dtype = [type(model).__name__], str(model.dtype).removeprefix("torch.")
+
+    def save(folder: str) -> None:
+        if getattr(model, "_auto_class", None) is not None:  # The model's code comes with its weights.
+            sys.modules[_MODELING].custom_object_save(model, folder, config=config)
+        config.save_pretrained(folder)
+        if model.can_generate():  # Its save_pretrained refuses unused settings, which many hub models have.
+            generation = copy.copy(model.generation_config)
+            generation.compile_config = None
+            generation.to_json_file(Path(folder, "generation_config.json"))
+
+    return ExportPlan(files=_capture_files(save), weights={MODEL_WEIGHTS: {k: names[v] for k, v in renamed.items()}})
+
+
+def _plan_adapters(model: Any) -> ExportPlan:
+    """Describe the adapters of a `PeftModel`, or of a transformers model after `add_adapter`, and their base model."""
+    is_wrapped = _is_instance(model, "peft", "PeftModel")
+    base = model.get_base_model() if is_wrapped else model
+    prefix = next(f"{path}." if path else "" for path, module in model.named_modules() if module is base)
+    base_names = _list_base_names(base)
+    changing = {prefix + name: prefix + name for name in base_names.values() if _is_changed_by_training(base, name)}
+    origin = getattr(base, "name_or_path", None) or None
+    is_resized = origin is not None and _may_be_resized(base, origin)
+
+    plan = ExportPlan()
+    adapters = sorted(model.peft_config, key=lambda name: name != "default")
+    for adapter in adapters:
+        folder = "" if adapter == adapters[0] else f"{adapter}/"
+        names = changing | _list_adapter_names(model, adapter, has_embeddings=is_resized)
+        plan.weights[folder + ADAPTER_WEIGHTS] = {("" if is_wrapped else _PEFT_PREFIX) + k: v for k, v in names.items()}
+        plan.files[f"{folder}adapter_config.json"] = _encode_adapter_config(model.peft_config[adapter], base, origin)
+
+    if _is_instance(base, _MODELING, "PreTrainedModel"):
+        if getattr(base, "hf_quantizer", None) is not None:
+            return plan  # Only the quantizer can serialize these weights.
+        inner = _plan_pretrained(base, base_names)
+    else:
+        inner = ExportPlan(weights={MODEL_WEIGHTS: base_names})
+    plan.files |= {BASE_FOLDER + path: data for path, data in inner.files.items()}
+    plan.weights[BASE_FOLDER + MODEL_WEIGHTS] = {k: prefix + v for k, v in inner.weights[MODEL_WEIGHTS].items()}
+    plan.needs_base = origin is None
+    return plan
+
+
+def _list_adapter_names(model: Any, adapter: str, *, has_embeddings: bool) -> dict[str, str]:
+    """Map the keys of an adapter's file to those of the model's state dict."""
+    config = model.peft_config[adapter]
+    placeholders = _make_placeholders(model.state_dict())
+    # The default, "auto", would ask the hub at every start of a rank.
+    selected = sys.modules["peft"].get_peft_model_state_dict(
+        model, dict(placeholders), adapter, save_embedding_layers=has_embeddings
+    )
+    if config.peft_type in ("PROMPT_TUNING", "PREFIX_TUNING") and not getattr(config, "prefix_projection", False):
+        # peft has computed this by looking up every row of the embedding.
+        selected["prompt_embeddings"] = placeholders[f"prompt_encoder.{adapter}.embedding.weight"]
+    if (names := _find_sources(selected, placeholders)) is None:
+        raise ValueError(f"peft converts the weights of adapter {adapter!r} to save it")
+    return names
+
+
+def _list_base_names(base: nn.Module) -> dict[str, str]:
+    """Map the keys that a model had before peft changed it to its current keys."""
+    names = {}
+    for key in base.state_dict():
+        *path, leaf = key.split(".")
+        module, original = base, []
+        for part in path:
+            if not _is_peft_layer(module):
+                original.append(part)
+            elif part not in _WRAPPED_LAYERS:
+                break
+            module = getattr(module, part)
+        else:
+            if not _is_peft_layer(module):
+                names[".".join((*original, leaf))] = key
+    return names
+
+
+def _is_peft_layer(module: nn.Module) -> bool:
+    return any(name in _WRAPPED_LAYERS for name, _ in module.named_children())
+
+
+def _is_changed_by_training(base: nn.Module, key: str) -> bool:
+    """Return whether a tensor of the base model changes. peft would not save it, but loads it from the adapter."""
+    path, _, leaf = key.rpartition(".")
+    module = base.get_submodule(path)
+    if isinstance(tensor := getattr(module, leaf, None), nn.Parameter):
+        return tensor.requires_grad
+    return bool(getattr(module, "track_running_stats", False))
+
+
+def _may_be_resized(base: Any, origin: str) -> bool:
+    """Return whether the vocabulary may differ from that of the pretrained model."""
+    if (size := getattr(base.config, "vocab_size", None)) is None:
+        return False
+    try:
+        revision = getattr(base.config, "_commit_hash", None) or "main"
+        return bool(
+            size != type(base.config).from_pretrained(origin, revision=revision, local_files_only=True).vocab_size
+        )
+    except (OSError, ValueError):
+        return True
+
+
+def _encode_adapter_config(config: Any, base: nn.Module, origin: str | None) -> bytes:
+    config = copy.deepcopy(config)
+    config.inference_mode = True
+    config.base_model_name_or_path = config.base_model_name_or_path or origin
+    fields = config.to_dict()
+    if config.task_type is None:  # AutoPeftModel then needs the class.
+        fields["auto_mapping"] = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
+    return json.dumps(fields, indent=2, sort_keys=True, default=sorted).encode()  # The order of a set varies.
+
+
+def _make_placeholders(tensors: Mapping[str, Any]) -> dict[str, Tensor]:
+    return {
+        name: torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+        for name, tensor in tensors.items()
+        if isinstance(tensor, Tensor)
+    }
+
+
+def _find_sources(result: Mapping[str, Tensor], placeholders: Mapping[str, Tensor]) -> dict[str, str] | None:
+    """Map each key of `result` to the key of the same object in `placeholders`, or return None if one was computed."""
+    sources = {id(tensor): name for name, tensor in placeholders.items()}
+    if any(id(tensor) not in sources for tensor in result.values()):
+        return None
+    return {name: sources[id(tensor)] for name, tensor in result.items()}
+
+
+def _capture_files(save: Callable[[str], object]) -> dict[str, bytes]:
+    """Return the files that a function writes to a folder."""
+    with tempfile.TemporaryDirectory() as folder:
+        save(folder)
+        return {p.relative_to(folder).as_posix(): p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    """Check the type without importing its library. If the user's code has not imported it, nothing has that type."""
+    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
