@@ -14,6 +14,9 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 
+FrozenTensors = Mapping[str, Mapping[str, Tensor]]
+"""Tensors by the key of their entry, and then by their path in that entry, joined with dots."""
+
 
 class CheckpointableState(ABC):
     """State that can be saved at a sync point. Values are nested dicts, lists, scalars and tensors."""
@@ -41,6 +44,20 @@ class CheckpointableState(ABC):
     def forward_mutable_tensors(self) -> Iterable[Tensor]:
         """Return the tensors in `keys_stable_until_update` that a forward pass may change nevertheless."""
         return ()
+
+    def frozen_tensors(self) -> FrozenTensors:
+        """Return this rank's parameters that are not trained, which are stored and sent only if they differ.
+
+        This is a hint. Their values are compared every time, so a tensor that changes nevertheless is still saved.
+        """
+        return {}
+
+    def static_files(self) -> Mapping[str, bytes]:
+        """Return files that rank zero stores with the checkpoints, once for all of them. A restore ignores them.
+
+        Their names consist of lowercase letters, digits, underscores and dots. They are constant within a process.
+        """
+        return {}
 
     @abstractmethod
     def fingerprint(self) -> Fingerprint:
