@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import register_pytree_node, tree_leaves
 
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
@@ -24,7 +24,7 @@ from disttrain_runtime.errors import TaskError
 Loss = Callable[[Any, Any], Tensor]
 """Maps (outputs, targets) to the mean loss over the samples of a batch, like `F.cross_entropy`.
 
-A mean over anything else, such as the tokens that are not padding (`ignore_index`), also needs `Task.weight`.
+It may also average over the tokens that are not padding. See `Task.weight`.
 """
 
 Weight = Callable[[Any], Tensor]
@@ -34,6 +34,49 @@ LOSS = EVAL_LOSS
 """The name of the metric that every task has."""
 Metric = Callable[[Any, Any], Tensor]
 """Maps (outputs, targets) to one value per sample or token. The runtime averages them over all ranks."""
+
+
+OWN_LOOP_ADVICE = (
+    "A Task has one loss and one update per step. For a recipe that needs its own loop, such as a GAN, write that loop "
+    "with disttrain_runtime.TrainingContext"
+)
+
+
+class Arguments(list[Any]):
+    """The inputs of a model that takes several positional arguments."""
+
+
+register_pytree_node(Arguments, lambda values: (list(values), None), lambda values, _: Arguments(values))
+
+
+def get_model_loss(outputs: Any, targets: Any) -> Tensor:
+    """Return the loss that the model has computed. This is the default of `Task.loss`.
+
+    Raises:
+        TaskError: The outputs are not a scalar tensor, and have neither an entry `loss` nor exactly one scalar.
+    """
+    loss = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", None)
+    if isinstance(loss, Tensor):
+        return loss
+    values = (
+        outputs.values()
+        if isinstance(outputs, Mapping)
+        else outputs
+        if isinstance(outputs, (tuple, list))
+        else [outputs]
+    )
+    scalars = [value for value in values if isinstance(value, Tensor) and not value.dim()]
+    if len(scalars) == 1:
+        return scalars[0]
+    if scalars:
+        raise TaskError(
+            f"Task: loss is not set, and the model returned {len(scalars)} scalars. Set loss to a function of "
+            f"(outputs, targets) that selects or adds them. {OWN_LOOP_ADVICE}"
+        )
+    raise TaskError(
+        f"Task: loss is not set, and the model returned no loss in its {type(outputs).__name__}. Put the labels into "
+        "the samples if the model computes its loss from them, or set loss to a function of (outputs, targets)"
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,9 +100,9 @@ class Task:
     method.
     """
     train_data: Any
-    """A map-style dataset whose items are pairs (inputs, targets). `__getitems__` is used if it exists."""
-    loss: Loss
-    """Returns the mean over the samples, or the mean weighted by `weight`."""
+    """A map-style dataset whose items are dicts or tuples (*inputs, targets). `__getitems__` is used if it exists."""
+    loss: Loss = get_model_loss
+    """Returns the mean loss of a batch. The default is the loss that the model returns, as those of transformers do."""
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
     """Creates the optimizer from the parameters, for example `partial(torch.optim.SGD, lr=0.1)`."""
     batch_size: int
@@ -71,9 +114,8 @@ class Task:
     weight: Weight | None = None
     """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
 
-    Without it, sequences of unequal length give a different gradient for each number of ranks. It is called on the CPU.
-    It is derived automatically for `nn.CrossEntropyLoss` and `nn.NLLLoss` with class weights, but not for a function
-    that uses such weights.
+    It makes the gradient independent of how a batch is split, and is called on the CPU. It is derived automatically for
+    a cross-entropy loss over padded tokens and for a masked mean, also inside the model, so few tasks need to set it.
     """
     schedule: Callable[[Optimizer], LRScheduler] | None = None
     """Creates the learning rate scheduler, which is stepped once per training step."""
@@ -82,7 +124,7 @@ class Task:
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
     """The metrics of an evaluation besides the loss, by name. A function returns one value per sample or token."""
     collate: Callable[[list[Any]], Any] | None = None
-    """Maps a list of samples to (inputs, targets). The default is torch's `default_collate`."""
+    """Maps a list of samples to a dict or a tuple (*inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
     """The number of loader processes per rank. With 0, the training process loads the data."""
     tensor_plan: Mapping[str, str] = field(default_factory=dict)
@@ -125,10 +167,12 @@ def _derive_class_weights(loss: Loss) -> Weight | None:
     return weight
 
 
-def call_model(model: nn.Module, inputs: Any) -> Any:
-    """Call the model on a batch's inputs. A mapping is passed as keyword arguments."""
+def call_model(model: Callable[..., Any], inputs: Any) -> Any:
+    """Call the model on a batch's inputs. A mapping and `Arguments` are unpacked."""
     if isinstance(inputs, Tensor):  # The Mapping check is slower, and a pipeline calls this for each layer.
         return model(inputs)
+    if isinstance(inputs, Arguments):
+        return model(*inputs)
     return model(**inputs) if isinstance(inputs, Mapping) else model(inputs)
 
 
@@ -154,12 +198,15 @@ def zero_loss(outputs: Any) -> Tensor:
             "Task: with weight, the model must return tensors, or tuples, lists, dicts or a dataclass of them, "
             f"not {_get_type_name(outputs)}"
         )
+    # A scalar may be the model's own mean of no terms, whose gradient is NaN even if it is multiplied by zero.
+    tensors = [tensor for tensor in tensors if tensor.dim() or not tensor.isnan()] or tensors
     return torch.stack([tensor.flatten()[:0].sum() for tensor in tensors]).sum()
 
 
 def _find_errors(task: Task) -> Iterable[str]:
     if not isinstance(task.model, nn.Module):
-        yield f"model must be a torch.nn.Module, not {_get_type_name(task.model)}"
+        advice = f". {OWN_LOOP_ADVICE}" if isinstance(task.model, (tuple, list, Mapping)) else ""
+        yield f"model must be a torch.nn.Module, not {_get_type_name(task.model)}{advice}"
     elif not any(p.requires_grad for p in task.model.parameters()):
         yield "model has no parameter that requires a gradient, so there is nothing to train"
     yield from _find_data_errors("train_data", task.train_data)
@@ -171,7 +218,8 @@ def _find_errors(task: Task) -> Iterable[str]:
     for name in ("loss", "optimizer", "weight", "schedule", "collate"):
         value = getattr(task, name)
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):
-            yield f"{name} must be callable, not {_get_type_name(value)}"
+            advice = f". {OWN_LOOP_ADVICE}" if name == "loss" and isinstance(value, (tuple, list, Mapping)) else ""
+            yield f"{name} must be callable, not {_get_type_name(value)}{advice}"
     if isinstance(task.optimizer, Optimizer):
         yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
 

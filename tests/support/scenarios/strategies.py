@@ -28,6 +28,7 @@ from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import training_batches
+from disttrain_runtime.trainer.loop import add_derived_weight
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.tasks.basic import Points
 
@@ -71,6 +72,7 @@ class RankTrainer:
         hooks: StrategyHooks | None = None,
     ) -> None:
         leave_group()  # A previous scenario may have left one.
+        task = add_derived_weight(task, config, torch.device("cpu"))
         self.task, self.order = task, SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
         device = torch.device("cpu")
         self.strategy = make_strategy(config, task, device, hooks)

@@ -28,6 +28,7 @@ class Microbatch:
         loss_fraction: Weight of this microbatch's mean loss in that of the batch. The fractions sum to 1.
         is_last: Whether this is the last microbatch of the batch.
         empty: Whether the loss has nothing to average over, for example because all tokens are padding.
+        terms: The sum of the samples' weights, unless the microbatch is the whole global batch or does not count.
     """
 
     inputs: Any
@@ -36,6 +37,7 @@ class Microbatch:
     loss_fraction: float
     is_last: bool
     empty: bool = False
+    terms: float | None = None
 
 
 def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
@@ -43,7 +45,7 @@ def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
     samples = len(batch.share.indices)
     num_microbatches = min(count, samples)
     if num_microbatches == 1:
-        yield Microbatch(batch.inputs, batch.targets, samples, 1.0, is_last=True, empty=batch.empty)
+        yield Microbatch(batch.inputs, batch.targets, samples, 1.0, is_last=True, empty=batch.empty, terms=batch.terms)
         return
     for index in range(num_microbatches):
         first, end = split_range(samples, index, num_microbatches)
@@ -55,6 +57,7 @@ def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
             loss_fraction,
             is_last=index == num_microbatches - 1,
             empty=not loss_fraction,
+            terms=loss_fraction * batch.loss_weight or None,
         )
 
 

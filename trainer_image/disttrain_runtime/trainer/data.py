@@ -22,6 +22,8 @@ from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskErr
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.wording import choose_wording
 from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.batch_format import BatchFormat
+from disttrain_runtime.trainer.loss import TokenCount
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
 _LoadedBatch = tuple[BatchSlice, Any, Any, Tensor | None]
@@ -50,12 +52,27 @@ class Batch:
         """Whether all weights are zero, so that the task's mean loss is undefined."""
         return self.weights is not None and not self.loss_weight
 
+    @property
+    def terms(self) -> float | None:
+        """`loss_weight` if other ranks train on further samples of the step, so that it affects the gradient."""
+        return self.loss_weight if 0 < self.share.num_samples < self.share.global_batch_size else None
+
 
 def training_batches(
     task: Task, order: SampleOrder, slices: Iterable[BatchSlice], device: torch.device
 ) -> Iterator[Batch]:
     """Yield the training batch for each slice."""
     return _load_batches(_BatchDataset(task.train_data, task, order.seed), slices, task.num_loader_workers, device)
+
+
+def load_example_batch(task: Task, count: int, device: torch.device) -> Batch:
+    """Return a batch of at most `count` training samples, from the first to the last. It is the same on all ranks."""
+    count, last = min(count, task.batch_size, len(task.train_data)), len(task.train_data) - 1
+    indices = tuple(last * index // max(1, count - 1) for index in range(count))
+    dataset = _BatchDataset(task.train_data, task, 0)
+    return next(
+        _load_batches(dataset, [BatchSlice(0, 0, indices, count, count)], min(1, task.num_loader_workers), device)
+    )
 
 
 def evaluation_batches(task: Task, slices: Iterable[BatchSlice], device: torch.device) -> Iterator[Batch]:
@@ -115,6 +132,7 @@ class _BatchDataset(Dataset[Any]):
     def __init__(self, data: Any, task: Task, seed: int) -> None:
         self.data, self.seed = data, seed
         self.collate, self.weight = task.collate or default_collate, task.weight
+        self.format = BatchFormat(task)
 
     @override
     def __getitem__(self, share: BatchSlice) -> _LoadedBatch:
@@ -126,17 +144,11 @@ class _BatchDataset(Dataset[Any]):
             ) from error
 
     def _load(self, share: BatchSlice) -> _LoadedBatch:
-        batch = self._collate(share)
-        if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-            description = (
-                f"{type(batch).__name__} of {len(batch)}" if isinstance(batch, (tuple, list)) else type(batch).__name__
-            )
-            raise TaskError(
-                f"Task: a collated batch must be a pair (inputs, targets), got {description}. Return a "
-                "tokenizer's dict as the inputs, and put token weights into the targets for Task.weight"
-            )
-        weights = _to_sample_weights(self.weight(batch[1]), share) if self.weight is not None else None
-        return share, batch[0], batch[1], weights
+        inputs, targets = self.format.split(self._collate(share), len(share.indices))
+        if self.weight is None:
+            return share, inputs, targets, None
+        weights = self.weight((inputs, targets) if isinstance(self.weight, TokenCount) else targets)
+        return share, inputs, targets, _to_sample_weights(weights, share)
 
     def _collate(self, share: BatchSlice) -> Any:
         """Load and collate the samples, with one call if the dataset has `__getitems__` or is a TensorDataset."""

@@ -25,8 +25,9 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
-from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict, zero_loss
+from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict
 from disttrain_runtime.trainer.data import Batch, evaluation_batches
+from disttrain_runtime.trainer.loss import compute_loss
 from disttrain_runtime.trainer.sampler import BatchSlice, evaluation_slices
 
 
@@ -163,7 +164,7 @@ def _iterate_batches(task: Task, group: Group, dp_info: DataParallelInfo, microb
 
 def _measure(task: Task, outputs: Any, batch: Batch) -> Iterator[tuple[str, Tensor]]:
     """Yield the vector to accumulate for each metric: (sum, count), or the counts of a `Counted` metric."""
-    loss = (zero_loss(outputs) if batch.empty else task.loss(outputs, batch.targets)).double() * batch.loss_weight
+    loss = compute_loss(task, outputs, batch.targets, empty=batch.empty).double() * batch.loss_weight
     yield LOSS, torch.stack([loss, loss.new_tensor(batch.loss_weight)])
     for name, metric in task.metrics.items():
         if isinstance(metric, Counted):

@@ -9,18 +9,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache
 
 import torch
 
 from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, training_batches
+from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.hooks import TaskHooks
+from disttrain_runtime.trainer.loss import Pair, check_equal_weights, derive_weight
 from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.strategy_state import StrategyState
 
@@ -31,6 +34,7 @@ class TaskTrainer:
     def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
+        task = add_derived_weight(task, run.strategy, device)
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
         hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
@@ -79,3 +83,23 @@ class TaskTrainer:
     def _before_update(self) -> None:
         if self._is_warm:
             self.context.engine.before_update()
+
+
+def add_derived_weight(task: Task, config: StrategyConfig, device: torch.device) -> Task:
+    """Return the task with a `weight` if its loss averages over tokens. Call this before `make_strategy`."""
+    if task.weight is not None:
+        return task
+    if not config.is_replicated or any(param.is_meta for param in task.model.parameters()):
+        device = torch.device("cpu")
+
+    @cache
+    def load(count: int) -> Pair:
+        batch = load_example_batch(task, count, device)
+        return batch.inputs, batch.targets
+
+    with torch.random.fork_rng(devices=[]):  # Loading a batch seeds the generator.
+        weight = derive_weight(task, load, device)
+        if weight is not None and config.privacy is not None:
+            check_equal_weights(weight, load)
+            return task
+    return task if weight is None else replace(task, weight=weight)

@@ -32,8 +32,9 @@ from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.task import Task, call_model, zero_loss
+from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.loss import compute_loss
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +221,8 @@ class ParallelPlan(metaclass=ABCMeta):
         self.hooks.enter(Phase.SYNCHRONIZING)
         with self.precision.autocast():
             outputs = call_model(self.forward_module, batch.inputs)
-            loss = zero_loss(outputs) if batch.empty else self.task.loss(outputs, batch.targets)
-        return check_loss(loss)
+            terms = batch.terms if self.config.privacy is None else None  # With privacy, samples have no weights.
+            return compute_loss(self.task, outputs, batch.targets, empty=batch.empty, terms=terms)
 
     @property
     def forward_module(self) -> nn.Module:
@@ -338,23 +339,6 @@ class ShardedPlan(ParallelPlan):
             layout={"parts": self.num_shards, **(layout or {})},
             **{"saves_unsharded_tensors": self.group.is_rank_zero, **groups},
         )
-
-
-def check_loss(loss: object) -> Tensor:
-    """Return the value of the task's loss function after checking that it can be differentiated.
-
-    Raises:
-        TaskError: It is not a scalar tensor that requires gradients.
-    """
-    if not isinstance(loss, Tensor):
-        problem = type(loss).__name__
-    elif loss.dim():
-        problem = f"a tensor of shape {tuple(loss.shape)}"
-    elif not loss.requires_grad:
-        problem = "a tensor that does not require gradients"
-    else:
-        return loss
-    raise TaskError(f"Task: loss must return a scalar tensor that depends on the parameters, but returned {problem}")
 
 
 def _check_state_is_tensors(model: nn.Module) -> None:

@@ -36,11 +36,12 @@ from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_and_pad
 from disttrain_runtime.strategies.parallel.pipeline.plan import Pipeline
 from disttrain_runtime.strategies.parallel.pipeline.stage import VirtualStage
-from disttrain_runtime.strategies.parallel.plan import ParallelPlan, check_loss
+from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.privacy.sample_norms import SampleNormRecorder, SquaredNorms
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch, training_batches
+from disttrain_runtime.trainer.loss import compute_loss
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
 _NORM_EPSILON = 1e-6
@@ -254,7 +255,7 @@ def _differentiate_loss(task: Task, outputs: Any, targets: Any) -> tuple[Tensor,
             f"{len(outputs)} for a batch of {samples}. Flatten sequences in the loss instead of in the model."
         )
     leaf = outputs.detach().requires_grad_()
-    loss = check_loss(task.loss(leaf, targets))
+    loss = compute_loss(task, leaf, targets)
     (gradient,) = torch.autograd.grad(loss, leaf)
     return loss.detach(), gradient
 

@@ -59,12 +59,13 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import (
 )
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
-from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan, check_loss
+from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel, reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.parallel.tensor import find_stage_starts, resolve_tensor_plan, shard_layers
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.loss import compute_loss
 from disttrain_runtime.trainer.sampler import split_range
 
 _DEFAULT_MICROBATCHES_PER_STAGE = 4
@@ -308,7 +309,7 @@ class Pipeline(ShardedPlan):
 
     def _compute_task_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> tuple[Tensor, Tensor]:
         with self.precision.autocast():
-            loss = check_loss(self.task.loss(outputs, microbatch.targets))
+            loss = compute_loss(self.task, outputs, microbatch.targets)
         return loss.detach(), self.precision.scale_loss(loss)
 
     def _get_schedule(self, inputs: Any) -> Schedule:
