@@ -7,6 +7,7 @@ repeated blocks.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -74,14 +75,51 @@ def is_recomputing() -> bool:
 
 def _run_checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     # Opacus uses functorch for layers that it has no formula for, and functorch does not support checkpointing.
-    if torch._C._are_functorch_transforms_active():
+    if torch._C._are_functorch_transforms_active() or not torch.is_grad_enabled():
         return forward(*args, **kwargs)
+    if any(map(_is_cache, (*args, *kwargs.values()))):
+        # The block appends to the cache, so its recomputation needs the cache as it is now. Passing none instead
+        # would change the result of models that read it in training, as with prefix tuning.
+        forward = partial(_call_with_cache, forward, [(args, kwargs)])
+        args, kwargs = _copy_caches(args, kwargs)
     # PyTorch saves the RNG state only of devices that it finds in positional arguments, so kwargs is passed as one.
     return checkpoint(_call, forward, kwargs, *args, use_reentrant=False)
 
 
 def _call(forward: Callable[..., Any], kwargs: Mapping[str, Any], *args: Any) -> Any:
     return forward(*args, **kwargs)
+
+
+def _call_with_cache(forward: Callable[..., Any], originals: list[Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a block with the original arguments the first time, and afterwards with new copies of the given caches."""
+    args, kwargs = originals.pop() if originals else _copy_caches(args, kwargs)
+    return forward(*args, **kwargs)
+
+
+def _is_cache(value: object) -> bool:
+    """Return whether this is one of transformers' key-value caches, or a layer of one."""
+    bases = type(value).__mro__
+    return any("Cache" in base.__name__ and base.__module__.startswith("transformers.") for base in bases)
+
+
+def _copy_caches(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    return (
+        tuple(_copy_structure(value) if _is_cache(value) else value for value in args),
+        {name: _copy_structure(value) if _is_cache(value) else value for name, value in kwargs.items()},
+    )
+
+
+def _copy_structure(value: Any) -> Any:
+    """Copy a cache with its layers, lists and dicts. Tensors are shared, because a cache grows by replacing them."""
+    if type(value) is list:
+        return [_copy_structure(item) for item in value]
+    if type(value) is dict:
+        return {key: _copy_structure(item) for key, item in value.items()}
+    if not _is_cache(value):
+        return value
+    result = copy(value)
+    vars(result).update(_copy_structure(vars(value)))
+    return result
 
 
 def _is_inside(module: nn.Module, blocks: Sequence[nn.Module]) -> bool:

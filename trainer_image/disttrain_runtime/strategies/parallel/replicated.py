@@ -3,6 +3,9 @@
 If the synchronizer is all-reduce, the model is wrapped in `DistributedDataParallel` (DDP), which reduces gradients
 while the backward pass is still running. The wrapper is built once, in a group of this process alone, and is then moved
 from group to group. What it has learned about the order of the gradients therefore survives a failure.
+
+A model that leaves parameters unused in the warm-up gets DDP's `find_unused_parameters`. For any other model,
+`GradientCompleter` handles the steps that do.
 """
 
 from __future__ import annotations
@@ -20,10 +23,12 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import PeerGoneError, TaskError
+from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
+from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
+from disttrain_runtime.strategies.parallel.unused import GradientCompleter
 from disttrain_runtime.trainer.data import Batch
 
 _MEGABYTE = 1024 * 1024
@@ -47,6 +52,7 @@ class Replicated(ParallelPlan):
         self._ddp: DistributedDataParallel | None = None
         self._grad_hook: GradHook | None = None
         self._finds_unused_parameters = False
+        self._completer: GradientCompleter | None = None
         self._autotuned_shapes = set[tuple[torch.Size, ...]]()
         # A GPU waits for incoming data by itself while the CPU runs ahead, so the CPU may block anywhere in the pass.
         receives_buffers = ctx.overlap_reduction and any(True for _ in persistent_buffers(model))
@@ -118,34 +124,34 @@ class Replicated(ParallelPlan):
         self.ddp._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
 
     @override
-    def finish_backward(self) -> None:
-        """Check that DDP has received every gradient.
+    def backward_microbatch(self, microbatch: Microbatch, scale: float, step: int) -> Tensor:
+        if self._completer is not None:
+            self._completer.begin_pass()
+        return super().backward_microbatch(microbatch, scale, step)
 
-        Raises:
-            TaskError: The last microbatch did not use a parameter that DDP waits for.
-        """
-        if not self.reduces_gradients or self.config.synchronization.static_graph:
-            return
-        try:
-            self.ddp._check_reducer_finalized()  # type: ignore[no-untyped-call]
-        except RuntimeError:
-            unused = self._find_unused_parameters()
-            what = f"{unused[0]!r} ({len(unused)} unused in total)" if unused else "a parameter"
-            raise TaskError(
-                f"Task: this step did not use {what}, although earlier steps did, and allReduce waits for its "
-                "gradient. Add 0 × its sum to the loss, or set strategy.synchronization.method to parameterServer, "
-                "which treats a missing gradient as zero"
-            ) from None
+    @override
+    def finish_backward(self) -> None:
+        if self._completer is not None:
+            self._completer.complete()
+            # DDP would rebuild its buckets in the order of this step, which may not be the order of the warm-up. A
+            # rank that joins later would then have other buckets, and sum values that do not belong together.
+            self.ddp.reducer._reset_state()
 
     def _wrap_in_ddp(self) -> None:
-        ignored = list(_find_non_persistent_buffers(self.model))
-        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(self.model, ignored)  # type: ignore[no-untyped-call]
+        self._completer = None
+        if not (self._finds_unused_parameters or self.config.synchronization.static_graph):
+            self._completer = GradientCompleter(
+                self.model, is_accumulated=self.config.accumulate > 1, is_compressed=self._grad_hook is not None
+            )
+        module = self.model if self._completer is None else self._completer.module
+        ignored = list(_find_non_persistent_buffers(module))
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ignored)  # type: ignore[no-untyped-call]
         bucket_megabytes = self.config.synchronization.bucket_megabytes
         if self._grad_hook is not None and self._grad_hook.single_bucket:
             model_bytes = sum(param.numel() * param.element_size() for param in self.model.parameters())
             bucket_megabytes = min(1 + model_bytes // _MEGABYTE, _MAX_BUCKET_MEGABYTES)
         self._ddp = DistributedDataParallel(
-            self.model,
+            module,
             device_ids=[self.device] if self.device.type == "cuda" else None,
             gradient_as_bucket_view=True,
             init_sync=False,
@@ -161,10 +167,13 @@ class Replicated(ParallelPlan):
         self.save_buffers()
         torch.autograd.backward(self.compute_loss(batch))
         if self.reduces_gradients:
-            self.ddp.parameters_to_ignore.update(_find_non_persistent_buffers(self.model))  # The pass may add some.
-            if self._find_unused_parameters() and not self.config.synchronization.static_graph:
+            self.ddp.parameters_to_ignore.update(_find_non_persistent_buffers(self.ddp.module))  # A pass may add some.
+            has_unused = any(param.grad is None and param.requires_grad for param in self.model.parameters())
+            if has_unused and not self.config.synchronization.static_graph:
                 self._enable_find_unused_parameters()  # The buckets then keep the model's order.
             else:
+                if self._completer is not None:
+                    self._completer.complete()
                 self.ddp.reducer._rebuild_buckets()  # The next forward pass would begin with this.
         self.restore_buffers()
         self.model.zero_grad(set_to_none=True)
@@ -173,9 +182,6 @@ class Replicated(ParallelPlan):
         self._finds_unused_parameters, self._ddp = True, None
         gc.collect()  # This removes the old wrapper's hooks from the parameters.
         self._wrap_in_ddp()
-
-    def _find_unused_parameters(self) -> list[str]:
-        return [name for name, param in self.model.named_parameters() if param.grad is None and param.requires_grad]
 
     def _register_abort_checks(self) -> None:
         """Make a long backward pass end early if the group is aborted. DDP itself notices only after the pass."""
