@@ -8,6 +8,7 @@ whose typed parameters are the job's arguments:
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping, Sized
 from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Any
@@ -94,7 +95,7 @@ class Task:
     """Everything that is specific to one training run. Invalid fields raise `TaskError` at construction."""
 
     model: nn.Module
-    """The model, on the CPU. All ranks build the same one, because their generators are seeded alike.
+    """The model, on the CPU or the meta device. All ranks build the same one, because their generators are seeded alike.
 
     The runtime moves it to the device and calls `train()`. A layer that must stay in evaluation mode overrides that
     method.
@@ -129,6 +130,18 @@ class Task:
     """The number of loader processes per rank. With 0, the training process loads the data."""
     tensor_plan: Mapping[str, str] = field(default_factory=dict)
     """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
+
+    pretrained: str | os.PathLike[str] | None = None
+    """A safetensors file, or a folder of them as `save_pretrained` writes it, with the model's initial weights.
+
+    Each rank reads only its own part. With a model on the meta device, no rank needs memory for the whole model.
+    """
+    initializer: Callable[[nn.Module], object] | None = None
+    """For a model on the meta device: initializes one module, like the function that is passed to `model.apply`.
+
+    It runs after the layers' own initialization (`reset_parameters`, or that of transformers), which is all that most
+    models need. It sees whole tensors on the CPU, and does not affect those that `pretrained` provides.
+    """
 
     def __post_init__(self) -> None:
         for message in _find_errors(self):
@@ -210,6 +223,7 @@ def _find_errors(task: Task) -> Iterable[str]:
     elif not any(p.requires_grad for p in task.model.parameters()):
         yield "model has no parameter that requires a gradient, so there is nothing to train"
     yield from _find_data_errors("train_data", task.train_data)
+    yield from _find_initial_value_errors(task)
     yield from _find_metric_errors(task)
     yield from _find_number_errors(task)
     for name, style in task.tensor_plan.items():
@@ -222,6 +236,13 @@ def _find_errors(task: Task) -> Iterable[str]:
             yield f"{name} must be callable, not {_get_type_name(value)}{advice}"
     if isinstance(task.optimizer, Optimizer):
         yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
+
+
+def _find_initial_value_errors(task: Task) -> Iterable[str]:
+    if task.pretrained is not None and not isinstance(task.pretrained, (str, os.PathLike)):
+        yield f"pretrained must be the path of a safetensors file or of a folder, not {_get_type_name(task.pretrained)}"
+    if task.initializer is not None and not callable(task.initializer):
+        yield f"initializer must be callable, not {_get_type_name(task.initializer)}"
 
 
 def _find_metric_errors(task: Task) -> Iterable[str]:

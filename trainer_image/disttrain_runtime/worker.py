@@ -26,6 +26,7 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.system.process import set_process_name
 from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
+from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer
 
@@ -72,8 +73,12 @@ def _build_trainer(runtime: RankRuntime) -> TaskTrainer:
     run, device = runtime.config.run, select_device(runtime.config.rank_info)
     if device.type == "cuda":
         torch.cuda.set_device(device)  # A plain "cuda" in the task's code or kernels then means this device.
-    reseed(run.seed, RngStream.BUILD, 0, 0)
-    trainer = TaskTrainer(build_task(run.entrypoint or "", run.args), runtime, device)
+
+    def build() -> Task:
+        reseed(run.seed, RngStream.BUILD, 0, 0)
+        return build_task(run.entrypoint or "", run.args)
+
+    trainer = TaskTrainer(build(), runtime, device, rebuild_model=lambda: build().model)
     _KEEP_ALIVE.append(trainer)
     return trainer
 

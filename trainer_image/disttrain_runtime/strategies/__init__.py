@@ -6,20 +6,24 @@ A `Strategy` is composed of independent parts, each chosen by a section of `spec
 - `sync/`: the synchronizer, which keeps the replicas in agreement.
 - `compression/`: the compressor, with which a synchronizer sends fewer bytes.
 - `privacy/`: the differential privacy mechanism.
+- `materialize/`: the memory and the initial values of a model that is partitioned or built on the meta device.
 
 `make_strategy` builds it. Only the modules that the job needs are imported.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pkgutil import resolve_name
 
 import torch
+from torch import nn
 
 from disttrain_contract.combinations import validation_errors
 from disttrain_contract.strategy import METHODS, SAMPLE, StrategyConfig
 from disttrain_runtime.errors import EntrypointError, TaskError
 from disttrain_runtime.strategies.hooks import StrategyHooks
+from disttrain_runtime.strategies.materialize.materializer import Materializer, needs_values
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan, PlanContext
 from disttrain_runtime.strategies.privacy import make_privacy
 from disttrain_runtime.strategies.strategy import Strategy
@@ -30,7 +34,11 @@ __all__ = ["Strategy", "StrategyHooks", "make_strategy"]
 
 
 def make_strategy(
-    config: StrategyConfig, task: Task, device: torch.device, hooks: StrategyHooks | None = None
+    config: StrategyConfig,
+    task: Task,
+    device: torch.device,
+    hooks: StrategyHooks | None = None,
+    rebuild_model: Callable[[], nn.Module] | None = None,
 ) -> Strategy:
     """Build the strategy that a job asks for around its task.
 
@@ -39,6 +47,7 @@ def make_strategy(
         task: The model, data, loss and optimizer to train.
         device: The device of this rank.
         hooks: Connects the strategy to the training loop.
+        rebuild_model: Builds the task's model again. It lets a sharded rank free the weights that it was built with.
 
     Raises:
         EntrypointError: The API server would have rejected the configuration.
@@ -57,6 +66,12 @@ def make_strategy(
             "other samples in its batch, and no noise covers that. Remove weight and any class weights of the loss, "
             "and let the loss be the mean of the samples' own losses"
         )
+    materializer = None
+    if not config.is_replicated or needs_values(task):
+        materializer = Materializer(task, rebuild_model)
+        task = materializer.task
+        if config.is_replicated:
+            materializer.materialize_whole_model()
     privacy = make_privacy(config, task)
     synchronizer: type[Synchronizer] = resolve_name(config.synchronizer_class)
     # Opacus needs the complete gradient of each sample before anything is reduced, which rules out DDP.
@@ -68,6 +83,7 @@ def make_strategy(
         hooks or StrategyHooks(),
         overlap_reduction=synchronizer.overlaps_with_backward and not uses_opacus,
         exchanges_between_steps=synchronizer.exchanges_between_steps,
+        materializer=materializer,
     )
     plan: ParallelPlan = resolve_name(config.plan_class)(ctx)
     return Strategy(plan, synchronizer, privacy)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, final
 
@@ -38,11 +38,13 @@ from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
+from disttrain_runtime.strategies.parallel.task_guards import explain_missing_values
 from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
+from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
@@ -72,6 +74,8 @@ class Strategy:
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
+        is_update_interrupted: Whether the optimizer step of a shard ended with an error, which leaves the shard
+            unusable. A hook that reads a sharded parameter may communicate, and so be interrupted by a peer's failure.
     """
 
     def __init__(
@@ -82,7 +86,9 @@ class Strategy:
         self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
         self.precision = plan.precision
         self.is_sharded = self.lockstep = plan.shard.is_sharded
-        self.has_pending_update = False
+        self.has_pending_update = self.is_update_interrupted = False
+        self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
+        """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
         self._finished = 0
         self._overflowed = False
         self._initial_loss_scale = self.precision.state_dict()
@@ -167,9 +173,13 @@ class Strategy:
 
     def broadcast_initial_state(self) -> None:
         """Start all ranks from rank zero's initial weights. Collective."""
-        self.plan.broadcast_initial_weights()
-        if self.is_sharded:
-            self._activate(self._reshard())
+        if isinstance(self.plan, ShardedPlan):
+            self._discard_shard()
+            shard = self.plan.apply()
+            self.plan.broadcast_initial_weights()
+            self._activate(self._join_shard(shard))
+        else:
+            self.plan.broadcast_initial_weights()
         self._finished = 0
         with torch.no_grad():
             self.sync.reset()
@@ -213,13 +223,20 @@ class Strategy:
         return self._synchronizer_class(ctx)
 
     def _reshard(self) -> Synchronizer:
-        """Shard a new copy of the model and return its synchronizer. Collective.
-
-        The previous state stays in use until `_activate`, so it survives if the group fails in between.
-        """
+        """Partition the model anew, and return its synchronizer. The caller must load a state into it. Collective."""
         assert isinstance(self.plan, ShardedPlan)
-        with self.plan.source_model_access():
-            sync = self._make_synchronizer(self.plan.apply())
+        self.plan.materializer.discard_built_values()
+        return self._join_shard(self.plan.apply())
+
+    def _discard_shard(self) -> None:
+        """Give up this rank's shard and free its optimizer state, before a checkpoint or the initial state is loaded."""
+        self._detached = {}, {}
+        self.optimizer.zero_grad(set_to_none=True)
+        self.optimizer.state.clear()
+        release_free_memory()
+
+    def _join_shard(self, shard: ModelShard) -> Synchronizer:
+        sync = self._make_synchronizer(shard)
         sync.channel = self._channel
         sync.join(self.group)
         return sync
@@ -228,6 +245,7 @@ class Strategy:
         """Train with this synchronizer and its shard from now on."""
         self.sync, self.state = sync, sync.state
         self.has_pending_update, self._stashed_params = False, []
+        self.is_update_interrupted, self._detached = False, None
         self.precision.load_state_dict(self._initial_loss_scale)
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
@@ -273,7 +291,8 @@ class Strategy:
             loss = privacy.forward_backward(batch)
         else:
             step, total = self._count_loss_terms(batch)
-            loss = self.plan.forward_backward(batch, total)
+            with explain_missing_values() if self.is_sharded else nullcontext():
+                loss = self.plan.forward_backward(batch, total)
         self.sync.reduce_gradients(step)
         if privacy is not None:
             privacy.after_reduction(index)
@@ -321,6 +340,8 @@ class Strategy:
         A sharded strategy only discards what would affect `shard_state_dict`, because a load must follow anyway.
         """
         self.has_pending_update = False
+        if self._detached is not None:
+            return
         self.sync.rollback()
         self.plan.restore_buffers()
         self.optimizer.zero_grad(set_to_none=True)
@@ -365,6 +386,7 @@ class Strategy:
     def _step_optimizer(self) -> None:
         """Advance the optimizer, the loss scale and the schedule. This needs no communication."""
         self.hooks.enter(Phase.UPDATING)
+        self.is_update_interrupted = self.is_sharded
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -375,11 +397,14 @@ class Strategy:
                 # warning that no step was taken.
                 vars(self.optimizer)["_opt_called"] = True
             elif not self._overflowed:
-                with implicit_replication():  # The foreach kernels get DTensors and plain tensors in one list.
+                # The foreach kernels get DTensors and plain tensors in one list.
+                with implicit_replication(), self.plan.watch_task_code():
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
         if self.state.schedule is not None:
-            self.state.schedule.step()
+            with self.plan.watch_task_code():
+                self.state.schedule.step()
+        self.is_update_interrupted = False
         self.plan.finish_step()
 
     # ----- Evaluation and monitoring -----
@@ -444,6 +469,8 @@ class Strategy:
 
     def rank_local_state(self) -> Mapping[str, Any]:
         """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[1]
         return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
 
     def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
@@ -475,6 +502,8 @@ class Strategy:
 
     def shard_state_dict(self) -> dict[str, Any]:
         """Return this rank's shard of the state at the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[0]
         state = self._shared_state()
         # The replacement of a rank in the only replica continues that replica. Otherwise a replica's own state must
         # not be duplicated into another one.
@@ -488,6 +517,9 @@ class Strategy:
         source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
         # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
         rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}
+        # If the group fails before `_activate`, this rank must still be able to offer the shard that it has now.
+        is_empty = self.state.shard.is_placeholder
+        self._detached = self._detached or ({} if is_empty else self.shard_state_dict(), self.rank_local_state())
         sync = self._reshard()
         usable = self._select_for_shard([rank_local], sync.shard)
         if sync.uses_snapshot and self.has_rank_local_state:
@@ -553,6 +585,7 @@ class Strategy:
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
+            self._discard_shard()
             self._activate(self._reshard())
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}

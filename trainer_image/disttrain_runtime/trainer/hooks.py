@@ -128,7 +128,7 @@ class TaskHooks(TrainingHooks):
         self._runtime.heartbeat.enter(Phase.REPORTING)
         with engine.progress.paused():
             self.eval_metrics = evaluate(
-                self._task,
+                strategy.task,
                 strategy.evaluation_model(),
                 engine.group,
                 strategy.dp_info,

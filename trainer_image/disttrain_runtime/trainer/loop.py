@@ -7,11 +7,12 @@ progress reports and graceful stops come from the context. `StrategyState` prese
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
 
 import torch
+from torch import nn
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
@@ -31,14 +32,20 @@ from disttrain_runtime.trainer.strategy_state import StrategyState
 class TaskTrainer:
     """Trains a task on one rank."""
 
-    def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
+    def __init__(
+        self,
+        task: Task,
+        runtime: RankRuntime,
+        device: torch.device,
+        rebuild_model: Callable[[], nn.Module] | None = None,
+    ) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
         task = add_derived_weight(task, run.strategy, device)
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
         hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
-        self.strategy = make_strategy(run.strategy, task, device, hooks)
+        self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
         check_metric(task, run.evaluation.metric)
         self._warm_up()
         self.hooks = TaskHooks(task, self.strategy, self._order, runtime)

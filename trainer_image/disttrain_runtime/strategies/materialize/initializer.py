@@ -162,13 +162,15 @@ def _initialize_adapters(model: Any) -> None:
     """Initialize the LoRA layers that a peft tuner has added."""
     for name, config in model.peft_config.items():
         method = getattr(config, "init_lora_weights", None)
-        if method not in (True, "gaussian") or getattr(config, "use_dora", False):
+        if method not in (True, False, "gaussian") or getattr(config, "use_dora", False):
             raise TaskError(
                 f"Task: the peft adapter {name!r} cannot be initialized on the meta device, where only LoRA with "
-                "init_lora_weights=True or 'gaussian' is supported. Build the model on the CPU"
+                "init_lora_weights=True, False or 'gaussian' is supported. Build the model on the CPU"
             )
         for layer in model.modules():
             if hasattr(layer, "reset_lora_parameters"):
+                for adapter in (table[name] for table in (layer.lora_A, layer.lora_B) if name in table):
+                    adapter.reset_parameters()
                 layer.reset_lora_parameters(name, method)
 
 

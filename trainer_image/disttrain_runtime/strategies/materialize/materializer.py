@@ -71,6 +71,11 @@ class Materializer:
         self._built_values: dict[ModelTensor, Tensor] = {}
         self._buffers: dict[ModelTensor, tuple[Tensor, Tensor]] = {}
         """The object and the initial values of each buffer."""
+        if task.initializer is not None and not any(tensor.original.is_meta for tensor in self._tensors):
+            raise TaskError(
+                "Task: initializer is for a model on the meta device, but this one has values. Build it inside "
+                "`with torch.device('meta')`, or call model.apply(initializer) yourself"
+            )
         if needs_values(task):
             _check_no_meta_attributes(task.model)
             self._load_buffers()
@@ -254,7 +259,7 @@ class Materializer:
 def needs_values(task: Task) -> bool:
     """Return whether the task's model was not built with all the values that training starts from."""
     tensors = (*task.model.parameters(), *task.model.buffers())
-    return task.pretrained is not None or any(tensor.is_meta for tensor in tensors)
+    return task.pretrained is not None or task.initializer is not None or any(tensor.is_meta for tensor in tensors)
 
 
 def _distribute(tensor: ModelTensor, full: Tensor, group: Group, src_rank: int) -> None:

@@ -74,6 +74,23 @@ def get_local_offsets(tensor: Tensor) -> tuple[int, ...]:
     return _get_bounds(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
 
 
+def select_local(full: Any, owner: Tensor) -> Tensor:
+    """Return the region of a full tensor that this rank holds of `owner`. It is a view unless `full` is lazy."""
+    bounds = zip(get_local_offsets(owner), to_local(owner.detach()).shape, strict=True)
+    region: Tensor = full[tuple(slice(offset, offset + size) for offset, size in bounds)]
+    return region
+
+
+def copy_from_full(owner: Tensor, full: Tensor) -> None:
+    """Overwrite this rank's part of a tensor with its region of the full values."""
+    to_local(owner.detach()).copy_(select_local(full, owner))
+
+
+def copy_to_full(full: Tensor, owner: Tensor) -> None:
+    """Write this rank's part of a tensor into its region of the full values."""
+    select_local(full, owner).copy_(to_local(owner.detach()))
+
+
 def _get_coordinate(tensor: DTensor) -> Sequence[int]:
     coordinate = tensor.device_mesh.get_coordinate()
     assert coordinate is not None, "this rank is not part of the tensor's mesh"

@@ -13,16 +13,17 @@ tensor parallelism, and each slice is then sharded.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.conv import _ConvNd
@@ -38,16 +39,19 @@ from disttrain_runtime.distributed.mesh import (
     get_coordinate,
     make_device_mesh,
 )
-from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.errors import EntrypointError, TaskError
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
 from disttrain_runtime.strategies.compression import HalfCast, make_half_cast
 from disttrain_runtime.strategies.microbatch import Microbatch
+from disttrain_runtime.strategies.parallel.pass_monitor import PassMonitor
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.parallel.tensor import apply_tensor_parallel
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.trainer.data import Batch
+
+logger = logging.getLogger(__name__)
 
 _AUTOCAST_LAYERS = (nn.Linear, _ConvNd, nn.MultiheadAttention)
 """Layers whose parameters autocast converts to 16 bits."""
@@ -116,9 +120,18 @@ class FSDP(ShardedPlan):
             reshard_after_forward=True,
             cast=make_half_cast(self.config) if self.reduces_gradients else None,
         )
+        self.materialize(model.modules())
+        self._monitor = PassMonitor(model)
         groups = {axis: self._mesh.get_group(axis) for axis in self._mesh.mesh_dim_names or ()}
         replica_group = groups.pop(DP_REPLICATE, None)
         return self._make_shard(model, replica_group=replica_group, shard_groups=groups)
+
+    @override
+    def forward_backward(self, batch: Batch, total: float) -> Tensor:
+        self._monitor.begin_step()
+        loss = super().forward_backward(batch, total)
+        self._monitor.finish_step(self.group.all_reduce_max if self.reduces_gradients else self.shard.max_in_replica)
+        return loss
 
     @override
     def split_batch(self, batch: Batch) -> Sequence[Microbatch]:
@@ -157,8 +170,6 @@ def apply_fsdp(
 ) -> None:
     """Shard a model in place: first each block, then the remaining parameters.
 
-    Each block moves to the device just before it is sharded, so the whole model never has to fit there.
-
     Args:
         model: The model or pipeline stage.
         mesh: The ranks over which gradients are averaged. Parameters are sharded over its last axis.
@@ -166,7 +177,15 @@ def apply_fsdp(
         output_dtype: The dtype to which the model's output is converted.
         reshard_after_forward: If false, gathered parameters are kept until the gradients are reduced.
         cast: Converts gradients before they are sent.
+
+    Raises:
+        TaskError: The model has a scalar parameter.
     """
+    if scalar := next((name for name, param in model.named_parameters() if not param.dim()), None):
+        raise TaskError(
+            f"Task: strategy.parallelism.shard cannot split the parameter {scalar!r}, which has no dimensions. Give it "
+            "the shape (1,), or remove strategy.parallelism.shard"
+        )
     reduce_scatter = AllToAllReduceScatter(cast) if cast is not None or mesh.device_type == "cpu" else None
     for block in (*_find_independent_blocks(model), model):
         block_policy = replace(policy, output_dtype=output_dtype) if block is model else policy
@@ -229,12 +248,37 @@ def _find_independent_blocks(model: nn.Module) -> Iterator[nn.Module]:
     for module in model.modules():
         for param in module.parameters(recurse=False):
             owners.setdefault(id(param), set()).add(module)
-    blocks = find_blocks(model)
+    dropped = _find_dropped_layers(model)
+    blocks = [block for block in _unpack_containers(find_blocks(model)) if block not in dropped]
     uses = Counter(id(param) for block in blocks for param in block.parameters())
     for block in blocks:
         members = set(block.modules())
         if block is not model and all(owners[id(p)] <= members and uses[id(p)] == 1 for p in block.parameters()):
             yield block
+
+
+def _unpack_containers(blocks: Iterable[nn.Module]) -> Iterator[nn.Module]:
+    """Replace the containers that are never called, and whose parameters would never be gathered, by their elements."""
+    for block in blocks:
+        if type(block).forward is nn.Module.forward and isinstance(block, (nn.ModuleList, nn.ModuleDict)):
+            yield from _unpack_containers(block.children())
+        else:
+            yield block
+
+
+def _find_dropped_layers(model: nn.Module) -> set[nn.Module]:
+    """Return the layers that LayerDrop (Fan et al. 2020) skips at random, in the convention of transformers.
+
+    Each rank skips other layers, so they cannot be gathered one by one.
+    """
+    dropped: set[nn.Module] = set()
+    for module in model.modules():
+        rate = getattr(module, "layerdrop", getattr(getattr(module, "config", None), "layerdrop", 0))
+        if isinstance(rate, float) and rate > 0:
+            dropped.update(layer for child in module.children() if isinstance(child, nn.ModuleList) for layer in child)
+    if dropped:
+        logger.warning("layerdrop is set, so those layers are gathered all at once. Set it to 0 to save memory")
+    return dropped
 
 
 @contextmanager

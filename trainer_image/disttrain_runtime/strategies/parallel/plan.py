@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -28,9 +28,10 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.batch_norm import BatchNormCheck
 from disttrain_runtime.strategies.hooks import StrategyHooks
+from disttrain_runtime.strategies.materialize.materializer import Materializer
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
-from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
+from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
@@ -78,6 +79,7 @@ class PlanContext:
         hooks: Receives the phases of each step.
         overlap_reduction: Whether the plan may sum gradients over the replicas during the backward pass.
         exchanges_between_steps: Whether parameters from other replicas may still be arriving when a step begins.
+        materializer: Gives the model its memory and its initial values. A sharded plan needs one.
     """
 
     task: Task
@@ -86,6 +88,7 @@ class PlanContext:
     hooks: StrategyHooks
     overlap_reduction: bool = False
     exchanges_between_steps: bool = False
+    materializer: Materializer | None = None
 
 
 class ParallelPlan(metaclass=ABCMeta):
@@ -237,6 +240,10 @@ class ParallelPlan(metaclass=ABCMeta):
         """Return a context in which backward passes accumulate gradients without reducing them."""
         return nullcontext()
 
+    def watch_task_code(self) -> AbstractContextManager[None]:
+        """Return a context for the task's hooks, in which a use of what this rank lacks raises `TaskError`."""
+        return nullcontext()
+
     def finish_backward(self) -> None:  # noqa: B027 - Optional.
         """Complete and check the gradients after the last microbatch."""
 
@@ -266,10 +273,10 @@ class ParallelPlan(metaclass=ABCMeta):
 class ShardedPlan(ParallelPlan):
     """A plan in which no rank holds the whole model.
 
-    The task's model stays on the CPU as it was built, so a group without a checkpoint can start from it. Each group
-    shards a new copy. Tensors of other pipeline stages are on the meta device: they get no gradients and the optimizer
-    skips them. Parameter names and optimizer indices are therefore the same under every layout, and a checkpoint can
-    be loaded under another one.
+    Each group partitions the task's own model anew, on the meta device, and then allocates this rank's piece. Tensors
+    of other pipeline stages stay on the meta device: they get no gradients and the optimizer skips them. Parameter
+    names and optimizer indices are therefore the same under every layout, and a checkpoint can be loaded under another
+    one.
     """
 
     def __init__(self, ctx: PlanContext) -> None:
@@ -277,9 +284,9 @@ class ShardedPlan(ParallelPlan):
         super().__init__(ctx)
         self._batch_norm_check.remove_hooks()
         self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
-        self._stale_guard = StaleModelGuard(ctx.task.model)
-        # The optimizer factory gets the original's parameters, and may read them to initialize its state.
-        self.task = replace(ctx.task, optimizer=self._stale_guard.suspended()(ctx.task.optimizer))
+        assert ctx.materializer is not None, "make_strategy provides one"
+        self.materializer, self._guard = ctx.materializer, PartitionGuard(ctx.task.model)
+        self.task = self._guard.wrap_functions(ctx.task)
 
     @property
     @abstractmethod
@@ -293,7 +300,11 @@ class ShardedPlan(ParallelPlan):
 
     @abstractmethod
     def _shard_model(self, model: nn.Module) -> ModelShard:
-        """Shard a copy of the task's model in place, and move this rank's piece to its device. Collective."""
+        """Partition the model, whose tensors are on the meta device, in place, and call `materialize`. Collective."""
+
+    def materialize(self, modules: Iterable[nn.Module]) -> None:
+        """Allocate this rank's part of the tensors that belong directly to these modules. The values come later."""
+        self.materializer.materialize(modules, self.device)
 
     def _find_remote_modules(self) -> Collection[nn.Module]:
         """Return the modules of `self.model` whose forward pass runs only on other ranks."""
@@ -306,28 +317,22 @@ class ShardedPlan(ParallelPlan):
         """Call `adopt_layout` if the job's settings allow this layout, which may come from a run with other ones."""
 
     def apply(self) -> ModelShard:
-        """Shard a new copy of the task's model for the current group, and train it from now on. Collective."""
-        with self._stale_guard.suspended():
-            model = self._stale_guard.copy_model()
-            modules = list(model.modules())
-            self.shard, self.saved_buffers = self._shard_model(model), {}
-            model.train()
-            self._stale_guard.track(modules, self._find_remote_modules())
+        """Partition the task's model for the current group. Its parameters lose their values. Collective."""
+        self.materializer.reset()
+        self.saved_buffers = {}
+        self.shard = self._shard_model(self.task.model)
+        self.shard.model.train()
+        self._guard.mark_remote(self._find_remote_modules())
         return self.shard
-
-    def source_model_access(self) -> AbstractContextManager[None]:
-        """Return a context in which the task's original model may be used."""
-        return self._stale_guard.suspended()
 
     @override
     def broadcast_initial_weights(self) -> None:
-        with self.source_model_access():
-            super().broadcast_initial_weights()
+        """Give the shard from the last `apply` the values that training starts with. Collective."""
+        self.materializer.load_initial_values(self.group)
 
     @override
-    def finish_step(self) -> None:
-        self._stale_guard.check_attributes()
-        super().finish_step()
+    def watch_task_code(self) -> AbstractContextManager[None]:
+        return self._guard.watch_task_code()
 
     def _make_shard(self, model: nn.Module, layout: Mapping[str, Any] | None = None, **groups: Any) -> ModelShard:
         """Describe a sharded model. `groups` are further fields of `ModelShard`."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
-import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
@@ -74,7 +73,7 @@ class TensorParallel(ShardedPlan):
     def _shard_model(self, model: nn.Module) -> ModelShard:
         tp_mesh = self._mesh.submesh(TENSOR)
         apply_tensor_parallel(model, self.task.tensor_plan, tp_mesh, sequence=self.config.parallelism.sequence)
-        _move_unsharded_layers(model, self.device)
+        self.materialize(model.modules())
         if self.config.activation_checkpointing:
             apply_activation_checkpointing(find_blocks(model))
         groups = {TENSOR: self._mesh.get_group(TENSOR)}
@@ -168,17 +167,6 @@ def shard_layers(model: nn.Module, styles: Mapping[str, str], mesh: DeviceMesh, 
     for layer in map(model.get_submodule, torch_styles):
         if isinstance(layer, nn.Embedding) and layer.weight.requires_grad:
             layer.weight.register_post_accumulate_grad_hook(_shard_embedding_gradient)  # type: ignore[no-untyped-call]
-
-
-def _move_unsharded_layers(model: nn.Module, device: torch.device) -> None:
-    """Move the layers that were not sharded to the device.
-
-    `model.to` would replace the sharded parameters and lose their gradient hooks, and moving the model before it is
-    sharded might exceed the device's memory.
-    """
-    for layer in model.modules():
-        if not any(isinstance(param, DTensor) for param in layer.parameters(recurse=False)):
-            layer._apply(lambda tensor: tensor.to(device), recurse=False)  # type: ignore[no-untyped-call]
 
 
 def _shard_embedding_gradient(param: Tensor) -> None:

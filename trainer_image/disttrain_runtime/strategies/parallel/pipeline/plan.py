@@ -44,7 +44,6 @@ from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
     copy_to_meta,
     get_shape_signature,
     infer_boundaries,
-    move_to_meta_,
 )
 from disttrain_runtime.strategies.parallel.pipeline.cost import measure_layer_costs
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
@@ -184,13 +183,11 @@ class Pipeline(ShardedPlan):
         self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
         self._ranges = self._choose_ranges()
         self.chunks, self._schedules = {}, {}
-        position, layers = self._mesh.coordinate, [layer for _, layer in get_layer_chain(model)]
+        position = self._mesh.coordinate
         for index, (first, end) in enumerate(self._ranges):
             if self._get_stage(index) == position.stage:
                 self.chunks[index] = self._build_chunk(model, first, end)
-            else:
-                for layer in layers[first:end]:
-                    move_to_meta_(layer)
+                self.materialize(self.chunks[index].modules())
         sharded_axes = [*self._fsdp_axes[-1:], *([TENSOR] if self._options.tensor > 1 else [])]
         return self._make_shard(
             model,
@@ -204,7 +201,7 @@ class Pipeline(ShardedPlan):
     def _build_chunk(self, model: nn.Module, first: int, end: int) -> VirtualStage:
         """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
         chain = get_layer_chain(model)[first:end]
-        layers = [layer.to(self.device) for _, layer in chain]
+        layers = [layer for _, layer in chain]
         if self._options.tensor > 1:
             styles, tp_mesh = resolve_tensor_plan(self.task.model, self.task.tensor_plan), self._mesh.submesh(TENSOR)
             if self._options.sequence:

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.strategies.optimizers import build_optimizer
 from disttrain_runtime.strategies.parallel.dtensor import to_local
-from disttrain_runtime.strategies.parallel.stale_model import ServerUpdateGuard
+from disttrain_runtime.strategies.parallel.task_guards import make_server_update_guard
 from disttrain_runtime.task import Task
 
 _CLIP_EPSILON = 1e-6
@@ -69,7 +69,7 @@ class Server:
         # An optimizer may treat parameters by shape or position, so it gets all of them, the others as meta tensors.
         counterparts = {id(p): _copy_parameter(p, "cpu" if id(p) in served else "meta") for p in model.parameters()}
         self._optimizer, self._schedule = build_optimizer(task, list(counterparts.values()))
-        self._guard = ServerUpdateGuard(task.model)
+        self._guard = make_server_update_guard(task.model)
         self._parameters = [counterparts[id(p)] for p in partition]
         ordered = [p for group in self._optimizer.param_groups for p in group["params"]]
         self._state_indices = frozenset(i for i, p in enumerate(ordered) if not p.is_meta)
