@@ -32,8 +32,8 @@ from torch.distributed.tensor.parallel.style import ParallelStyle
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
+from disttrain_runtime.strategies.parallel.tensor_plan import COLUMN, ROW
 
-COLUMN, ROW = "column", "row"
 SEQUENCE_DIM = 1
 NORMS = (nn.LayerNorm, nn.RMSNorm)
 
@@ -43,7 +43,7 @@ def apply_sequence_parallel(chain: Sequence[tuple[str, nn.Module]], plan: Mappin
 
     Args:
         chain: Named modules, each of which feeds the next.
-        plan: `column` or `row` for each layer to shard, by qualified name.
+        plan: `COLUMN` or `ROW` for each layer to shard, by qualified name.
         mesh: The one-dimensional tensor-parallel mesh.
 
     Raises:
@@ -55,14 +55,14 @@ def apply_sequence_parallel(chain: Sequence[tuple[str, nn.Module]], plan: Mappin
     for index, (name, block) in enumerate(chain):
         if not is_block[index]:
             continue
-        parallelize_module(block, mesh, get_parallel_styles(name, block, plan, mesh.size()), src_data_rank=None)
+        parallelize_module(block, mesh, get_parallel_styles(name, block, plan), src_data_rank=None)
         if index == 0 or not is_block[index - 1]:
             _shard_input(name, block, mesh)
         if index + 1 == len(chain) or not is_block[index + 1]:
             _gather_output(block, mesh)
 
 
-def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str], ranks: int) -> dict[str, ParallelStyle]:
+def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str]) -> dict[str, ParallelStyle]:
     """Return the parallel style of each submodule of a block, by its name within the block.
 
     Raises:
@@ -72,9 +72,7 @@ def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str], ra
     for local_name, module in block.named_modules():
         full_name = f"{name}.{local_name}" if local_name else name
         if full_name in plan:
-            check_divisible(full_name, module, plan[full_name], ranks)
-            check_untied(block, local_name, module)
-            _check_nested_linear(local_name, full_name, module)
+            _check_nested_linear(local_name, full_name, module, plan[full_name])
             styles[local_name] = (
                 ColwiseParallel(input_layouts=Shard(SEQUENCE_DIM))
                 if plan[full_name] == COLUMN
@@ -101,31 +99,6 @@ def reduce_partial_gradients(parameters: Iterable[nn.Parameter], group: dist.Pro
         assert isinstance(parameter, DTensor) and isinstance(parameter.grad, DTensor), "see _is_partial"
         full = parameter.grad.to_local()
         parameter.grad = DTensor.from_local(full, parameter.device_mesh, parameter.placements, run_check=False)
-
-
-def check_divisible(name: str, layer: nn.Module, style: str, ranks: int) -> None:
-    """Raise `TaskError` if the dimension that `style` shards is not divisible by the number of ranks."""
-    if isinstance(layer, nn.Linear):
-        features = layer.out_features if style == COLUMN else layer.in_features
-    else:
-        assert isinstance(layer, nn.Embedding), "no other layer is in a plan"
-        features = layer.embedding_dim if style == COLUMN else layer.num_embeddings
-    if features % ranks:
-        raise TaskError(
-            f"Task: layer {name!r} has {features} features, which cannot be sharded evenly over {ranks} ranks. "
-            "Make the size a multiple of parallelism.tensor."
-        )
-
-
-def check_untied(model: nn.Module, name: str, layer: nn.Module) -> None:
-    """Raise `TaskError` if the layer has tied parameters. Sharding replaces them, which would break the tie."""
-    param_ids = {id(p) for p in layer.parameters(recurse=False)}
-    for other, module in model.named_modules():
-        if module is not layer and any(id(p) in param_ids for p in module.parameters(recurse=False)):
-            raise TaskError(
-                f"Task: layers {name!r} and {other!r} share a parameter, so tensor parallelism cannot shard either. "
-                "Remove both from tensor_plan, or untie them."
-            )
 
 
 def _shard_input(name: str, block: nn.Module, mesh: DeviceMesh) -> None:
@@ -171,13 +144,19 @@ def _is_inside(layer: str, block: str) -> bool:
     return layer == block or layer.startswith(f"{block}.")
 
 
-def _check_nested_linear(local_name: str, name: str, module: nn.Module) -> None:
-    if not local_name or isinstance(module, nn.Embedding):
-        raise TaskError(
-            f"Task: parallelism.sequence shards nn.Linear layers inside blocks, but {name!r} in tensor_plan is "
-            f"{'an nn.Embedding' if isinstance(module, nn.Embedding) else 'a top-level layer'}. "
-            "Put it in a block with its norm, remove it from tensor_plan, or remove parallelism.sequence."
-        )
+def _check_nested_linear(local_name: str, name: str, module: nn.Module, style: str) -> None:
+    if not isinstance(module, nn.Linear):
+        problem = f"is of type {type(module).__name__}"
+    elif not local_name:
+        problem = "is a top-level layer"
+    elif style not in (COLUMN, ROW):
+        problem = f"has the style {style!r}"
+    else:
+        return
+    raise TaskError(
+        f"Task: parallelism.sequence shards pairs of nn.Linear layers inside blocks, but {name!r} in tensor_plan "
+        f"{problem}. Put it in a block with its norm, remove it from tensor_plan, or remove parallelism.sequence."
+    )
 
 
 def _check_norm_shape(name: str, norm: nn.Module) -> None:

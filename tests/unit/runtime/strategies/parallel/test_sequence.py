@@ -31,7 +31,7 @@ def test_input_must_be_one_3d_tensor() -> None:
 def test_styles_of_attention_block() -> None:
     block = Attention(8)
     block.value = nn.Identity()
-    styles = get_parallel_styles("3", block, {"3.query": "column", "3.key": "column", "3.out": "row"}, 2)
+    styles = get_parallel_styles("3", block, {"3.query": "colwise", "3.key": "colwise", "3.out": "rowwise"})
     assert {name: type(style) for name, style in styles.items()} == {
         "norm": SequenceParallel,
         "query": ColwiseParallel,
@@ -52,23 +52,23 @@ class BlockWithSequenceNorm(Block):
         self.norm = nn.LayerNorm((6, 8))
 
 
-MLP_PLAN = {"0.up": "column", "0.down": "row"}
+MLP_PLAN = {"0.up": "colwise", "0.down": "rowwise"}
 
 
 @pytest.mark.parametrize(
     ("block", "plan", "message"),
     [
-        (Attention(8), {"0.query": "column"}, "does not support '0.value'"),
+        (Attention(8), {"0.query": "colwise"}, "does not support '0.value'"),
         (BlockWithParameter(), MLP_PLAN, r"does not support '0' \(BlockWithParameter\)"),
         (BlockWithSequenceNorm(), MLP_PLAN, "only norms over the last dimension"),
-        (nn.Linear(8, 8), {"0": "column"}, "a top-level layer"),
-        (Block(7, 0.0), MLP_PLAN, "cannot be sharded evenly"),
-        (nn.Sequential(nn.Embedding(8, 8)), {"0.0": "row"}, "an nn.Embedding"),
+        (nn.Linear(8, 8), {"0": "colwise"}, "a top-level layer"),
+        (Block(8, 0.0), {"0.up": "colwise_gather_output"}, "has the style"),
+        (nn.Sequential(nn.Embedding(8, 8)), {"0.0": "rowwise"}, "of type Embedding"),
     ],
 )
 def test_unsupported_block_is_rejected(block: nn.Module, plan: dict[str, str], message: str) -> None:
     with pytest.raises(TaskError, match=message):
-        get_parallel_styles("0", block, plan, 4)
+        get_parallel_styles("0", block, plan)
 
 
 def test_stage_without_sharded_layers_is_unchanged() -> None:

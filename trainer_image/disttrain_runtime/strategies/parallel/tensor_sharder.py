@@ -1,0 +1,214 @@
+"""Shards the layers of a `TensorPlan` with DTensor, and checks that the model still computes the same function.
+
+Between the layers of a pair, the model's own code runs on a slice of the features. That is correct only if it treats
+features or heads independently, which its structure does not reveal. The sharded layers therefore have a second mode,
+in which each of them takes and returns all features. This *gathering* mode equals the unsharded model whatever the
+plan, so it is the reference for the check, and no rank needs the whole model.
+
+torch's `ColwiseParallel` and `RowwiseParallel` do the same as the hooks here, but they have one fixed mode, reject
+GPT-2's `Conv1D`, and replace tied parameters with separate ones.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+
+from disttrain_contract.strategy import Parallelism
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies.blocks import get_layer_chain
+from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel
+from disttrain_runtime.strategies.parallel.tensor_plan import (
+    COLUMN,
+    GATHERED_COLUMN,
+    ROW,
+    SPLIT_ROW,
+    SUMMED_GRADIENTS,
+    get_placement,
+    is_within,
+    resolve_tensor_plan,
+)
+from disttrain_runtime.strategies.parallel.trial_pass import TrialPassError, find_difference, run_trial_pass
+from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.data import Batch
+
+logger = logging.getLogger(__name__)
+
+
+class TensorSharder:
+    """Applies tensor parallelism for the tensor-parallel, FSDP and pipeline plans.
+
+    Attributes:
+        plan: The layers to shard.
+        is_gathering: Whether the layers of a pair exchange all features. A guessed plan does until it is verified.
+
+    Raises:
+        TaskError: The task's model cannot be sharded.
+    """
+
+    def __init__(self, task: Task, options: Parallelism) -> None:
+        self._ranks, self._is_sequence_parallel = options.tensor, options.sequence
+        can_shard_tied = options.stages == 1 and not options.sequence
+        self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
+        self.is_gathering = self.plan.is_guessed
+        self._is_verified = False
+        self._attention: dict[str, nn.Module] = {}
+        if options.sequence and self.plan.is_guessed:
+            raise TaskError(
+                "Task: parallelism.sequence needs to be told which layers to shard. Name them in tensor_plan, or "
+                "remove parallelism.sequence."
+            )
+
+    def shard(self, model: nn.Module, mesh: DeviceMesh, within: Sequence[str] = ("",)) -> None:
+        """Shard layers in place. Nothing is sent, and the parameters may be on the meta device.
+
+        Args:
+            model: The unsharded model.
+            mesh: The tensor-parallel ranks.
+            within: Only layers inside these modules are sharded.
+        """
+        if self._is_sequence_parallel:
+            chain = [(name, layer) for name, layer in get_layer_chain(model) if is_within(name, within)]
+            apply_sequence_parallel(chain, self.plan.styles, mesh)
+            return
+        layers = {model.get_submodule(n): style for n, style in self.plan.styles.items() if is_within(n, within)}
+        _distribute_parameters({layer: style for layer, style in layers.items() if style != SUMMED_GRADIENTS}, mesh)
+        for layer, style in layers.items():
+            if style == SUMMED_GRADIENTS:
+                for module in layer.modules():
+                    _transform_parameters(module, partial(self._sum_gradient, mesh))
+                continue
+            layer.register_forward_pre_hook(partial(self._prepare_input, mesh, style))
+            layer.register_forward_hook(partial(self._prepare_output, style))
+            if isinstance(layer, nn.Embedding):
+                _transform_parameters(layer, _shard_gradient)
+        self._attention |= {n: model.get_submodule(n) for n, _ in self.plan.head_counts if is_within(n, within)}
+        self._set_gathering(self.is_gathering)
+
+    def verify(self, shard: ModelShard, precision: Precision, batch: Batch) -> None:
+        """Compare the outputs and gradients of both modes, unless a rank of the group has done so. Collective.
+
+        If they differ and the task did not name the layers, training continues in gathering mode.
+
+        Raises:
+            TaskError: They differ under `Task.tensor_plan`, or the model uses a sharded parameter outside its layer.
+        """
+        if self._is_sequence_parallel or not self.plan.needs_check:
+            return
+        flags = [self._is_verified, self._is_verified and self.is_gathering]
+        is_verified, is_gathering = shard.group.all_reduce_max(flags)
+        if not is_verified:
+            is_gathering = self._needs_gathering(shard, precision, batch)
+        self._set_gathering(bool(is_gathering))
+        self._is_verified = True
+
+    def _needs_gathering(self, shard: ModelShard, precision: Precision, batch: Batch) -> bool:
+        self._set_gathering(True)
+        try:
+            expected = run_trial_pass(shard, precision, batch)
+        except TrialPassError as error:
+            if "DTensor" in str(error):
+                raise TaskError(
+                    "Task: the model does not work with sharded layers, probably because it uses the weight of one "
+                    f"without calling the layer ({error}). Name only other layers in tensor_plan, or use "
+                    "parallelism.shard: full instead."
+                ) from None
+            # If the model also fails in training mode, the first step reports that with its traceback.
+            logger.warning("The tensor-parallel layers could not be verified in evaluation mode (%s).", error)
+            return self.plan.is_guessed
+        self._set_gathering(False)
+        try:
+            problem = find_difference(run_trial_pass(shard, precision, batch), expected, shard, precision)
+        except TrialPassError as error:
+            problem = f"the model fails on a slice of the features ({error})"
+        if problem is None:
+            return False
+        if self.plan.is_explicit:
+            raise TaskError(
+                f"Task: tensor_plan changes what the model computes: {problem}. The code between a {COLUMN!r} layer "
+                f"and its {ROW!r} layer must treat features or attention heads independently. Use {GATHERED_COLUMN!r} "
+                f"and {SPLIT_ROW!r} for other layers, and {SUMMED_GRADIENTS!r} for a module with parameters inside a "
+                "pair, or remove tensor_plan to have the layers chosen for you."
+            )
+        logger.warning(
+            "Each tensor-parallel layer exchanges all its features, which is slower, because otherwise %s. "
+            "Task.tensor_plan can name the pairs of layers that do not need this.",
+            problem,
+        )
+        return True
+
+    def _set_gathering(self, is_gathering: bool) -> None:
+        self.is_gathering = is_gathering
+        for (name, attribute), count in self.plan.head_counts.items():
+            if name in self._attention:
+                setattr(self._attention[name], attribute, count if is_gathering else count // self._ranks)
+
+    def _prepare_input(self, mesh: DeviceMesh, style: str, layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        is_slice = style == ROW and not self.is_gathering
+        features = DTensor.from_local(args[0], mesh, [Shard(-1) if is_slice else Replicate()], run_check=False)
+        if style in (ROW, SPLIT_ROW) and not is_slice and not isinstance(layer, nn.Embedding):
+            features = features.redistribute(placements=[Shard(-1)])
+        return (features, *args[1:])
+
+    def _prepare_output(self, style: str, layer: nn.Module, args: tuple[Any, ...], output: DTensor) -> Tensor:
+        placement = Shard(output.ndim - 1) if style == COLUMN and not self.is_gathering else Replicate()
+        if output.placements != (placement,):
+            output = output.redistribute(placements=[placement])
+        return output.to_local().clone()  # Autograd forbids in-place operations on the view that `to_local` returns.
+
+    def _sum_gradient(self, mesh: DeviceMesh, param: Tensor) -> Tensor:
+        if self.is_gathering:
+            return param
+        return DTensor.from_local(param, mesh, [Replicate()], run_check=False).to_local(grad_placements=[Partial()])
+
+
+def _distribute_parameters(layers: dict[nn.Module, str], mesh: DeviceMesh) -> None:
+    """Replace the layers' parameters with DTensors. Layers that share a parameter share its replacement."""
+    owners: dict[int, list[tuple[nn.Module, str]]] = {}
+    for layer in layers:
+        for name, param in layer.named_parameters(recurse=False):
+            owners.setdefault(id(param), []).append((layer, name))
+    for uses in owners.values():
+        layer, name = uses[0]
+        param, placement = layer.get_parameter(name), get_placement(layer, name, layers[layer])
+        values = distribute_tensor(param.detach(), mesh, [placement], src_data_rank=None)
+        sharded = nn.Parameter(values, requires_grad=param.requires_grad)
+        for layer, name in uses:
+            layer.register_parameter(name, sharded)
+
+
+def _transform_parameters(module: nn.Module, transform: Callable[[Tensor], Tensor]) -> None:
+    """Make a module's forward pass use `transform(parameter)` for each of its own trainable parameters.
+
+    A hook on a parameter would be lost when FSDP or materialization replaces it.
+    """
+    forward = module.forward
+
+    def forward_with_transform(*args: Any, **kwargs: Any) -> Any:
+        current: dict[str, Any] = module._parameters
+        originals = {name: param for name, param in current.items() if param is not None and param.requires_grad}
+        if torch.is_grad_enabled():
+            current.update({name: transform(param) for name, param in originals.items()})
+        try:
+            return forward(*args, **kwargs)
+        finally:
+            current.update(originals)
+
+    module.forward = forward_with_transform
+
+
+def _shard_gradient(weight: Tensor) -> Tensor:
+    """Keep only this rank's rows of an embedding's gradient. Torch computes those of the whole vocabulary."""
+    assert isinstance(weight, DTensor)
+    view, placements = weight.view_as(weight), weight.placements
+    view.register_hook(lambda gradient: gradient.redistribute(placements=placements))  # type: ignore[no-untyped-call]
+    return view
