@@ -85,8 +85,11 @@ class Task:
     """Maps a list of samples to (inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
     """The number of loader processes per rank. With 0, the training process loads the data."""
-    tensor_plan: Mapping[str, str] = field(default_factory=dict)
-    """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
+    tensor_plan: Mapping[str, Any] = field(default_factory=dict)
+    """For tensor parallelism: the style of each layer, such as "colwise" or "rowwise", by a name with wildcards.
+
+    The default is the model's own plan, or else the attention and feed-forward layers that are recognized by name.
+    """
 
     def __post_init__(self) -> None:
         for message in _find_errors(self):
@@ -165,9 +168,6 @@ def _find_errors(task: Task) -> Iterable[str]:
     yield from _find_data_errors("train_data", task.train_data)
     yield from _find_metric_errors(task)
     yield from _find_number_errors(task)
-    for name, style in task.tensor_plan.items():
-        if style not in ("column", "row"):
-            yield f"tensor_plan[{name!r}] must be 'column' or 'row', got {style!r}"
     for name in ("loss", "optimizer", "weight", "schedule", "collate"):
         value = getattr(task, name)
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):

@@ -19,9 +19,8 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.buckets import weighted_sum
-from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
-from disttrain_runtime.strategies.parallel.tensor import shard_layers
+from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.task import Task
 from support.scenarios.meshes import MeshCase, collect_weights
@@ -118,7 +117,6 @@ def run_short_checks(join_group: JoinGroup) -> dict[str, Any]:
         "missing gradients": _reduce_missing_gradients(group.rank),
         "scalar moments": _average_scalar_moments(group.rank),
         "infinite mask": weighted_sum([torch.tensor([-math.inf, 4.0])], float(group.rank))[0].tolist(),
-        "tied embedding": _shard_tied_embedding(),
         "frozen embedding": _shard_frozen_embedding(),
         "huge weights": _compare_fp16_ring_with_huge_weights(join_group),
         "batch norm": _count_batch_norm_steps(join_group),
@@ -146,18 +144,11 @@ def _average_scalar_moments(rank: int) -> list[float]:
     return [float(optimizer.state[scale]["step"]), *(float(m) for m in weighted_sum(moments, 0.5))]
 
 
-def _shard_tied_embedding() -> str:
-    try:
-        shard_layers(_build_tied_model(), {"0": "row"}, init_device_mesh("cpu", (2,)))
-    except TaskError as error:
-        return str(error)
-    return ""
-
-
 def _shard_frozen_embedding() -> list[int]:
     model = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(4, 6)))
-    shard_layers(model, {"0": "column"}, init_device_mesh("cpu", (2,)))
-    return list(model(torch.tensor([1])).shape)
+    task = replace(_build_task(model.append(nn.Linear(6, 6))), tensor_plan={"0": "column"})
+    TensorSharder(task, Parallelism(tensor=2)).shard(model, init_device_mesh("cpu", (2,)))
+    return list(model[0](torch.tensor([1])).shape)
 
 
 def _compare_fp16_ring_with_huge_weights(join_group: JoinGroup) -> tuple[float, list[float]]:

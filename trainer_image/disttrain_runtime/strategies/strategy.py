@@ -182,6 +182,7 @@ class Strategy:
             The step at which training must end, if that is before the task's last step.
         """
         self._finished = step
+        self.plan.verify()
         return None if self.privacy is None else self.privacy.begin(config, step)
 
     def reapply_hyperparameters(self, finished: int) -> None:

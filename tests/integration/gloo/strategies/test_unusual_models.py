@@ -55,7 +55,6 @@ def test_unusual_parameters_on_two_ranks() -> None:
     assert (steps, mean) == (1.0, pytest.approx(0.1 * 15)), "moments are averaged, but step counts are not"
     assert one["infinite mask"] == [float("-inf"), 4.0], "a weight of zero must not multiply infinity"
     assert one["huge weights"] == other["huge weights"] and one["huge weights"][0] < 1e-3
-    assert "layers '0' and '4' share a parameter" in one["tied embedding"]
     assert one["frozen embedding"] == [1, 3]
     assert one["param groups"] == [(0.1, 2), (1.0, 2)], "the shards replace the parameters that the task selected"
     assert one["zero gradient"]

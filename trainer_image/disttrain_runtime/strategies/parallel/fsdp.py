@@ -45,7 +45,6 @@ from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from disttrain_runtime.strategies.parallel.shard import ModelShard
-from disttrain_runtime.strategies.parallel.tensor import apply_tensor_parallel
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.trainer.data import Batch
 
@@ -99,10 +98,8 @@ class FSDP(ShardedPlan):
 
     @override
     def _shard_model(self, model: nn.Module) -> ModelShard:
-        parallelism = self.config.parallelism
-        if parallelism.tensor > 1:
-            tp_mesh = bind_to_rank(self._mesh[TENSOR])
-            apply_tensor_parallel(model, self.task.tensor_plan, tp_mesh, sequence=parallelism.sequence)
+        if self.tensor_sharder is not None:
+            self.tensor_sharder.shard(model, bind_to_rank(self._mesh[TENSOR]))
         if self.config.activation_checkpointing:
             apply_activation_checkpointing([block for block in find_blocks(model) if block is not model] or [model])
         # An evaluation gets 16-bit parameters from FSDP too, so it needs autocast as well.

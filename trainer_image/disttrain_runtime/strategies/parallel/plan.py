@@ -31,6 +31,7 @@ from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.stale_model import StaleModelGuard
+from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task, call_model, zero_loss
 from disttrain_runtime.trainer.data import Batch
@@ -159,6 +160,9 @@ class ParallelPlan(metaclass=ABCMeta):
         """Overwrite the task's model with rank zero's. Collective."""
         self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
 
+    def verify(self) -> None:  # noqa: B027 - Optional.
+        """Check that the loaded model computes what the task's model does, or raise `TaskError`. Collective."""
+
     def count_global_loss_terms(self, batch: Batch) -> float:
         """Return what the mean loss of the global batch averages over. Collective if the task defines `weight`."""
         if batch.weights is None:
@@ -275,6 +279,9 @@ class ShardedPlan(ParallelPlan):
         _check_state_is_tensors(ctx.task.model)
         super().__init__(ctx)
         self._batch_norm_check.remove_hooks()
+        options = ctx.config.parallelism
+        self.tensor_sharder = TensorSharder(ctx.task, options) if options.tensor > 1 else None
+        self._trial_batch: Batch | None = None
         self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
         self._stale_guard = StaleModelGuard(ctx.task.model)
         # The optimizer factory gets the original's parameters, and may read them to initialize its state.
@@ -297,6 +304,18 @@ class ShardedPlan(ParallelPlan):
     def _find_remote_modules(self) -> Collection[nn.Module]:
         """Return the modules of `self.model` whose forward pass runs only on other ranks."""
         return ()
+
+    @override
+    def warm_up(self, batch: Batch) -> None:
+        if self.tensor_sharder is not None and self.config.parallelism.stages == 1:
+            self._trial_batch = batch
+
+    @override
+    def verify(self) -> None:
+        if self.tensor_sharder is not None and self._trial_batch is not None:
+            self.save_buffers()
+            self.tensor_sharder.verify(self.shard, self.precision, self._trial_batch)
+            self.restore_buffers()
 
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""

@@ -364,7 +364,9 @@ def _find_broken_ties(model: nn.Module, styles: Mapping[str, str], can_shard_tie
     owners: dict[int, dict[str, Shard | Replicate | None]] = {}
     for name, module in model.named_modules():
         for key, param in module.named_parameters(recurse=False):
-            owners.setdefault(id(param), {})[name] = get_placement(module, key, styles[name]) if name in styles else None
+            owners.setdefault(id(param), {})[name] = (
+                get_placement(module, key, styles[name]) if name in styles else None
+            )
     return {
         name: f"it shares a parameter with {other!r}"
         for placements in owners.values()

@@ -24,9 +24,8 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distrib
 from disttrain_contract.strategy import Parallelism
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.blocks import get_layer_chain
-from disttrain_runtime.strategies.parallel.shard import ModelShard
-from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel
+from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.parallel.tensor_plan import (
     COLUMN,
     GATHERED_COLUMN,
@@ -38,6 +37,7 @@ from disttrain_runtime.strategies.parallel.tensor_plan import (
     resolve_tensor_plan,
 )
 from disttrain_runtime.strategies.parallel.trial_pass import TrialPassError, find_difference, run_trial_pass
+from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch
 
@@ -61,7 +61,6 @@ class TensorSharder:
         self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
         self.is_gathering = self.plan.is_guessed
         self._is_verified = False
-        self._attention: dict[str, nn.Module] = {}
         if options.sequence and self.plan.is_guessed:
             raise TaskError(
                 "Task: parallelism.sequence needs to be told which layers to shard. Name them in tensor_plan, or "
@@ -91,8 +90,7 @@ class TensorSharder:
             layer.register_forward_hook(partial(self._prepare_output, style))
             if isinstance(layer, nn.Embedding):
                 _transform_parameters(layer, _shard_gradient)
-        self._attention |= {n: model.get_submodule(n) for n, _ in self.plan.head_counts if is_within(n, within)}
-        self._set_gathering(self.is_gathering)
+        self._set_gathering(model, self.is_gathering)
 
     def verify(self, shard: ModelShard, precision: Precision, batch: Batch) -> None:
         """Compare the outputs and gradients of both modes, unless a rank of the group has done so. Collective.
@@ -108,11 +106,11 @@ class TensorSharder:
         is_verified, is_gathering = shard.group.all_reduce_max(flags)
         if not is_verified:
             is_gathering = self._needs_gathering(shard, precision, batch)
-        self._set_gathering(bool(is_gathering))
+        self._set_gathering(shard.model, bool(is_gathering))
         self._is_verified = True
 
     def _needs_gathering(self, shard: ModelShard, precision: Precision, batch: Batch) -> bool:
-        self._set_gathering(True)
+        self._set_gathering(shard.model, True)
         try:
             expected = run_trial_pass(shard, precision, batch)
         except TrialPassError as error:
@@ -125,7 +123,7 @@ class TensorSharder:
             # If the model also fails in training mode, the first step reports that with its traceback.
             logger.warning("The tensor-parallel layers could not be verified in evaluation mode (%s).", error)
             return self.plan.is_guessed
-        self._set_gathering(False)
+        self._set_gathering(shard.model, False)
         try:
             problem = find_difference(run_trial_pass(shard, precision, batch), expected, shard, precision)
         except TrialPassError as error:
@@ -146,11 +144,12 @@ class TensorSharder:
         )
         return True
 
-    def _set_gathering(self, is_gathering: bool) -> None:
+    def _set_gathering(self, model: nn.Module, is_gathering: bool) -> None:
         self.is_gathering = is_gathering
         for (name, attribute), count in self.plan.head_counts.items():
-            if name in self._attention:
-                setattr(self._attention[name], attribute, count if is_gathering else count // self._ranks)
+            attention = model.get_submodule(name)
+            if any(isinstance(param, DTensor) for param in attention.parameters()):  # Not on another pipeline stage.
+                setattr(attention, attribute, count if is_gathering else count // self._ranks)
 
     def _prepare_input(self, mesh: DeviceMesh, style: str, layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
         is_slice = style == ROW and not self.is_gathering

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import WorkerError, classify_failure
@@ -102,8 +102,9 @@ def find_difference(actual: TrialResult, expected: TrialResult, shard: ModelShar
 
 
 def _differentiate_outputs(shard: ModelShard, precision: Precision, batch: Batch) -> TrialResult:
+    inputs = tree_map_only(Tensor, torch.clone, batch.inputs)  # The model may change them in place.
     with precision.autocast():
-        leaves = tree_leaves(dataclass_to_dict(call_model(shard.model, batch.inputs)))
+        leaves = tree_leaves(dataclass_to_dict(call_model(shard.model, inputs)))
     # Masked logits may be infinite.
     outputs = [leaf.nan_to_num(0.0, 0.0, 0.0) for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
     if not outputs:

@@ -60,9 +60,9 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import (
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan, check_loss
-from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel, reduce_partial_gradients
+from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.shard import ModelShard
-from disttrain_runtime.strategies.parallel.tensor import find_stage_starts, resolve_tensor_plan, shard_layers
+from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import split_range
@@ -88,8 +88,8 @@ class Pipeline(ShardedPlan):
         self._layer_names, self._source_layers = [name for name, _ in chain], [layer for _, layer in chain]
         self._num_chunks = VIRTUAL_STAGES_PER_RANK[options.schedule] * options.stages
         self._allowed_starts = list(range(len(chain)))
-        if options.tensor > 1:
-            self._allowed_starts = find_stage_starts(ctx.task.model, ctx.task.tensor_plan, self._layer_names)
+        if self.tensor_sharder is not None:
+            self._allowed_starts = find_stage_starts(self.tensor_sharder.plan, self._layer_names)
         self._ranges: list[LayerRange] = []
         if options.split:
             self._ranges = partition_by_names(self._layer_names, options.split, self._num_chunks)
@@ -204,12 +204,8 @@ class Pipeline(ShardedPlan):
         """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
         chain = get_layer_chain(model)[first:end]
         layers = [layer.to(self.device) for _, layer in chain]
-        if self._options.tensor > 1:
-            styles, tp_mesh = resolve_tensor_plan(self.task.model, self.task.tensor_plan), self._mesh.submesh(TENSOR)
-            if self._options.sequence:
-                apply_sequence_parallel(chain, styles, tp_mesh)
-            else:
-                shard_layers(model, styles, tp_mesh, within=self._layer_names[first:end])
+        if self.tensor_sharder is not None:
+            self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._layer_names[first:end])
         if self.config.activation_checkpointing:
             apply_activation_checkpointing(layers)
         chunk = VirtualStage(layers, first, self.precision)
