@@ -10,8 +10,8 @@ import pytest
 from disttrain.cli.main import run
 
 COMMANDS = (
-    "run", "submit", "follow", "list", "get", "describe", "logs", "ls", "cp", "checkpoints", "dashboard", "explain",
-    "suspend", "resume", "delete", "wait", "drill", "nodes", "doctor", "tune",
+    "run", "submit", "follow", "list", "get", "describe", "logs", "ls", "cp", "export", "checkpoints", "dashboard",
+    "explain", "suspend", "resume", "delete", "wait", "drill", "nodes", "doctor", "tune",
 )  # fmt: skip
 
 

@@ -87,6 +87,8 @@ class Task:
     """The number of loader processes per rank. With 0, the training process loads the data."""
     tensor_plan: Mapping[str, str] = field(default_factory=dict)
     """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
+    processor: Any = None
+    """A tokenizer or processor, or anything else with `save_pretrained`. `disttrain export` adds its files."""
 
     def __post_init__(self) -> None:
         for message in _find_errors(self):
@@ -172,6 +174,8 @@ def _find_errors(task: Task) -> Iterable[str]:
         value = getattr(task, name)
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):
             yield f"{name} must be callable, not {_get_type_name(value)}"
+    if task.processor is not None and not hasattr(task.processor, "save_pretrained"):
+        yield f"processor must have a method save_pretrained, as tokenizers do, but it is a {_get_type_name(task.processor)}"
     if isinstance(task.optimizer, Optimizer):
         yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
 

@@ -183,8 +183,6 @@ def _show_download(job: Job) -> None:
 def format_download_command(job: Job) -> str:
     """Return the command that downloads what the job's program has most likely saved."""
     words = [*(job.spec.get("command") or ()), *(job.spec.get("args") or ())]
-    if job.spec.get("entrypoint"):
-        path = "@latest"
-    else:
-        path = "/" if any("DISTTRAIN_JOB_DIR" in word or "/checkpoints/" in word for word in words) else "."
-    return f"{session.prog()} cp {job.name}:{path} {RESULTS_DIRECTORY}/{job.name}{session.in_namespace(job)}"
+    path = "/" if any("DISTTRAIN_JOB_DIR" in word or "/checkpoints/" in word for word in words) else "."
+    action = f"export {job.name}" if job.spec.get("entrypoint") else f"cp {job.name}:{path}"
+    return f"{session.prog()} {action} {RESULTS_DIRECTORY}/{job.name}{session.in_namespace(job)}"

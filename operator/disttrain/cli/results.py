@@ -1,10 +1,11 @@
-"""The `ls`, `cp` and `checkpoints` commands, which read a job's volume through a short-lived pod."""
+"""The `ls`, `cp`, `export` and `checkpoints` commands, which read a job's volume through a short-lived pod."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -13,7 +14,7 @@ from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
-    from disttrain.sdk import CheckpointInfo, Downloaded, FileInfo
+    from disttrain.sdk import CheckpointInfo, Downloaded, Exported, FileInfo
 
 
 class ListFormat(StrEnum):
@@ -41,6 +42,23 @@ Dest = Annotated[
         show_default=False,
     ),
 ]
+ExportSource = Annotated[
+    str,
+    typer.Argument(
+        metavar="JOB",
+        help="The name of a job, the output directory of a local run, or the folder of a checkpoint.",
+        show_default=False,
+    ),
+]
+ExportDest = Annotated[
+    str, typer.Argument(metavar="DEST", help="A directory that is empty or does not exist.", show_default=False)
+]
+Step = Annotated[
+    int | None,
+    typer.Option("--step", metavar="N", help="The checkpoint to export. Defaults to the newest.", show_default=False),
+]
+WithBase = Annotated[bool, typer.Option("--with-base", help="Also write the base model of an adapter, to DEST/base.")]
+Local = Annotated[bool, typer.Option("--local", help="JOB names a run of `run --local` in ./disttrain-runs.")]
 Recursive = Annotated[bool, typer.Option("--recursive", "-R", help="List subdirectories too.")]
 Verify = Annotated[bool, typer.Option("--verify", help="Read every file and compare it with its digest.")]
 
@@ -98,6 +116,87 @@ def copy(
         session.note(f"warning: {warning}")
     session.out().print(_summarize(result), soft_wrap=True)
     return CliExitCode.SUCCEEDED
+
+
+def export(
+    source: ExportSource,
+    dest: ExportDest,
+    step: Step = None,
+    with_base: WithBase = False,
+    local: Local = False,
+    claim: options.Claim = None,
+    namespace: options.Namespace = None,
+    context: options.Context = None,
+    kubeconfig: options.Kubeconfig = None,
+) -> int:
+    """Write a job's model to a folder that from_pretrained loads.
+
+    For a Task under any strategy, the folder has the weights or the peft adapter, the configuration, and the files of
+    Task.processor. Other models become one model.safetensors. For a Trainer script, it has the newest checkpoint
+    without the training state. For Lightning and other scripts, use cp.
+    """
+    from disttrain.sdk import errors
+    from disttrain.sdk.export import FolderSource, VolumeSource, export_model
+
+    folder = _find_local_folder(source, local=local, names_cluster=bool(claim or namespace or context or kubeconfig))
+    try:
+        with session.interrupt_on_signals():
+            if folder is not None:
+                result = export_model(FolderSource(folder), dest, step=step, with_base=with_base)
+            else:
+                client = session.client(kubeconfig, context, namespace)
+                with client.open_files(source, claim=claim, on_status=session.note) as files, _show_progress() as bar:
+                    result = export_model(VolumeSource(source, files, bar), dest, step=step, with_base=with_base)
+    except KeyboardInterrupt:
+        session.note("interrupted; repeat the command to continue")
+        return CliExitCode.INTERRUPTED
+    except (errors.NoCluster, errors.NotFound, errors.Unreachable) as error:
+        with suppress(errors.BadInput):
+            run = _find_local_folder(source, local=True, names_cluster=False)
+            error.hint = f"to export the local run {run}, add --local"
+        raise
+    _print_export(result)
+    return CliExitCode.SUCCEEDED
+
+
+def _find_local_folder(source: str, *, local: bool, names_cluster: bool) -> Path | None:
+    """Return the folder that JOB means, or None for a job on the cluster. A folder without checkpoints hides no job."""
+    from disttrain.local.directory import DEFAULT_PARENT, find_default_directory, has_job
+    from disttrain.sdk.errors import BadInput
+    from disttrain_contract.paths import CHECKPOINTS, MANIFEST
+
+    if local and names_cluster:
+        raise BadInput("--local cannot be combined with options that select a cluster, a namespace or a claim")
+    if ":" in source and not Path(source).exists():
+        raise BadInput(f"export takes a job without a path, not {source!r}", hint="choose a checkpoint with --step")
+    if Path(source).name != source or source in ("..", CHECKPOINTS):
+        return Path(source).expanduser()
+    if names_cluster:
+        return None
+    if (Path(source) / MANIFEST).is_file() or (Path(source) / CHECKPOINTS).is_dir():
+        return Path(source)
+    # `cp` is often told to write to disttrain-runs/JOB too, but only a local run has a state directory.
+    return find_default_directory(source) if local or has_job(DEFAULT_PARENT / source) else None
+
+
+def _print_export(result: Exported) -> None:
+    from disttrain.cli.render.formatting import pluralize
+    from disttrain.sdk.escape import escape_control_chars
+    from disttrain_contract.export import BASE_FOLDER, MODEL_WEIGHTS
+
+    for warning in result.warnings:
+        session.note(escape_control_chars(f"warning: {warning}"))
+    amount = f"{pluralize(len(result.files), 'file')}, {_format_size(result.size)}"
+    if "adapter_config.json" in result.files:
+        advice = "load it with peft's PeftModel.from_pretrained"
+        if BASE_FOLDER + MODEL_WEIGHTS in result.files:
+            advice += f", and its base model from {result.path / BASE_FOLDER}"
+    elif "config.json" in result.files:
+        advice = "load it with from_pretrained"
+    else:
+        advice = "it has no configuration; load it with model.load_state_dict(safetensors.torch.load_file(...))"
+    for line in (f"exported step {result.step} from {result.source} to {result.path} ({amount})", f"  → {advice}"):
+        session.out().print(escape_control_chars(line), soft_wrap=True)
 
 
 def checkpoints(

@@ -38,6 +38,7 @@ from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 
 if TYPE_CHECKING:
+    from disttrain.sdk.export import Exported
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
@@ -46,13 +47,15 @@ __all__ = [
     "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
     "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
     "TimedOut", "Unreachable", "Update", "Worker",
-    "CheckpointInfo", "DigestMismatch", "Downloaded", "FileInfo", "JobFiles", "NoSuchFile", "VolumeError",
+    "CheckpointInfo", "DigestMismatch", "Downloaded", "Exported", "FileInfo", "JobFiles", "NoSuchFile", "VolumeError",
     "JobFailed", "JobOptions", "Node", "StartedRun",
 ]  # fmt: skip
 
 
 def __getattr__(name: str) -> Any:
     """Import the classes for a job's files on first use, because most commands do not need them."""
+    if name == "Exported":
+        return import_module("disttrain.sdk.export").Exported
     if name not in ("CheckpointInfo", "Downloaded", "FileInfo", "JobFiles"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("disttrain.sdk.volume.files"), name)

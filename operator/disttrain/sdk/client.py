@@ -29,6 +29,7 @@ from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 from disttrain_contract.paths import history_file
 
 if TYPE_CHECKING:
+    from disttrain.sdk.export import Exported
     from disttrain.api import DistTrainJob
     from disttrain.api.status import DrillResult
     from disttrain.sdk.doctor.state import ClusterState
@@ -552,6 +553,31 @@ class Client:
         """
         with self.open_files(name, claim=claim) as files:
             return files.download(path, dest)
+
+    def export(
+        self, name: str, dest: str | Path, *, step: int | None = None, with_base: bool = False, claim: str | None = None
+    ) -> Exported:
+        """Write a job's model to a folder that `from_pretrained` or `PeftModel.from_pretrained` loads.
+
+        This works for every strategy, does not need torch, and holds one tensor in memory at a time. A model of another
+        library is written as one `model.safetensors`.
+
+        Args:
+            name: The job's name.
+            dest: A directory that is empty or does not exist.
+            step: The step of the checkpoint. The default is the newest one.
+            with_base: Also write the base model of an adapter, to the subdirectory `base`.
+            claim: See `open_files`.
+
+        Raises:
+            NoSuchFile: There is no such checkpoint.
+            DigestMismatch: The checkpoint is damaged.
+            BadInput: `dest` cannot be used, or the checkpoint has no model that can be exported.
+        """
+        from disttrain.sdk.export import VolumeSource, export_model
+
+        with self.open_files(name, claim=claim) as files:
+            return export_model(VolumeSource(name, files), dest, step=step, with_base=with_base)
 
     def checkpoints(self, name: str, *, verify: bool = False, claim: str | None = None) -> Sequence[CheckpointInfo]:
         """List the checkpoints on a job's volume. With `verify`, compare their files with their digests."""

@@ -61,6 +61,7 @@ REQUIRED: Mapping[str, tuple[Permission, ...]] = {
     "logs": _join(_POD_LOGS, _VOLUME),
     "ls": _VOLUME,
     "cp": _VOLUME,
+    "export": _VOLUME,
     "checkpoints": _VOLUME,
     "dashboard": _join(VIEWER_PERMISSIONS, _VOLUME),
     "doctor": _join(*(_grant(kind, "list") for kind in (labels.PLURAL, _CLAIMS, "resourcequotas", "limitranges"))),

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, ExportPlan
+from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +27,12 @@ _MODELING = "transformers.modeling_utils"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
 """The children under which peft's layers keep the module that they replace."""
+
+
+def make_export_files(model: nn.Module, processor: Any) -> dict[str, bytes]:
+    """Return the static files for the checkpoints. There are none if the state dict is all there is to export."""
+    plan = make_export_plan(model, processor)
+    return {} if plan == ExportPlan() else {PLAN_FILE: plan.encode()}
 
 
 def make_export_plan(model: nn.Module, processor: Any) -> ExportPlan:
@@ -51,6 +57,8 @@ def make_export_plan(model: nn.Module, processor: Any) -> ExportPlan:
 
 def _plan_model(model: nn.Module) -> ExportPlan:
     """Describe the outermost transformers or peft model that has all tensors, such as one inside a thin wrapper."""
+    if _MODELING not in sys.modules and "peft" not in sys.modules:
+        return ExportPlan()
     names = list(model.state_dict())
     for path, module in model.named_modules():
         prefix = f"{path}." if path else ""

@@ -20,6 +20,7 @@ from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.data import Batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
+from disttrain_runtime.trainer.export_plan import make_export_files
 from disttrain_runtime.trainer.hooks import TaskHooks
 from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.strategy_state import StrategyState
@@ -34,11 +35,12 @@ class TaskTrainer:
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
         hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
+        export_files = make_export_files(task.model, task.processor) if runtime.config.job_dir is not None else {}
         self.strategy = make_strategy(run.strategy, task, device, hooks)
         check_metric(task, run.evaluation.metric)
         self._warm_up()
         self.hooks = TaskHooks(task, self.strategy, self._order, runtime)
-        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic)
+        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic, static_files=export_files)
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 
     def run(self) -> None:

@@ -25,9 +25,17 @@ from disttrain_runtime.trainer.sampler import SampleOrder
 class StrategyState(TrainingState):
     """The model, optimizer and data position of a `Task`."""
 
-    def __init__(self, strategy: Strategy, order: SampleOrder, *, is_elastic: bool = False) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        order: SampleOrder,
+        *,
+        is_elastic: bool = False,
+        static_files: Mapping[str, bytes] | None = None,
+    ) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
+        self._static_files = static_files or {}
 
     @override
     def join(self, group: Group) -> None:
@@ -58,6 +66,10 @@ class StrategyState(TrainingState):
     @override
     def data_position(self, step: int) -> tuple[int, int]:
         return self._order.epoch(step), self._order.position(step)
+
+    @override
+    def static_files(self) -> Mapping[str, bytes]:
+        return self._static_files
 
     @property
     @override

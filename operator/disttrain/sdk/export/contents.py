@@ -85,8 +85,11 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
     names = [name for name in checkpoint.files if not _TRAINER_STATE.fullmatch(name)]
     if not any(map(_TRAINER_WEIGHTS.fullmatch, names)):
         raise NoModelError("the Trainer has saved its weights in shards of FSDP or DeepSpeed")
-    files: dict[str, Chunks] = {name: partial(_read_verified, folder, name, checkpoint.files[name][1]) for name in names}
-    return Contents(files=files, needed=frozenset(names), warnings=_check_base(files, with_base))
+    files: dict[str, Chunks] = {
+        name: partial(_read_verified, folder, name, checkpoint.files[name][1]) for name in names
+    }
+    warning = "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it"
+    return Contents(files=files, needed=frozenset(names), warnings=[warning, *_check_base(files, with_base)])
 
 
 def _check_base(files: Mapping[str, Chunks], with_base: bool) -> list[str]:
@@ -95,7 +98,9 @@ def _check_base(files: Mapping[str, Chunks], with_base: bool) -> list[str]:
     return []
 
 
-def _encode_safetensors(checkpoint: StoredCheckpoint, tensors: Mapping[str, StoredTensor]) -> Iterator[bytes | bytearray]:
+def _encode_safetensors(
+    checkpoint: StoredCheckpoint, tensors: Mapping[str, StoredTensor]
+) -> Iterator[bytes | bytearray]:
     """Yield the header and then each tensor. Larger elements come first, so that every tensor is aligned."""
     names = sorted(tensors, key=lambda name: (-ELEMENT_BYTES[tensors[name].dtype], name))
     fields: dict[str, object] = {"__metadata__": {"format": "pt"}}

@@ -92,7 +92,9 @@ def _export_checkpoint(
     # It survives an interruption, so that the download continues. No exported file can have this name.
     scratch, name = destination.get_partial_path("/checkpoint"), source.describe(checkpoint.path)
     try:
-        folder = source.fetch(checkpoint, lambda file: is_index_file(file) or file == STATIC_PREFIX + PLAN_FILE, scratch)
+        folder = source.fetch(
+            checkpoint, lambda file: is_index_file(file) or file == STATIC_PREFIX + PLAN_FILE, scratch
+        )
         contents = list_contents(folder, with_base=with_base)
         for path in contents.files:
             check_name(path)

@@ -49,7 +49,9 @@ class FolderSource:
     def list_checkpoints(self) -> Sequence[Candidate]:
         folder = self._folder
         if not folder.is_dir():
-            raise errors.BadInput(f"{folder} is not a directory", hint="name a job, a local run or a checkpoint's folder")
+            raise errors.BadInput(
+                f"{folder} is not a directory", hint="name a job, a local run or a checkpoint's folder"
+            )
         parent = folder / paths.CHECKPOINTS if (folder / paths.CHECKPOINTS).is_dir() else folder
         found = []
         for path in (*parent.glob("step-*"), *parent.glob(f"{paths.CALL_PREFIX}*/step-*")):

@@ -3,5 +3,5 @@
 - `pod` starts and deletes the pod, and `manifest` describes it.
 - `server` is the program that runs in it, and `protocol` is the client's side of the conversation.
 - `access` has `Volume`, which reads and uploads files and survives a lost connection.
-- `files` has `JobFiles`, which finds a job's files for `ls`, `cp`, `checkpoints` and `logs`.
+- `files` has `JobFiles`, which finds a job's files for `ls`, `cp`, `export`, `checkpoints` and `logs`.
 """

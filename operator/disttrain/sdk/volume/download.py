@@ -83,16 +83,24 @@ class Download:
         folder: The job's folder, in which the committed checkpoints are.
         destination: The locked destination.
         is_live: Whether the job may be writing files.
+        select: Whether to copy a file, given its path below the source.
         on_progress: Called as data arrives.
     """
 
     def __init__(
-        self, source: str, folder: str, destination: Destination, *, is_live: bool, on_progress: Progress
+        self,
+        source: str,
+        folder: str,
+        destination: Destination,
+        *,
+        is_live: bool,
+        select: Callable[[str], bool],
+        on_progress: Progress,
     ) -> None:
         self._source, self._destination = source or ".", destination
         archive = rf"(?:{paths.PREVIOUS_RUNS}/[^/]+/)?"
         self._checkpoint = re.compile(rf"{re.escape(folder)}/{archive}{STEP_DIRECTORY}(?=/|$)")
-        self._is_live, self._on_progress = is_live, on_progress
+        self._is_live, self._select, self._on_progress = is_live, select, on_progress
         self._complete: dict[Entry, bool] = {}
         """The verified files, and whether each is a partial file that must still be moved into place."""
         self._done = self._total = self._transferred = 0
@@ -106,7 +114,7 @@ class Download:
             OSError: The local disk has failed.
         """
         entries = self._hold(session)
-        wanted = [entry for entry in entries if entry.kind != "other"]
+        wanted = [entry for entry in entries if entry.kind != "other" and self._select(entry.name)]
         files = [entry for entry in wanted if entry.kind == "file"]
         self._destination.check(wanted)
         expected = self._read_manifests(session, entries)
@@ -127,7 +135,8 @@ class Download:
         self._destination.commit(wanted, [file.name for file in files if self._complete[file]])
         return Downloaded(
             source=self._source, path=self._destination.target, files=len(files),
-            size=self._total, transferred=self._transferred, in_manifest=len(expected), warnings=tuple(warnings),
+            size=self._total, transferred=self._transferred, in_manifest=sum(f.name in expected for f in files),
+            warnings=tuple(warnings),
         )  # fmt: skip
 
     def _hold(self, session: Session) -> list[Entry]:

@@ -123,13 +123,21 @@ class JobFiles:
         return read_stored_logs(self._volume, self._name, ranks=ranks, tail=tail, since=since)
 
     def download(
-        self, path: str, dest: str | os.PathLike[str], *, on_progress: Progress = lambda done, total: None
+        self,
+        path: str,
+        dest: str | os.PathLike[str],
+        *,
+        select: Callable[[str], bool] = lambda name: True,
+        on_progress: Progress = lambda done, total: None,
     ) -> Downloaded:
-        """Copy a file or directory to the local disk. See `Client.download`."""
+        """Copy a file or directory to the local disk. See `Client.download`.
+
+        With `select`, only the files of a directory for whose relative path it returns True are copied.
+        """
         restarts = 0
         while True:
             try:
-                return self._download_once(path, dest, on_progress)
+                return self._download_once(path, dest, select, on_progress)
             except OSError as error:
                 hint = "make room and repeat the command to continue" if error.errno == errno.ENOSPC else ""
                 raise errors.BadInput(f"cannot write to {dest}: {error}", hint=hint) from error
@@ -141,7 +149,9 @@ class JobFiles:
                         hint=f"repeat the command, or copy the newest checkpoint: {self._name}:{LATEST}",
                     ) from change
 
-    def _download_once(self, path: str, dest: str | os.PathLike[str], on_progress: Progress) -> Downloaded:
+    def _download_once(
+        self, path: str, dest: str | os.PathLike[str], select: Callable[[str], bool], on_progress: Progress
+    ) -> Downloaded:
         volume, source = self._resolve(path)
         if source.kind == "other":
             raise errors.BadInput(f"{self._name}:{path} is a special file, which cannot be copied")
@@ -150,7 +160,9 @@ class JobFiles:
         is_directory = source.kind == "directory"
         destination = Destination(choose_target(dest, name, is_directory=is_directory), is_directory=is_directory)
         is_live = self._job is not None and not self._job.finished
-        download = Download(source.name, self._name, destination, is_live=is_live, on_progress=on_progress)
+        download = Download(
+            source.name, self._name, destination, is_live=is_live, select=select, on_progress=on_progress
+        )
         with destination.lock():
             try:
                 return volume.run(download.run)
