@@ -29,10 +29,10 @@ from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 from disttrain_contract.paths import history_file
 
 if TYPE_CHECKING:
-    from disttrain.sdk.export import Exported
     from disttrain.api import DistTrainJob
     from disttrain.api.status import DrillResult
     from disttrain.sdk.doctor.state import ClusterState
+    from disttrain.sdk.export import Exported
     from disttrain.sdk.holders import Wait
     from disttrain.sdk.pending import NodeLister
     from disttrain.sdk.run.options import JobOptions
