@@ -95,7 +95,7 @@ class Task:
     """Everything that is specific to one training run. Invalid fields raise `TaskError` at construction."""
 
     model: nn.Module
-    """The model, on the CPU or the meta device. All ranks build the same one, because their generators are seeded alike.
+    """The model, on the CPU or the meta device. All ranks build the same one, because they are seeded alike.
 
     The runtime moves it to the device and calls `train()`. A layer that must stay in evaluation mode overrides that
     method.
@@ -128,8 +128,13 @@ class Task:
     """Maps a list of samples to a dict or a tuple (*inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
     """The number of loader processes per rank. With 0, the training process loads the data."""
-    tensor_plan: Mapping[str, str] = field(default_factory=dict)
-    """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
+    tensor_plan: Mapping[str, Any] = field(default_factory=dict)
+    """For tensor parallelism: the style of each layer, such as "colwise" or "rowwise", by a name with wildcards.
+
+    The default is the model's own plan, or else the attention and feed-forward layers that are recognized by name.
+    """
+    processor: Any = None
+    """A tokenizer or processor, or anything else with `save_pretrained`. `disttrain export` adds its files."""
 
     pretrained: str | os.PathLike[str] | None = None
     """A safetensors file, or a folder of them as `save_pretrained` writes it, with the model's initial weights.
@@ -226,14 +231,13 @@ def _find_errors(task: Task) -> Iterable[str]:
     yield from _find_initial_value_errors(task)
     yield from _find_metric_errors(task)
     yield from _find_number_errors(task)
-    for name, style in task.tensor_plan.items():
-        if style not in ("column", "row"):
-            yield f"tensor_plan[{name!r}] must be 'column' or 'row', got {style!r}"
     for name in ("loss", "optimizer", "weight", "schedule", "collate"):
         value = getattr(task, name)
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):
             advice = f". {OWN_LOOP_ADVICE}" if name == "loss" and isinstance(value, (tuple, list, Mapping)) else ""
             yield f"{name} must be callable, not {_get_type_name(value)}{advice}"
+    if task.processor is not None and not hasattr(task.processor, "save_pretrained"):
+        yield f"processor must have save_pretrained, as a tokenizer does, but it is a {_get_type_name(task.processor)}"
     if isinstance(task.optimizer, Optimizer):
         yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
 

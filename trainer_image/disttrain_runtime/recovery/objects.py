@@ -58,7 +58,7 @@ from disttrain_runtime.recovery.state_transfer import broadcast_state
 logger = logging.getLogger(__name__)
 
 MODEL_KEY = "model"
-"""The entry that `disttrain_runtime.checkpoint.export` extracts from a checkpoint."""
+"""The entry that `disttrain export` extracts from a checkpoint."""
 POSITION_KEY = "data_position"
 _RANK_PREFIX = "rank_"
 _TABLE_KEY = f"{_RANK_PREFIX}table"

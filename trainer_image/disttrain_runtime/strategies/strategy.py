@@ -192,6 +192,7 @@ class Strategy:
             The step at which training must end, if that is before the task's last step.
         """
         self._finished = step
+        self.plan.verify()
         return None if self.privacy is None else self.privacy.begin(config, step)
 
     def reapply_hyperparameters(self, finished: int) -> None:
@@ -229,7 +230,7 @@ class Strategy:
         return self._join_shard(self.plan.apply())
 
     def _discard_shard(self) -> None:
-        """Give up this rank's shard and free its optimizer state, before a checkpoint or the initial state is loaded."""
+        """Give up this rank's shard and free its optimizer state, before another state is loaded."""
         self._detached = {}, {}
         self.optimizer.zero_grad(set_to_none=True)
         self.optimizer.state.clear()

@@ -33,7 +33,7 @@ from disttrain_runtime.strategies.materialize.tensors import (
     list_model_tensors,
     redirect,
 )
-from disttrain_runtime.strategies.parallel.dtensor import copy_from_full
+from disttrain_runtime.strategies.parallel.dtensor import allocate_like, copy_from_full
 from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.task import Task
 
@@ -117,7 +117,7 @@ class Materializer:
                 continue
             if tensor.is_parameter:
                 meta = tensor.get_current()
-                parameter = nn.Parameter(torch.empty_like(meta, device=device), meta.requires_grad)
+                parameter = nn.Parameter(allocate_like(meta, device), meta.requires_grad)
                 vars(parameter).update({key: value for key, value in vars(meta).items() if not key.startswith("_")})
                 tensor.install(parameter)
             else:

@@ -32,6 +32,7 @@ from disttrain_runtime.strategies.materialize.materializer import Materializer
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
+from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
@@ -163,6 +164,9 @@ class ParallelPlan(metaclass=ABCMeta):
         """Overwrite the task's model with rank zero's. Collective."""
         self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
 
+    def verify(self) -> None:  # noqa: B027 - Optional.
+        """Check that the loaded model computes what the task's model does, or raise `TaskError`. Collective."""
+
     def count_global_loss_terms(self, batch: Batch) -> float:
         """Return what the mean loss of the global batch averages over. Collective if the task defines `weight`."""
         if batch.weights is None:
@@ -283,6 +287,9 @@ class ShardedPlan(ParallelPlan):
         _check_state_is_tensors(ctx.task.model)
         super().__init__(ctx)
         self._batch_norm_check.remove_hooks()
+        options = ctx.config.parallelism
+        self.tensor_sharder = TensorSharder(ctx.task, options) if options.tensor > 1 else None
+        self._trial_batch: Batch | None = None
         self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
         assert ctx.materializer is not None, "make_strategy provides one"
         self.materializer, self._guard = ctx.materializer, PartitionGuard(ctx.task.model)
@@ -309,6 +316,18 @@ class ShardedPlan(ParallelPlan):
     def _find_remote_modules(self) -> Collection[nn.Module]:
         """Return the modules of `self.model` whose forward pass runs only on other ranks."""
         return ()
+
+    @override
+    def warm_up(self, batch: Batch) -> None:
+        if self.tensor_sharder is not None and self.config.parallelism.stages == 1:
+            self._trial_batch = batch
+
+    @override
+    def verify(self) -> None:
+        if self.tensor_sharder is not None and self._trial_batch is not None:
+            self.save_buffers()
+            self.tensor_sharder.verify(self.shard, self.precision, self._trial_batch)
+            self.restore_buffers()
 
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""

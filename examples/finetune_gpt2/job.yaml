@@ -1,0 +1,24 @@
+# Fine-tunes DistilGPT2 on two workers, each of which holds half of the weights, gradients and optimizer state.
+# Run `kubectl apply -f job.yaml`, then watch it with `kubectl get dtj finetune-gpt2 -w`.
+apiVersion: disttrain.dev/v1alpha1
+kind: DistTrainJob
+metadata:
+  name: finetune-gpt2
+spec:
+  image: docker.io/disttrain/trainer:dev
+  entrypoint: finetune_gpt2.task:build    # examples/finetune_gpt2/task.py
+  args: [--steps, "30"]
+  env: [{name: HF_HOME, value: $(DISTTRAIN_JOB_DIR)/huggingface}]
+  workers: 2
+  resources:
+    requests: {memory: 4Gi}
+  strategy:
+    parallelism:
+      shard: full                         # Or `pipeline: {stages: 2, microbatches: 4}`, with the same task.
+    maxGradNorm: 1.0
+  checkpoint:
+    volume: {size: 6Gi}                   # It also holds the downloaded model, for the pods that replace lost ones.
+    everySeconds: 60
+    keep: 2
+  evaluation:
+    everySteps: 5
