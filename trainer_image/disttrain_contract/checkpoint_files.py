@@ -91,13 +91,17 @@ def read_header(read: Callable[[int, int], bytes], file_size: int) -> dict[str, 
     length = int.from_bytes(read(0, min(8, file_size)), "little")
     if length > min(MAX_HEADER_BYTES, file_size - 8):
         raise ValueError("not a safetensors file (its header is too long)")
-    locations = {}
+    locations, spans = {}, []
     with _convert_errors("not a safetensors file"):
         for name, fields in json.loads(read(8, length)).items():
             shape, (begin, end) = _parse_shape(fields["shape"]), _parse_shape(fields["data_offsets"])
-            if end - begin != prod(shape) * ELEMENT_BYTES[fields["dtype"]] or 8 + length + end > file_size:
+            if end - begin != prod(shape) * ELEMENT_BYTES[fields["dtype"]]:
                 raise ValueError(f"tensor {name[:100]!r} has invalid offsets")
             locations[name] = TensorLocation(fields["dtype"], shape, 8 + length + begin)
+            spans.append((begin, end))
+        spans.sort()
+        if [0, *(end for _, end in spans)] != [*(begin for begin, _ in spans), file_size - 8 - length]:
+            raise ValueError("its tensors do not fill it")
     return locations
 
 

@@ -24,6 +24,7 @@ from typing import Any
 
 from dev.tun import enter_network
 from disttrain_contract import env as contract
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import (
     Checkpoint,
@@ -39,7 +40,6 @@ from disttrain_contract.messages import (
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.checkpoint.fence import LOCK
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from support.command_lines import command_line
 from support.harness import faulty_network
 from support.harness.faulty_network import FaultyNetwork

@@ -6,16 +6,22 @@ while the next step computes gradients. `Saver` passes the resulting `Snapshot` 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from threading import Thread
 from typing import Any
 
 import torch
+import xxhash
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SUFFIX, SharedMemory, Snapshot, SnapshotFile
+from disttrain_contract.checkpoint_files import STATIC_PREFIX, TENSORS_SUFFIX, name_digests_file, name_frozen_file
+from disttrain_runtime.checkpoint.frozen import digest_each
+from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SharedMemory, Snapshot, SnapshotFile
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.checkpoint.tensor_file import FileLayout, compute_layout
 
@@ -23,6 +29,17 @@ TensorCopy = tuple[Tensor, Tensor]
 """A (destination, source) pair."""
 PARALLEL_COPY_BYTES = 16 * 1024 * 1024
 """Copies of this size take milliseconds, which justifies the 0.1 ms that a second thread needs to start."""
+
+
+@dataclass(frozen=True, slots=True)
+class Constants:
+    """What is expected to be equal in all checkpoints. See the methods of `CheckpointableState`."""
+
+    frozen: FrozenTensors
+    static_files: Mapping[str, bytes]
+
+
+NO_CONSTANTS = Constants({}, {})
 
 
 class StateChangedError(Exception):
@@ -37,9 +54,15 @@ class SnapshotBuffers:
 
     def __init__(self) -> None:
         self._buffers: dict[str, _Buffer] = {}
+        self._frozen: dict[tuple[str, str, torch.Size], str | None] = {}
+        """The last digest of each frozen tensor by key, name and shape, or None if it was seen to change."""
 
     def capture(
-        self, state: Mapping[str, Any], deferred_keys: Collection[str] = (), eager_tensors: Iterable[Tensor] = ()
+        self,
+        state: Mapping[str, Any],
+        deferred_keys: Collection[str] = (),
+        eager_tensors: Iterable[Tensor] = (),
+        constants: Constants = NO_CONSTANTS,
     ) -> Capture:
         """Copy the state into the buffers, which invalidates the previous snapshot.
 
@@ -48,15 +71,20 @@ class SnapshotBuffers:
             deferred_keys: Top-level keys to copy in the background. Their tensors must not change until
                 `Capture.finish` returns. All other tensors may change as soon as this method returns.
             eager_tensors: Tensors under `deferred_keys` that are copied immediately.
+            constants: What goes into shared files, which are copied only if they have changed.
         """
-        structure, groups = flatten_state(state)
+        structure, groups = flatten_state(state, merge_tied=True)
         eager_pointers = {tensor.data_ptr() for tensor in eager_tensors}
         on_gpu = any(t.is_cuda for tensors in groups.values() for t in tensors.values())
         files = {STRUCTURE: SnapshotFile(structure)}
+        for name, data in constants.static_files.items():
+            files[STATIC_PREFIX + name] = self._capture_static(STATIC_PREFIX + name, data)
         immediate: list[TensorCopy] = []
         deferred: list[TensorCopy] = []
         for key, tensors in groups.items():
-            name, layout = f"{key}{SUFFIX}", compute_layout(tensors)
+            if digests := self._digest_frozen(key, tensors, constants.frozen.get(key, {})):
+                files |= self._capture_frozen(key, {name: tensors.pop(name) for name in digests}, digests)
+            name, layout = key + TENSORS_SUFFIX, compute_layout(tensors)
             files[name] = SnapshotFile(layout.header)
             if layout.bytes:
                 buffer = self._get_buffer(name, layout.bytes, pinned=on_gpu)
@@ -79,6 +107,41 @@ class SnapshotBuffers:
         """Free all buffers."""
         while self._buffers:
             self._buffers.popitem()[1].close()
+
+    def _digest_frozen(self, key: str, tensors: Mapping[str, Tensor], names: Collection[str]) -> dict[str, str]:
+        """Return the digests of the named tensors, except for those that have ever changed between two captures.
+
+        Otherwise one such tensor, for example a moving average, would make every save write all the others.
+        """
+        slots = {name: (key, name, tensor.shape) for name, tensor in tensors.items() if name in names}
+        digests = digest_each({n: tensors[n] for n, slot in slots.items() if self._frozen.get(slot, "") is not None})
+        for name, digest in digests.items():
+            self._frozen[slots[name]] = digest if self._frozen.get(slots[name], digest) == digest else None
+        return {name: digest for name, digest in digests.items() if self._frozen[slots[name]]}
+
+    def _capture_frozen(
+        self, key: str, tensors: Mapping[str, Tensor], digests: Mapping[str, str]
+    ) -> dict[str, SnapshotFile]:
+        name, layout, index = name_frozen_file(key), compute_layout(tensors), json.dumps(digests).encode()
+        version, memory = xxhash.xxh3_128_hexdigest(index), None
+        if layout.bytes:
+            buffer = self._get_buffer(name, layout.bytes, pinned=False)
+            if buffer.version != version:
+                buffer.version = ""
+                for destination, tensor in _plan_copies(layout, tensors, buffer.flat):
+                    destination.copy_(tensor)
+                buffer.version = version
+            memory = buffer.memory
+        return {name: SnapshotFile(layout.header, memory, version), name_digests_file(key): SnapshotFile(index)}
+
+    def _capture_static(self, name: str, data: bytes) -> SnapshotFile:
+        if not data:
+            return SnapshotFile(b"")
+        buffer = self._get_buffer(name, len(data), pinned=False)
+        if not buffer.version:
+            buffer.memory.map[:] = data
+            buffer.version = xxhash.xxh3_128_hexdigest(data)
+        return SnapshotFile(b"", buffer.memory, buffer.version)
 
     def _get_buffer(self, name: str, size: int, *, pinned: bool) -> _Buffer:
         buffer = self._buffers.get(name)
@@ -132,6 +195,8 @@ class _Buffer:
         self.memory = SharedMemory.create(size)
         # Zeroing faults the pages in now, instead of during a save.
         self.flat = torch.frombuffer(self.memory.map, dtype=torch.uint8).zero_()
+        self.version = ""
+        """The version of the shared file that this buffer holds, if it holds one."""
         self._pinned = pinned
         if pinned:  # Pinned memory lets the GPU copy by DMA.
             torch.cuda.check_error(_cuda().cudaHostRegister(self.flat.data_ptr(), size, 0))

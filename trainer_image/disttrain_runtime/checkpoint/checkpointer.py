@@ -19,13 +19,24 @@ from pathlib import Path
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint import emergency
+from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
-from disttrain_runtime.checkpoint.opening import Restored, inherit_volume, open_run, record_run, restore
+from disttrain_runtime.checkpoint.opening import (
+    BroadcastLoader,
+    LazyLoader,
+    Loader,
+    Restored,
+    inherit_volume,
+    open_run,
+    record_run,
+    restore,
+)
 from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
 from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
+from disttrain_runtime.checkpoint.sharing import repair_shared_files
 from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.checkpoint.tensor_file import save
 from disttrain_runtime.checkpoint.volume import Volume
@@ -57,6 +68,7 @@ class Checkpointer:
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._last_save = StepTime(0, 0.0)
         self._saved_step = 0
+        self._restored_step: int | None = None
         self._num_commits = 0
         self._save_seconds = 0.0
         """How long training waited for the last save."""
@@ -104,10 +116,15 @@ class Checkpointer:
         """Load the latest valid checkpoint, or else the initial state, and return its step. Collective."""
         self._finish_save()  # Surviving ranks may still be writing the very checkpoint that is needed.
         restored = self._open_and_restore()
+        if restored.state is None:
+            self._state.broadcast_initial_state()
+            if restored.is_repairable and self._state.is_sharded:  # Only now does a shard have its frozen parameters.
+                self._repair_shared_files()
+                self._group.barrier()
+                restored = self._open_and_restore()
         if restored.state is not None:
             self._state.load_checkpoint_state(restored.state)
-        else:
-            self._state.broadcast_initial_state()
+            self._restored_step = restored.message.step
         self._last_save, self._saved_step = StepTime(restored.message.step, now), restored.message.step
         if self._group.is_rank_zero:
             self._reporter.report_restore(restored.message)
@@ -183,7 +200,7 @@ class Checkpointer:
         # Preparing overwrites the buffers, so it must wait while they are being written.
         if saver is not None and not self._prepared and not saver.is_busy:
             self._prepared = True
-            saver.prepare(self._state.checkpoint_state())
+            saver.prepare(self._state.checkpoint_state(), self._get_constants())
 
     def poll_save_due(self, step: int, now: float) -> bool:
         """Report finished saves, and return whether rank zero should request one after `step`.
@@ -233,7 +250,22 @@ class Checkpointer:
             state.keys_stable_until_update,
             state.forward_mutable_tensors(),
             sharded,
+            self._get_constants(),
         )
+
+    def _get_constants(self, *, is_complete: bool = False) -> Constants:
+        """Return what this rank stores once. `is_complete` means that it writes the checkpoint in rank zero's place."""
+        static_files = self._state.static_files() if is_complete or self._group.is_rank_zero else {}
+        return Constants(self._state.frozen_tensors(), static_files)
+
+    def _repair_shared_files(self) -> None:
+        """Replace this rank's damaged shared files in existing checkpoints, if its own have the original digests."""
+        constants = self._get_constants()
+        if self._config.job_dir is not None and (any(constants.frozen.values()) or constants.static_files):
+            buffers = SnapshotBuffers()
+            snapshot = buffers.capture(self._state.checkpoint_state(), constants=constants).finish()
+            repair_shared_files(Volume(self._config.job_dir), snapshot)
+            buffers.release()
 
     def _save_shard(self, step: int) -> None:
         """Start writing this rank's shard. Rank zero commits later, in `commit_shards`."""
@@ -340,6 +372,8 @@ class Checkpointer:
         Raises:
             StorageError: The result could not be saved, so the job must not succeed.
         """
+        if step == self._restored_step and self._group.is_rank_zero:  # The restore may not have read these files.
+            self._repair_shared_files()
         if not self.save_and_wait(step, now, overwrite=overwrite):
             committed = self._saver.committed_step if self._saver else None
             raise StorageError(
@@ -373,7 +407,12 @@ class Checkpointer:
         elif self._config.job_dir is not None:
             timeout = self._config.run.grace_seconds / 2  # The other half is for the save itself.
             event = emergency.save(
-                self._config.job_dir, self._holder, self._state.state_dict(), self._build_metadata(step), timeout
+                self._config.job_dir,
+                self._holder,
+                self._state.state_dict(),
+                self._build_metadata(step),
+                timeout,
+                self._get_constants(is_complete=True),
             )
             self._report_events([event] if event is not None else [])
 
@@ -402,14 +441,19 @@ class Checkpointer:
         if self._config.job_dir is None:
             return Restored(Restore(step=0, source="none"))
         expected = ExpectedCheckpoint(job=self._identity.job, sampling=self._sampling, fingerprint=self._fingerprint)
+        loader: Loader = (
+            LazyLoader(Volume(self._config.job_dir))
+            if self._state.is_sharded
+            else BroadcastLoader(self._group, self._state.frozen_tensors())
+        )
         if not self._group.is_rank_zero:
-            return restore(None, expected, self._group)
+            return restore(None, expected, self._group, loader)
         run = self._run_record
         volume, fence, archive = open_run(self._config.job_dir, self._holder, run, self._config.run.checkpoint.resume)
         self._commit_orphaned_drafts(volume, fence)
         self._uploader.open(run)
         fetch = self._uploader.make_fetcher(fence, expected)
-        restored = restore(volume, expected, self._group, fetch, lambda: record_run(volume, fence, run))
+        restored = restore(volume, expected, self._group, loader, fetch, lambda: record_run(volume, fence, run))
         committed = restored.message.step if restored.state is not None else None
         self._make_saver(volume, fence, committed, restored.rejected)
         self._known_steps = {*volume.steps()} - restored.rejected

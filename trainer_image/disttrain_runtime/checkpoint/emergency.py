@@ -15,7 +15,7 @@ from typing import Any
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_contract.paths import MANIFEST
-from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_runtime.checkpoint.buffers import NO_CONSTANTS, Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, CheckpointMetadata, RejectedError, decode
 from disttrain_runtime.checkpoint.save_request import SaveRequest
@@ -31,7 +31,12 @@ _POLL_SECONDS = 0.05
 
 
 def save(
-    job_dir: Path, holder: FenceHolder, state: Mapping[str, Any], metadata: CheckpointMetadata, timeout: float
+    job_dir: Path,
+    holder: FenceHolder,
+    state: Mapping[str, Any],
+    metadata: CheckpointMetadata,
+    timeout: float,
+    constants: Constants = NO_CONSTANTS,
 ) -> Checkpoint | CheckpointProblem | None:
     """Save `state` and wait for the disk.
 
@@ -41,6 +46,7 @@ def save(
         state: The complete replicated state.
         metadata: The manifest's description of that state.
         timeout: The most seconds to wait for rank zero's writer. A file server can keep a dead node's lock forever.
+        constants: What the checkpoint may share with the existing ones.
 
     Returns:
         The outcome, or None if a newer group continues or the step is already saved.
@@ -62,7 +68,7 @@ def save(
             return (
                 None
                 if _is_saved(volume, holder, metadata.step)
-                else _write_checkpoint(job_dir, fence.adopt_claim(), state, metadata)
+                else _write_checkpoint(job_dir, fence.adopt_claim(), state, metadata, constants)
             )
     except FencedError:
         return None
@@ -81,7 +87,7 @@ def _is_locked(lock: Path) -> bool:
 
 
 def _write_checkpoint(
-    job_dir: Path, fence: Fence, state: Mapping[str, Any], metadata: CheckpointMetadata
+    job_dir: Path, fence: Fence, state: Mapping[str, Any], metadata: CheckpointMetadata, constants: Constants
 ) -> Checkpoint | CheckpointProblem | None:
     request = SaveRequest(
         job_dir=job_dir,
@@ -91,7 +97,7 @@ def _write_checkpoint(
         rejected=(),
         began=time.monotonic(),
         metadata=metadata,
-        snapshot=SnapshotBuffers().capture(state).finish(),
+        snapshot=SnapshotBuffers().capture(state, constants=constants).finish(),
     )
     event = attempt(request, sweep=False)  # An existing draft may be rank zero's.
     return None if isinstance(event, CheckpointProblem) and event.reason == FENCED else event

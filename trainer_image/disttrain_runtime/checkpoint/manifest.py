@@ -6,19 +6,19 @@ refer to the checkpoint as "it", because callers prefix them with "step N: ".
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from disttrain_contract.checkpoint_files import digest_manifest
 from disttrain_contract.paths import MANIFEST
 
 FORMAT = 1
 MAX_BYTES = 16 * 1024 * 1024
 """The largest accepted manifest. A model with 100,000 tensors needs about 8 MB."""
-_FILE_NAME = re.compile(r"[a-z][a-z0-9_]*\.(safetensors|json)")
+_FILE_NAME = re.compile(r"(frozen-|digests-)?[a-z][a-z0-9_]*\.(safetensors|json)|static-[a-z0-9_.]+")
 """Excludes separators and leading dots, so that a manifest cannot refer to files outside its directory."""
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
@@ -29,6 +29,10 @@ class RejectedError(Exception):
 
 class ForeignError(RejectedError):
     """The checkpoint is intact but belongs to another job, task or format version."""
+
+
+class FrozenFileError(RejectedError):
+    """A file of frozen parameters is damaged, which a model with the same parameters can repair."""
 
 
 class UnreadableError(RejectedError):
@@ -121,7 +125,7 @@ def encode(manifest: Manifest) -> tuple[bytes, str]:
     body = asdict(manifest)
     if not manifest.framework:
         del body["framework"]
-    digest = _digest(body)
+    digest = digest_manifest(body)
     return json.dumps(body | {"digest": digest}, indent=1).encode(), digest
 
 
@@ -136,7 +140,7 @@ def decode(data: bytes) -> tuple[Manifest, str]:
         if not isinstance(body, dict):
             raise RejectedError("its manifest is not a JSON object")
         digest = body.pop("digest", None)
-        if digest != _digest(body):
+        if digest != digest_manifest(body):
             raise RejectedError("its manifest does not match its own digest")
         if body.get("format") != FORMAT:
             raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads format {FORMAT}")
@@ -193,10 +197,6 @@ def _describe_difference(saved: Fingerprint, current: Fingerprint) -> str:
 
 def _format_tensor(parameter: ParameterShape) -> str:
     return f"{parameter.dtype}{list(parameter.shape)}"
-
-
-def _digest(body: Mapping[str, Any]) -> str:
-    return "sha256:" + hashlib.sha256(json.dumps(body, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
 def _build_manifest(body: dict[str, Any]) -> Manifest:

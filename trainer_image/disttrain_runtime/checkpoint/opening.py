@@ -1,21 +1,25 @@
 """How an incarnation takes over a job's checkpoints, on behalf of `Checkpointer`.
 
 Rank zero claims the directory, applies the resume policy, finds the latest valid checkpoint on the volume or in remote
-storage, and broadcasts it to all ranks.
+storage, and passes it to all ranks through a `Loader`.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
+from disttrain_contract.checkpoint_files import FROZEN_PREFIX, name_frozen_file, parse_tensor_file_name
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, RejectedError, UnreadableError
+from disttrain_runtime.checkpoint.frozen import select_equal
+from disttrain_runtime.checkpoint.lazy import read_tensors
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FrozenFileError, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -25,13 +29,27 @@ from disttrain_runtime.checkpoint.previous_run import (
 from disttrain_runtime.checkpoint.read_back import mark_verified
 from disttrain_runtime.checkpoint.remote.mirror_main import FENCED, RUN_CHANGED
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
-from disttrain_runtime.checkpoint.restore import SearchResult, assemble, find_latest, verify
+from disttrain_runtime.checkpoint.restore import (
+    SearchResult,
+    VerifiedCheckpoint,
+    Verify,
+    assemble,
+    assemble_lazily,
+    find_latest,
+    parse_digests,
+    verify,
+    verify_lazily,
+)
 from disttrain_runtime.checkpoint.run_record import Action, RunRecord
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import describe_os_error
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import FencedError, ForeignCheckpointError, RunChangedError, StorageError
+from disttrain_runtime.recovery.state_transfer import broadcast_state
 from disttrain_runtime.system.wording import name_storage
+
+logger = logging.getLogger(__name__)
 
 Fetch = Callable[[Collection[str]], MirrorResponse]
 """Downloads the latest valid remote checkpoint to the volume, except for the given names, which were rejected."""
@@ -49,6 +67,8 @@ class Restored:
     """Steps whose checkpoints did not verify. Known to rank 0 only."""
     job_uid: str | None = None
     """The UID of the job that wrote the checkpoint. Known to rank 0 only."""
+    is_repairable: bool = False
+    """Whether there is no state, but a checkpoint was skipped only because of its frozen parameters."""
 
 
 def open_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:
@@ -110,38 +130,97 @@ def inherit_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:
     return Volume(job_dir), Fence(job_dir, holder, lazy_claim=True)
 
 
+class Loader(Protocol):
+    """How the ranks get the contents of a checkpoint that rank zero has verified."""
+
+    def verify(self, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+        """Verify a checkpoint on rank zero. Raises RejectedError."""
+
+    def load(self, step: int, files: Iterable[tuple[str, bytes]], sizes: Mapping[str, int]) -> dict[str, Any]:
+        """Return the state from the `files` of the verified checkpoint and the sizes in its manifest. Collective."""
+
+
+@dataclass(frozen=True, slots=True)
+class BroadcastLoader:
+    """Gives every rank the full state. Frozen parameters are neither read nor sent if the ranks already have them."""
+
+    group: Group
+    frozen: FrozenTensors
+
+    def verify(self, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+        return verify(path, step, expected, self.frozen)
+
+    def load(self, step: int, files: Iterable[tuple[str, bytes]], sizes: Mapping[str, int]) -> dict[str, Any]:
+        received = dict(files)
+        frozen = [name for name in sizes if name.startswith(FROZEN_PREFIX)]
+        if self.group.is_rank_zero and any(
+            name in received and name in map(name_frozen_file, self.frozen) for name in frozen
+        ):
+            logger.warning("The model's frozen parameters differ from those of the checkpoint, which replace them.")
+        unread = [key for name in frozen if name not in received and (key := parse_tensor_file_name(name))]
+        reused: Mapping[str, Any] = {}
+        if unread:  # Rank zero has found them in its own model.
+            digests = {key: parse_digests(received, key) for key in unread}
+            if self.group.is_rank_zero:
+                reused = {key: {name: self.frozen[key][name] for name in digests[key]} for key in unread}
+            else:
+                reused = {key: select_equal(self.frozen.get(key, {}), digests[key]) for key in unread}
+            if self.group.all_reduce_max([any(tensors is None for tensors in reused.values())])[0]:
+                reused = broadcast_state(reused, self.group, 0)
+        return assemble(((name, received.pop(name)) for name in list(received)), reused)
+
+
+@dataclass(frozen=True, slots=True)
+class LazyLoader:
+    """Gives every rank a state whose tensors with dimensions are `LazyTensor` objects on the shared volume."""
+
+    volume: Volume
+
+    def verify(self, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+        return verify_lazily(path, step, expected)
+
+    def load(self, step: int, files: Iterable[tuple[str, bytes]], sizes: Mapping[str, int]) -> dict[str, Any]:
+        return dict(read_tensors(assemble_lazily(self.volume.path(step), list(files), sizes), only_scalars=True))
+
+
 def restore(
     volume: Volume | None,
     expected: ExpectedCheckpoint,
     group: Group,
+    loader: Loader,
     fetch: Fetch | None = None,
     on_accept: Callable[[], None] = lambda: None,
 ) -> Restored:
     """Find and verify a checkpoint on rank zero, and give all ranks exactly the verified bytes. Collective.
 
-    With a single reader, the volume is read and hashed once, and ranks cannot reach different conclusions.
+    With a single verifier, the volume is hashed once, and ranks cannot reach different conclusions.
 
     Args:
         volume: The volume on rank zero, and None elsewhere.
         expected: What the checkpoint must match.
         group: The process group.
+        loader: Verifies and loads the contents.
         fetch: Used if the volume has no valid checkpoint.
         on_accept: Called when the search has succeeded, before any rank has the state.
     """
-    result = search(volume, expected, fetch) if volume is not None else SearchResult(None)
+    result = search(volume, expected, fetch, loader.verify) if volume is not None else SearchResult(None)
     on_accept()
     verified = result.verified
     header: dict[str, Any] = {"skipped": truncate_reasons(result.skipped), "source": result.source}
+    header["is_repairable"] = result.is_repairable
     if volume is not None and verified is not None:
         mark_verified(volume.path(verified.manifest.step))
         header |= {"step": verified.manifest.step, "digest": verified.digest, "files": list(verified.files)}
+        header["sizes"] = {entry.name: entry.bytes for entry in verified.manifest.files}
     header = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
     skipped = tuple(header["skipped"])
     if "step" not in header:
-        return Restored(Restore(step=0, source="none", skipped=skipped), None, result.rejected)
+        message = Restore(step=0, source="none", skipped=skipped)
+        return Restored(message, None, result.rejected, is_repairable=header["is_repairable"])
     files = ((name, group.broadcast_bytes(verified.files[name] if verified else None)) for name in header["files"])
     message = Restore(step=header["step"], source=header["source"], digest=header["digest"], skipped=skipped)
-    return Restored(message, assemble(files), result.rejected, verified.manifest.job_uid if verified else None)
+    state = loader.load(header["step"], files, header["sizes"])
+    return Restored(message, state, result.rejected, verified.manifest.job_uid if verified else None)
 
 
 def truncate_reasons(reasons: tuple[str, ...]) -> tuple[str, ...]:
@@ -150,7 +229,9 @@ def truncate_reasons(reasons: tuple[str, ...]) -> tuple[str, ...]:
     return (*reasons[:MAX_LISTED_REASONS], f"and {more} older ones") if more > 0 else reasons
 
 
-def search(volume: Volume, expected: ExpectedCheckpoint, fetch: Fetch | None = None) -> SearchResult:
+def search(
+    volume: Volume, expected: ExpectedCheckpoint, fetch: Fetch | None = None, verify: Verify = verify
+) -> SearchResult:
     """Return the latest valid checkpoint on the volume, or else in remote storage.
 
     The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
@@ -160,7 +241,7 @@ def search(volume: Volume, expected: ExpectedCheckpoint, fetch: Fetch | None = N
         StorageError: The only candidates cannot be read at the moment.
     """
     try:
-        result = find_latest(volume, expected)
+        result = find_latest(volume, expected, verify)
     except OSError as error:
         raise StorageError(f"training was not started, because {describe_os_error(error, volume)}") from error
     if result.verified is None and result.foreign:
@@ -171,7 +252,7 @@ def search(volume: Volume, expected: ExpectedCheckpoint, fetch: Fetch | None = N
             f"{volume.checkpoints}"
         )
     if result.verified is None and fetch is not None:
-        result = _search_remote(volume, expected, result, fetch)
+        result = _search_remote(volume, expected, result, fetch, verify)
     if result.verified is None and result.unreadable:
         raise make_unreadable_error(result.unreadable, volume)
     return result
@@ -199,7 +280,9 @@ def check_fetch_response(response: MirrorResponse) -> None:
         )
 
 
-def _search_remote(volume: Volume, expected: ExpectedCheckpoint, result: SearchResult, fetch: Fetch) -> SearchResult:
+def _search_remote(
+    volume: Volume, expected: ExpectedCheckpoint, result: SearchResult, fetch: Fetch, verify: Verify
+) -> SearchResult:
     """Search remote storage. If it is unreachable the job does not start, because it may hold a checkpoint."""
     skipped, unreadable, rejected_names = list(result.skipped), list(result.unreadable), set[str]()
     while True:
@@ -219,6 +302,7 @@ def _search_remote(volume: Volume, expected: ExpectedCheckpoint, result: SearchR
         except RejectedError as error:
             skipped.append(f"remote step {response.step}: {error}")
             rejected_names.add(response.name)
+            result = replace(result, is_repairable=result.is_repairable or isinstance(error, FrozenFileError))
             if isinstance(error, UnreadableError):
                 unreadable.append(skipped[-1])
         else:

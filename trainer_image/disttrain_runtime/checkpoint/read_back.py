@@ -15,8 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_runtime.checkpoint.durable import CHUNK
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
+from disttrain_runtime.checkpoint.sharing import distrust
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 
 VERIFIED_MARKER = "read-back"
@@ -60,7 +62,12 @@ class ReadBackVerifier:
                 return False
             for entry in manifest.files:
                 with reader.open_files([entry.name]) as (file,):
-                    is_complete = self._verify_file(file, entry, is_large)
+                    try:
+                        is_complete = self._verify_file(file, entry, is_large)
+                    except RejectedError:
+                        if is_shared_file(entry.name):  # Otherwise the next checkpoint would link to it again.
+                            distrust(path / entry.name)
+                        raise
                 if not is_complete:
                     break
             if is_large:

@@ -21,7 +21,7 @@ from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, Snapsh
 
 _LENGTHS = struct.Struct("<QQ")
 _MAX_DESCRIPTORS = 253
-"""The kernel's limit of descriptors per message. There is one per top-level state key, typically three."""
+"""The kernel's limit of descriptors per message. There is one per file with tensors, typically three."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,7 +101,8 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
         "schedule": fingerprint.schedule,
         "sharded": (request.sharded.name, request.sharded.shard) if request.sharded else None,
         "files": [
-            (name, len(f.header), len(f.body.map) if f.body else 0) for name, f in request.snapshot.files.items()
+            (name, len(f.header), len(f.body.map) if f.body else 0, f.version)
+            for name, f in request.snapshot.files.items()
         ],
     }
 
@@ -109,9 +110,9 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
 def _decode(fields: Mapping[str, Any], headers: bytes, fds: list[int]) -> SaveRequest:
     files: dict[str, SnapshotFile] = {}
     offset, descriptors = 0, iter(fds)
-    for name, header, body in fields["files"]:
+    for name, header, body, version in fields["files"]:
         files[name] = SnapshotFile(
-            headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None
+            headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None, version
         )
         offset += header
     job, step, world_size, epoch, position = fields["metadata"]

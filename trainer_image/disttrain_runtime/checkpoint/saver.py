@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.buffers import Capture, SnapshotBuffers, StateChangedError
+from disttrain_runtime.checkpoint.buffers import NO_CONSTANTS, Capture, Constants, SnapshotBuffers, StateChangedError
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
@@ -161,12 +161,12 @@ class Saver:
         """Switch to a new incarnation without claiming the fence. For a saver that only writes shards."""
         self._fence = self._fence.with_holder(holder)
 
-    def prepare(self, state: Mapping[str, Any]) -> None:
+    def prepare(self, state: Mapping[str, Any], constants: Constants = NO_CONSTANTS) -> None:
         """Allocate the buffers and start the writer in advance, so that the first save is as fast as later ones."""
         with self.measure_stall():
             with suppress(OSError):  # The first save tries again and reports the error.
                 self._writer.start()
-            self._buffers.capture(state).finish()
+            self._buffers.capture(state, constants=constants).finish()
 
     def save(
         self,
@@ -175,6 +175,7 @@ class Saver:
         deferred_keys: Collection[str] = (),
         eager_tensors: Iterable[Tensor] = (),
         sharded: ShardedTarget | None = None,
+        constants: Constants = NO_CONSTANTS,
     ) -> list[SaveEvent]:
         """Finish the previous save, copy the state and start writing it.
 
@@ -185,6 +186,7 @@ class Saver:
                 before changing their tensors.
             eager_tensors: Tensors under `deferred_keys` that must be copied immediately.
             sharded: Set if `state` is one shard of a checkpoint that rank 0 commits later.
+            constants: What is stored once for all checkpoints in which it is equal.
 
         Returns:
             The results of saves that finished during this call.
@@ -192,7 +194,7 @@ class Saver:
         events, deferred_keys = self.finish(), deferred_keys if self._may_defer else ()
         with self.measure_stall():
             began = time.monotonic()
-            capture = self._buffers.capture(state, deferred_keys, eager_tensors)
+            capture = self._buffers.capture(state, deferred_keys, eager_tensors, constants)
             self._pending = _PendingSave(capture, metadata, self._fence.holder, began, sharded)
         if not deferred_keys:
             events += self.wait_for_copy()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from disttrain_contract.messages import CheckpointProblem
-from disttrain_runtime.checkpoint.durable import replace_file, write_file
+from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
     CheckpointMetadata,
@@ -27,6 +27,7 @@ from disttrain_runtime.checkpoint.manifest import (
     decode,
     encode,
 )
+from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, Snapshot
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 
@@ -84,11 +85,11 @@ def count_shards(draft: Path) -> int | None:
     return int(parsed[1]) if parsed else None
 
 
-def write_shard_files(draft: Path, shard: int, snapshot: Snapshot) -> list[FileEntry]:
+def write_shard_files(draft: Path, shard: int, snapshot: Snapshot, writer: FileWriter) -> list[FileEntry]:
     """Write and fsync the files of one shard. On an OSError, they are removed again."""
     files = {f"structure_{shard}.json" if name == STRUCTURE else name: file for name, file in snapshot.files.items()}
     try:
-        return [FileEntry(name, *write_file(draft / name, file.parts)) for name, file in files.items()]
+        return [writer.write(draft, name, file) for name, file in files.items()]
     except OSError:
         for name in files:
             with suppress(OSError):

@@ -1,18 +1,21 @@
 """Describes a rank's slice of a sharded tensor, and merges the shards of all ranks into a full state dict.
 
 Sharded strategies save `TensorSlice` objects. Each one records its position in the full tensor, so a checkpoint can be
-restored with any number of ranks. This module does no I/O.
+restored with any number of ranks. This module does no I/O, so slices that were not read yet merge into a
+`LazyTensor`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from math import prod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
+
+from disttrain_contract.checkpoint_files import is_tiling
+from disttrain_runtime.checkpoint.lazy import LazyTensor
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -71,31 +74,20 @@ def _merge(values: Sequence[Any]) -> Any:
     return values[0]
 
 
-def _assemble_tensor(slices: Sequence[TensorSlice]) -> Tensor:
+def _assemble_tensor(slices: Sequence[TensorSlice]) -> Tensor | LazyTensor:
     """Assemble a tensor. The bounds come from a file, so they are validated before any memory is allocated."""
     shape = slices[0].shape
     regions = {(s.offsets, tuple(s.values.shape)): s for s in slices if s.values.numel()}
-    if any(s.shape != shape for s in slices) or not _is_tiling(regions, shape):
+    if any(s.shape != shape for s in slices) or not is_tiling(regions, shape):
         count = sum(s.values.numel() for s in regions.values())
         raise ValueError(f"the slices of a tensor of shape {list(shape)} do not tile it (they have {count} values)")
-    full = torch.empty(shape, dtype=slices[0].values.dtype)
+    dtype = slices[0].values.dtype
+    if any(s.values.dtype != dtype for s in regions.values()):
+        raise ValueError(f"the slices of a tensor of shape {list(shape)} have different types")
+    unread: list[tuple[Any, tuple[int, ...]]] = [(s.values, s.offsets) for s in regions.values()]
+    if unread and all(isinstance(values, LazyTensor) for values, _ in unread):
+        return LazyTensor(dtype, torch.Size(shape), tuple(replace(v.regions[0], offsets=o) for v, o in unread))
+    full = torch.empty(shape, dtype=dtype)
     for s in regions.values():
         full[tuple(slice(o, o + n) for o, n in zip(s.offsets, s.values.shape, strict=True))] = s.values
     return full
-
-
-def _is_tiling(regions: Collection[tuple[tuple[int, ...], tuple[int, ...]]], shape: tuple[int, ...]) -> bool:
-    """Return whether the (offsets, sizes) regions cover the shape without overlap.
-
-    All ranks split a dimension in the same way (see `compute_slice_bounds`), so the regions must form a full grid.
-    """
-    if not regions or any(not len(offsets) == len(sizes) == len(shape) for offsets, sizes in regions):
-        return not regions and prod(shape) == 0
-    combinations = 1
-    for dimension, size in enumerate(shape):
-        spans = sorted({(offsets[dimension], sizes[dimension]) for offsets, sizes in regions})
-        ends = [0, *(offset + length for offset, length in spans)]
-        if [offset for offset, _ in spans] != ends[:-1] or ends[-1] != size:
-            return False
-        combinations *= len(spans)
-    return combinations == len(regions)

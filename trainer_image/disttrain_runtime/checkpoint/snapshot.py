@@ -16,9 +16,6 @@ from dataclasses import dataclass
 from disttrain_runtime.system import syscalls
 
 STRUCTURE = "structure.json"
-SUFFIX = ".safetensors"
-SHARD_KEY_PREFIX = "part_"
-"""Prefix of the top-level state key under which a rank saves its shard (see `slices`)."""
 
 
 class SharedMemory:
@@ -57,6 +54,8 @@ class SnapshotFile:
 
     header: bytes
     body: SharedMemory | None = None
+    version: str = ""
+    """For a shared file, a digest that changes whenever the contents do (see `sharing`)."""
 
     @property
     def parts(self) -> tuple[bytes | memoryview, ...]:

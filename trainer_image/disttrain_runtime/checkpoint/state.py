@@ -85,7 +85,10 @@ class CheckpointableState(ABC):
 
     @abstractmethod
     def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
-        """Load a checkpoint. Every rank is given the entries of all ranks."""
+        """Load a checkpoint. Every rank is given the entries of all ranks.
+
+        If `is_sharded`, tensors with dimensions are `LazyTensor` objects, of which a rank reads only what it holds.
+        """
 
     @abstractmethod
     def broadcast_initial_state(self) -> None:

@@ -9,29 +9,37 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 from torch import Tensor
 
+from disttrain_runtime.checkpoint.frozen import identify_view
 from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.errors import TaskError
 
 MAX_DEPTH = 64
 """Real state nests about five levels deep. The limit guards against malicious files."""
+_Collect = Callable[[str, Tensor], str]
+"""Takes the preferred name of a tensor and the tensor, and returns the name by which the structure refers to it."""
 
 
-def flatten_state(state: Mapping[str, Any]) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
+def flatten_state(state: Mapping[str, Any], *, merge_tied: bool = False) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
     """Separate the tensors of a nested state dict from its structure, without copying them.
 
+    With `merge_tied`, a tensor that occurs several times under one top-level key is returned under its first name only.
+
     Returns:
-        The JSON structure, which refers to tensors by name, and `{top_key-level key: {name: tensor}}`.
+        The JSON structure, which refers to tensors by name, and `{top-level key: {name: tensor}}`.
 
     Raises:
         TaskError: The state contains a value or key of an unsupported type.
     """
     tensors: dict[str, dict[str, Tensor]] = {}
-    tree = {key: _encode(value, (), tensors.setdefault(key, {}), key) for key, value in state.items()}
+    tree = {
+        key: _encode(value, (), _make_collector(tensors.setdefault(key, {}), merge_tied), key)
+        for key, value in state.items()
+    }
     return json.dumps(tree, allow_nan=False).encode(), {key: group for key, group in tensors.items() if group}
 
 
@@ -41,7 +49,7 @@ def collect_tensors(state: Mapping[str, Any]) -> list[Tensor]:
     return [tensor for tensors in groups.values() for tensor in tensors.values()]
 
 
-def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Any]:
+def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Rebuild the state from the output of `flatten_state`. Raises ValueError if the two do not match."""
     try:
         tree = json.loads(structure)
@@ -50,16 +58,29 @@ def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Tensor]
         raise ValueError(f"the structure does not match the tensors ({type(error).__name__}: {error})") from error
 
 
-def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top_key: str) -> Any:
-    if isinstance(value, Tensor):
-        name = ".".join(path)
+def _make_collector(tensors: dict[str, Tensor], merge_tied: bool) -> _Collect:
+    names: dict[Hashable, str] = {}
+
+    def collect(name: str, tensor: Tensor) -> str:
+        view = identify_view(tensor) if merge_tied else None
+        if view in names:
+            return names[view]
         # Different paths, such as ("a.b", "c") and ("a", "b.c"), can have the same name.
         while name in tensors or not name:
             name += "'"
-        tensors[name] = value.detach()
-        return {"tensor": name}
+        tensors[name] = tensor.detach()
+        if view is not None:
+            names[view] = name
+        return name
+
+    return collect
+
+
+def _encode(value: Any, path: tuple[str, ...], collect: _Collect, top_key: str) -> Any:
+    if isinstance(value, Tensor):
+        return {"tensor": collect(".".join(path), value)}
     if isinstance(value, TensorSlice):
-        return {"slice": [_encode(value.values, path, tensors, top_key), value.offsets, value.shape]}
+        return {"slice": [_encode(value.values, path, collect, top_key), value.offsets, value.shape]}
     if value is None or isinstance(value, (bool, str)) or type(value) is int:
         return value
     if isinstance(value, float):
@@ -69,14 +90,14 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], top_k
             if not isinstance(key, str) and type(key) is not int:
                 raise _make_unsupported_error(f"a key of type {type(key).__name__}", top_key, path)
         kind = "counter" if isinstance(value, Counter) else "dict"  # MultiStepLR stores its milestones in a Counter.
-        return {kind: [[key, _encode(item, (*path, str(key)), tensors, top_key)] for key, item in value.items()]}
+        return {kind: [[key, _encode(item, (*path, str(key)), collect, top_key)] for key, item in value.items()]}
     if isinstance(value, (list, tuple)):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return {kind: [_encode(item, (*path, str(i)), tensors, top_key) for i, item in enumerate(value)]}
+        return {kind: [_encode(item, (*path, str(i)), collect, top_key) for i, item in enumerate(value)]}
     raise _make_unsupported_error(f"a {type(value).__module__}.{type(value).__qualname__}", top_key, path)
 
 
-def _decode(node: Any, tensors: Mapping[str, Tensor], depth: int) -> Any:
+def _decode(node: Any, tensors: Mapping[str, Any], depth: int) -> Any:
     if depth > MAX_DEPTH:
         raise ValueError("the structure is nested too deeply")
     if not isinstance(node, dict):

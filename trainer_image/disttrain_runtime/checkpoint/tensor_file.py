@@ -19,6 +19,7 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
+from disttrain_contract.checkpoint_files import DTYPES
 from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.system.buffers import view_bytes
@@ -26,12 +27,8 @@ from disttrain_runtime.system.buffers import view_bytes
 ALIGNMENT = 8
 """The data section starts at a multiple of this, so that the file can be memory-mapped."""
 
-DTYPE_NAMES = {
-    torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",
-    torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8", torch.bool: "BOOL",
-    torch.uint64: "U64", torch.uint32: "U32", torch.uint16: "U16", torch.uint8: "U8",
-    torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2",
-}  # fmt: skip
+DTYPES_BY_NAME: dict[str, torch.dtype] = {name: getattr(torch, dtype) for dtype, (name, _) in DTYPES.items()}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES_BY_NAME.items()}
 
 
 @dataclass(frozen=True, slots=True)

@@ -190,15 +190,29 @@ class CheckpointReader:
     def read(self, name: str, *, size: int | None = None, at_most: int | None = None) -> bytes:
         """Return a file's contents, after checking that it has exactly `size` or at most `at_most` bytes."""
         with self._open(name) as file:
-            status = os.fstat(file.fileno())
-            if size is not None and status.st_size != size:
-                raise RejectedError(f"{name} has {status.st_size} bytes instead of {size}")
-            if at_most is not None and status.st_size > at_most:
-                raise RejectedError(f"{name} has {status.st_size} bytes; the limit is {at_most}")
-            try:
-                return file.read(status.st_size)
-            except (OSError, MemoryError, OverflowError) as error:
-                raise UnreadableError(f"{name} cannot be read ({type(error).__name__}: {error})") from error
+            return _read(file, name, _check_size(file, name, size, at_most))
+
+    def stream(self, name: str, size: int, chunk_bytes: int) -> Iterator[bytes]:
+        """Yield a file's contents in chunks, after checking that it has exactly `size` bytes."""
+        with self._open(name) as file:
+            for _ in range(0, _check_size(file, name, size, None), chunk_bytes):
+                yield _read(file, name, chunk_bytes)
+
+
+def _check_size(file: BinaryIO, name: str, size: int | None, at_most: int | None) -> int:
+    actual = os.fstat(file.fileno()).st_size
+    if size is not None and actual != size:
+        raise RejectedError(f"{name} has {actual} bytes instead of {size}")
+    if at_most is not None and actual > at_most:
+        raise RejectedError(f"{name} has {actual} bytes; the limit is {at_most}")
+    return actual
+
+
+def _read(file: BinaryIO, name: str, size: int) -> bytes:
+    try:
+        return file.read(size)
+    except (OSError, MemoryError, OverflowError) as error:
+        raise UnreadableError(f"{name} cannot be read ({type(error).__name__}: {error})") from error
 
 
 def _choose_error_type(error: OSError) -> type[RejectedError]:

@@ -37,6 +37,7 @@ from disttrain_runtime.checkpoint.sharded import (
     write_receipt,
     write_shard_files,
 )
+from disttrain_runtime.checkpoint.sharing import FileWriter, count_linked_bytes
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError
@@ -56,7 +57,7 @@ REASONS = {
 
 @dataclass(frozen=True, slots=True)
 class CommittedCheckpoint:
-    """The location, manifest digest and total size of a committed checkpoint."""
+    """The location and manifest digest of a committed checkpoint, and the bytes that it added to the volume."""
 
     step: int
     digest: str
@@ -65,7 +66,7 @@ class CommittedCheckpoint:
 
 
 def write_checkpoint(
-    volume: Volume, fence: Fence, snapshot: Snapshot, metadata: CheckpointMetadata
+    volume: Volume, fence: Fence, snapshot: Snapshot, metadata: CheckpointMetadata, writer: FileWriter | None = None
 ) -> CommittedCheckpoint:
     """Write and commit an unsharded checkpoint. On failure, the draft is removed.
 
@@ -74,15 +75,22 @@ def write_checkpoint(
         FencedError: A newer incarnation has claimed the directory.
         RejectedError: The checkpoint would replace one of the same step, but did not read back correctly.
     """
-    draft = volume.create_draft(metadata.step)
+    draft, writer = volume.create_draft(metadata.step), writer or FileWriter()
     with _discard_on_error(volume, draft):
-        entries = [FileEntry(name, *write_file(draft / name, file.parts)) for name, file in snapshot.files.items()]
+        entries = [writer.write(draft, name, file) for name, file in snapshot.files.items()]
         return commit_draft(volume, fence, draft, _build_manifest(metadata, fence, entries))
 
 
-def write_shard(draft: Path, shard: int, snapshot: Snapshot, metadata: CheckpointMetadata, fence: Fence) -> int:
+def write_shard(
+    draft: Path,
+    shard: int,
+    snapshot: Snapshot,
+    metadata: CheckpointMetadata,
+    fence: Fence,
+    writer: FileWriter | None = None,
+) -> int:
     """Write one shard and its receipt, and return the shard's size in bytes. Raises OSError."""
-    entries = write_shard_files(draft, shard, snapshot)
+    entries = write_shard_files(draft, shard, snapshot, writer or FileWriter())
     write_receipt(draft, shard, _build_manifest(metadata, fence, entries))
     return sum(entry.bytes for entry in entries)
 
@@ -160,15 +168,14 @@ def commit_draft(volume: Volume, fence: Fence, draft: Path, manifest: Manifest) 
     (draft / MANIFEST).unlink(missing_ok=True)  # A failed commit may have left one.
     write_file(draft / MANIFEST, [data])
     sync_directory(draft)
+    size = sum(entry.bytes for entry in manifest.files) - count_linked_bytes(draft, manifest.files) + len(data)
     if os.path.lexists(volume.path(manifest.step)):  # The commit deletes that checkpoint, which may be the only one.
         ReadBackVerifier().try_verify(draft, manifest.step)
     with fence.locked():
         volume.commit(draft, manifest.step)
     with suppress(OSError):
         delete_receipts(volume.path(manifest.step))  # Until now, another rank could have needed them to commit.
-    return CommittedCheckpoint(
-        manifest.step, digest, volume.path(manifest.step), sum(e.bytes for e in manifest.files) + len(data)
-    )
+    return CommittedCheckpoint(manifest.step, digest, volume.path(manifest.step), size)
 
 
 def apply_retention(

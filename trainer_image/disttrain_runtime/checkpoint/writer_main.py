@@ -19,6 +19,7 @@ from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
 from disttrain_runtime.checkpoint.sharded import ShardError, write_failure_receipt
+from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import (
     CommittedCheckpoint,
@@ -57,10 +58,10 @@ def main(fd: int, rank_pid: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [EXPEDITE_SIGNAL])
     verifier = ReadBackVerifier(is_urgent=lambda: EXPEDITE_SIGNAL in signal.sigpending())
     connection = socket.socket(fileno=fd)
-    swept = False
+    swept, writer = False, FileWriter()
     while (request := receive(connection)) is not None:
         with _hold_writer_lock(request):
-            event = attempt(request, sweep=not swept, verifier=verifier)
+            event = attempt(request, sweep=not swept, verifier=verifier, writer=writer)
         swept = swept or isinstance(event, Checkpoint)
         kind = RankEvent.CHECKPOINT if isinstance(event, Checkpoint) else RankEvent.CHECKPOINT_PROBLEM
         for file in request.snapshot.files.values():
@@ -80,7 +81,7 @@ def _hold_writer_lock(request: SaveRequest) -> Iterator[None]:
 
 
 def attempt(
-    request: SaveRequest, *, sweep: bool, verifier: ReadBackVerifier | None = None
+    request: SaveRequest, *, sweep: bool, verifier: ReadBackVerifier | None = None, writer: FileWriter | None = None
 ) -> Checkpoint | CheckpointProblem:
     """Execute a save request and return its result. Failures are returned, not raised.
 
@@ -88,23 +89,26 @@ def attempt(
         request: The save to perform.
         sweep: Whether to delete leftover drafts first.
         verifier: Carries the rate limit for verification from one request to the next.
+        writer: Carries what is known about shared files from one request to the next.
     """
     verifier = verifier or ReadBackVerifier()
-    event = _execute(request, sweep, verifier)
+    event = _execute(request, sweep, verifier, writer or FileWriter())
     commits = request.sharded is None or request.sharded.shard is None
     if commits and isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
         _free_space(request, verifier)
     return event
 
 
-def _execute(request: SaveRequest, sweep: bool, verifier: ReadBackVerifier) -> Checkpoint | CheckpointProblem:
+def _execute(
+    request: SaveRequest, sweep: bool, verifier: ReadBackVerifier, writer: FileWriter
+) -> Checkpoint | CheckpointProblem:
     volume, fence, step = Volume(request.job_dir), request.fence, request.metadata.step
     try:
         if request.sharded is not None and request.sharded.shard is not None:
-            return _save_shard(request, volume, request.sharded.name, request.sharded.shard)
+            return _save_shard(request, volume, request.sharded.name, request.sharded.shard, writer)
         if sweep:
             _sweep(volume, fence, request)
-        return _save(request, volume, fence, verifier)
+        return _save(request, volume, fence, verifier, writer)
     except RejectedError as error:
         message = (
             f"the checkpoint read back differently than it was written ({error}), so the previous one is kept: "
@@ -139,11 +143,11 @@ def _sweep(volume: Volume, fence: Fence, request: SaveRequest) -> None:
         volume.sweep(exclude=volume.open_sharded_draft(request.sharded.name) if request.sharded is not None else None)
 
 
-def _save_shard(request: SaveRequest, volume: Volume, name: str, shard: int) -> Checkpoint:
+def _save_shard(request: SaveRequest, volume: Volume, name: str, shard: int, writer: FileWriter) -> Checkpoint:
     """Write this rank's shard. Its receipt tells the committing rank whether that succeeded."""
     draft = volume.open_sharded_draft(name)
     try:
-        size = write_shard(draft, shard, request.snapshot, request.metadata, request.fence)
+        size = write_shard(draft, shard, request.snapshot, request.metadata, request.fence, writer)
     except OSError as error:
         write_failure_receipt(draft, shard, classify_os_error(error), describe_os_error(error, volume))
         raise
@@ -152,11 +156,13 @@ def _save_shard(request: SaveRequest, volume: Volume, name: str, shard: int) -> 
     )
 
 
-def _save(request: SaveRequest, volume: Volume, fence: Fence, verifier: ReadBackVerifier) -> Checkpoint:
+def _save(
+    request: SaveRequest, volume: Volume, fence: Fence, verifier: ReadBackVerifier, writer: FileWriter
+) -> Checkpoint:
     if request.sharded is not None:
         committed = commit_sharded(volume, fence, volume.open_sharded_draft(request.sharded.name))
     else:
-        committed = write_checkpoint(volume, fence, request.snapshot, request.metadata)
+        committed = write_checkpoint(volume, fence, request.snapshot, request.metadata, writer)
     event = make_checkpoint_event(committed, request.holder.incarnation, request.began)
     apply_retention(volume, fence, committed.step, request.rejected, request.keep, request.best, verifier)
     return event

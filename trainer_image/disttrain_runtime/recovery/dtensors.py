@@ -1,6 +1,6 @@
 """Converts between the `DTensor` state of an FSDP2 model and the slices that a sharded checkpoint holds.
 
-Each rank saves its own slices. A restore gives every rank the full tensors, from which it cuts the slices that it has
+Each rank saves its own slices. A restore gives every rank lazy full tensors, of which it reads the slices that it has
 now, so the number of ranks may change in between.
 """
 
@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds
 from disttrain_runtime.errors import UsageError
 
@@ -45,11 +46,11 @@ def slice_state(state: Any) -> Any:
 
 def shard_state(full: Any, current: Any) -> Any:
     """Return the full state `full` with its tensors sharded like those at the same keys of `current`."""
-    if is_dtensor(current) and isinstance(full, Tensor):
+    if is_dtensor(current) and isinstance(full, Tensor | LazyTensor):
         return _shard_like(full, current)
     if isinstance(full, Mapping) and isinstance(current, Mapping):
         return {key: shard_state(value, current.get(key)) for key, value in full.items()}
-    return full
+    return read_tensors(full)
 
 
 def shard_optimizer_state(full: Mapping[str, Any], optimizer: Optimizer) -> dict[str, Any]:
@@ -57,13 +58,14 @@ def shard_optimizer_state(full: Mapping[str, Any], optimizer: Optimizer) -> dict
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     def shard(value: Any, parameter: Tensor) -> Any:
-        return shard_state(value, parameter) if isinstance(value, Tensor) and value.shape == parameter.shape else value
+        is_like_parameter = isinstance(value, Tensor | LazyTensor) and value.shape == parameter.shape
+        return shard_state(value, parameter if is_like_parameter else None)
 
     state = {
         index: {key: shard(value, parameters[index]) for key, value in values.items()}
         for index, values in full["state"].items()
     }
-    return {**full, "state": state}
+    return dict(read_tensors({**full, "state": state}))
 
 
 def check_optimizer_state(optimizer: Optimizer, label: str) -> None:
@@ -106,7 +108,7 @@ def _compute_bounds(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
     return compute_slice_bounds(tensor.shape, splits)
 
 
-def _shard_like(full: Tensor, like: Any) -> Any:
+def _shard_like(full: Tensor | LazyTensor, like: Any) -> Any:
     offsets, sizes = _compute_bounds(like)
     region = full[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]
     local = region.to(get_local_tensor(like).device, copy=True).contiguous()  # A view would keep the full tensor alive.

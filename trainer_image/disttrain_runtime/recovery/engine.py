@@ -26,7 +26,12 @@ from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tens
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.recovery.state_transfer import NO_STATE, plan_state_transfer, recv_state, send_state
+from disttrain_runtime.recovery.state_transfer import (
+    NO_STATE,
+    plan_state_transfer,
+    recv_missing_state,
+    send_missing_state,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -211,11 +216,12 @@ class RecoveryEngine:
         src_rank = plan.sources.get(self.group.rank)
         if src_rank is None:
             self._state.rollback()
-            for dst_rank, source in plan.sources.items():
-                if source == self.group.rank:
-                    send_state(self._state.state_dict(), self.group, dst_rank, self._signal_transfer)
+            if destinations := [rank for rank, source in plan.sources.items() if source == self.group.rank]:
+                state, frozen = self._state.state_dict(), self._state.frozen_tensors()
+                send_missing_state(state, frozen, self.group, destinations, self._signal_transfer)
         else:
-            self._state.load_state_dict(recv_state(self.group, src_rank, self._signal_transfer))
+            frozen = self._state.frozen_tensors()
+            self._state.load_state_dict(recv_missing_state(frozen, self.group, src_rank, self._signal_transfer))
             self._last_finalized_step = NO_STATE
         self._resume_from_memory(plan.step, "survivor")
         return max(finalized for rank, (_, finalized) in enumerate(rows) if rank not in plan.sources) >= self.step

@@ -26,9 +26,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from typing_extensions import override
 
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.structure import collect_tensors, flatten_state
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import ForeignCheckpointError, RecoveryError, TaskError, UsageError
@@ -476,6 +479,14 @@ class ObjectState(TrainingState):
         return frozenset(self._optimizers)
 
     @override
+    def frozen_tensors(self) -> FrozenTensors:
+        frozen: dict[str, dict[str, Tensor]] = {}
+        for name, module in self._modules.items():
+            key, prefix = (f"{SHARD_KEY_PREFIX}{self._group.rank}", f"{name}.") if name in self._sharded else (name, "")
+            frozen.setdefault(key, {}).update(find_frozen_parameters(module, prefix))
+        return frozen
+
+    @override
     def replicated_tensors(self) -> Sequence[Tensor]:
         return [p for p in self._parameters if not dtensors.is_dtensor(p)] if self._sharded else self._parameters
 
@@ -525,9 +536,9 @@ class ObjectState(TrainingState):
                 obj.load_state_dict(dtensors.shard_optimizer_state(state[name], obj))
             elif name in self._sharded:
                 load_state(obj, dtensors.shard_state(state[name], obj.state_dict()))
-        self.load_state_dict(state)
+        self.load_state_dict({name: read_tensors(state[name]) for name in self._replicated.keys() - self._sharded})
         if self.has_rank_local_state:
-            self._rank_local.load_state_dict(state[f"{_RANK_PREFIX}{self._group.rank}"])
+            self._rank_local.load_state_dict(read_tensors(state[f"{_RANK_PREFIX}{self._group.rank}"]))
 
     @override
     def broadcast_initial_state(self) -> None:

@@ -2,14 +2,14 @@
 
 Training resumes at the highest step that any rank has. The state travels as one byte stream in chunks, several of which
 are in flight at a time. Large tensors are sent and received in place, and small ones are packed together. Both ends
-compute a digest of the stream and compare it.
+compute a digest of the stream and compare it. Frozen parameters that the receiver already has are not sent.
 """
 
 from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any
@@ -19,8 +19,10 @@ import torch.distributed as dist
 import xxhash
 from torch import Tensor
 
+from disttrain_runtime.checkpoint.frozen import digest_each
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
-from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES
+from disttrain_runtime.checkpoint.tensor_file import DTYPE_NAMES, DTYPES_BY_NAME
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TransferError
 from disttrain_runtime.system.buffers import view_bytes
@@ -34,7 +36,6 @@ MAX_IN_FLIGHT = 4
 NO_STATE = -1
 """The step number of a rank that has no state."""
 _DIGEST_BYTES, _LENGTH_BYTES = 16, 8
-_DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 _PendingChunk = tuple[dist.Work, Tensor]
 """A chunk in flight and its memory."""
 
@@ -67,12 +68,50 @@ def plan_state_transfer(steps: Sequence[int]) -> TransferPlan | None:
     return TransferPlan(newest, {rank: holders[i % len(holders)] for i, rank in enumerate(behind)})
 
 
-def send_state(state: Mapping[str, Any], group: Group, to: int, on_chunk: Callable[[], None] = lambda: None) -> None:
+def send_missing_state(
+    state: Mapping[str, Any],
+    frozen: FrozenTensors,
+    group: Group,
+    destinations: Sequence[int],
+    on_chunk: Callable[[], None],
+) -> None:
+    """Send nested state to ranks that call `recv_missing_state`, without the frozen tensors that they already have."""
+    _, groups = flatten_state(state, merge_tied=True)
+    digests = {
+        key: digest_each({name: t for name, t in groups.get(key, {}).items() if name in names}, on_chunk)
+        for key, names in frozen.items()
+    }
+    for rank in destinations:
+        theirs = recv_state(group, rank)
+        equal = {
+            (key, name)
+            for key, named in digests.items()
+            for name, digest in named.items()
+            if theirs.get(key, {}).get(name) == digest
+        }
+        send_state(state, group, rank, on_chunk, omitted=equal)
+
+
+def recv_missing_state(
+    frozen: FrozenTensors, group: Group, src_rank: int, on_chunk: Callable[[], None]
+) -> dict[str, Any]:
+    """Receive nested state, in which the tensors of `frozen` stand in for those that have the same values."""
+    send_state({key: digest_each(tensors, on_chunk) for key, tensors in frozen.items()}, group, src_rank)
+    return recv_state(group, src_rank, on_chunk, substitutes=frozen)
+
+
+def send_state(
+    state: Mapping[str, Any],
+    group: Group,
+    to: int,
+    on_chunk: Callable[[], None] = lambda: None,
+    omitted: Collection[tuple[str, str]] = (),
+) -> None:
     """Send nested state, from CPU or GPU memory, to a rank that calls `recv_state`.
 
-    `on_chunk` runs after each chunk.
+    `on_chunk` runs after each chunk. `omitted` has the top-level key and the name of each tensor that is not sent.
     """
-    header, tensors = _encode_header(state)
+    header, tensors = _encode_header(state, omitted)
     group.send(torch.tensor([len(header)]), to)
     group.send(torch.frombuffer(bytearray(header), dtype=torch.uint8), to)
     digest = xxhash.xxh3_128()
@@ -90,8 +129,10 @@ def send_state(state: Mapping[str, Any], group: Group, to: int, on_chunk: Callab
     group.send(torch.frombuffer(bytearray(digest.digest()), dtype=torch.uint8), to)
 
 
-def recv_state(group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> dict[str, Any]:
-    """Receive nested state into CPU memory. `on_chunk` runs after each chunk.
+def recv_state(
+    group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None, substitutes: FrozenTensors | None = None
+) -> dict[str, Any]:
+    """Receive nested state into CPU memory. `on_chunk` runs after each chunk, and omitted tensors are `substitutes`.
 
     Raises:
         TransferError: The two ends computed different digests.
@@ -116,6 +157,8 @@ def recv_state(group: Group, src_rank: int, on_chunk: Callable[[], None] = lambd
     group.receive(sender_digest, src_rank)
     if bytes(view_bytes(sender_digest)) != digest.digest():
         raise TransferError(f"state from rank {src_rank} arrived damaged: the digests differ")
+    for key, local in (substitutes or {}).items():
+        tensors[key] = {**local, **tensors.get(key, {})}
     return unflatten_state(structure, tensors)
 
 
@@ -194,10 +237,12 @@ def split_into_chunks(sizes: Sequence[int], chunk: int, large: int) -> Iterator[
         yield segments
 
 
-def _encode_header(state: Mapping[str, Any]) -> tuple[bytes, list[Tensor]]:
+def _encode_header(state: Mapping[str, Any], omitted: Collection[tuple[str, str]] = ()) -> tuple[bytes, list[Tensor]]:
     """Return the header that the receiver needs first, and the tensors in the order that it lists."""
-    structure, groups = flatten_state(state)
-    named = [(key, name, tensor) for key, tensors in groups.items() for name, tensor in tensors.items()]
+    structure, groups = flatten_state(state, merge_tied=True)
+    named = [
+        (key, name, t) for key, tensors in groups.items() for name, t in tensors.items() if (key, name) not in omitted
+    ]
     entries = [[key, name, DTYPE_NAMES[tensor.dtype], list(tensor.shape)] for key, name, tensor in named]
     header = json.dumps({"structure": structure.decode(), "tensors": entries}).encode()
     return header, [tensor for *_, tensor in named]
@@ -208,7 +253,7 @@ def _decode_header(header: bytes) -> tuple[bytes, dict[str, dict[str, Tensor]]]:
     decoded = json.loads(header)
     tensors: dict[str, dict[str, Tensor]] = {}
     for key, name, dtype, shape in decoded["tensors"]:
-        tensors.setdefault(key, {})[name] = torch.empty(shape, dtype=_DTYPES[dtype])
+        tensors.setdefault(key, {})[name] = torch.empty(shape, dtype=DTYPES_BY_NAME[dtype])
     return decoded["structure"].encode(), tensors
 
 

@@ -7,13 +7,14 @@ the next, and a caller that already has a copy of a tensor can hand it over inst
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from types import MappingProxyType
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from disttrain_runtime.checkpoint.frozen import identify_view
 from disttrain_runtime.checkpoint.structure import flatten_state
 
 StorageKey = tuple[int, tuple[int, ...]]
@@ -46,6 +47,8 @@ class StateSnapshot:
         if self._state is None:
             flatten_state(state)  # Fail at the start of training rather than during a recovery.
         targets, sources, borrowed = [], [], set()
+        tied: dict[Hashable, Tensor] = {}  # Tied tensors share a copy, so that a checkpoint stores them once.
+        reused: set[int] = set()
 
         def copy_leaf(value: Any, previous: Any) -> Any:
             if not isinstance(value, Tensor):
@@ -55,7 +58,15 @@ class StateSnapshot:
             if target is not None and _is_compatible(target, value):
                 borrowed.add(id(target))
                 return target
-            target = previous if self._can_reuse(previous, value) else torch.empty_like(value)
+            view = identify_view(value)
+            if view in tied:
+                return tied[view]
+            target = (
+                previous if id(previous) not in reused and self._can_reuse(previous, value) else torch.empty_like(value)
+            )
+            reused.add(id(target))
+            if view is not None:
+                tied[view] = target
             targets.append(target)
             sources.append(value)
             return target

@@ -26,11 +26,11 @@ from torch import Tensor, nn
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.utils._pytree import tree_map_only
 
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.recovery.state_transfer import gather_state

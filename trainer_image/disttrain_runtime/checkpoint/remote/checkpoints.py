@@ -3,6 +3,7 @@
     <url>/fence.json                            the current claim (see `claim`)
     <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
     <url>/checkpoints/step-00000040-1f2e3d4c-1/ a revision, which replaces that step once it is committed
+    <url>/checkpoints/shared/<SHA-256>/         a `frozen-` or `static-` file, stored once for all checkpoints
     <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
 
 Object stores cannot rename directories. A job that must not resume from existing checkpoints therefore leaves them in
@@ -20,7 +21,9 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
+from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.paths import CHECKPOINTS, FENCE, MANIFEST, RUN_RECORD
 from disttrain_runtime.checkpoint import run_record
@@ -51,6 +54,7 @@ from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
 
+SHARED = "shared"
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 
@@ -69,9 +73,18 @@ class RemoteCheckpoints:
     """The remote checkpoints of one job, as seen by the holder of its fence. Methods may raise StoreError."""
 
     def __init__(
-        self, store: Store, fence: Fence, run: RunRecord | None = None, resume: str = ResumePolicy.IF_UNCHANGED
+        self,
+        store: Store,
+        fence: Fence,
+        run: RunRecord | None = None,
+        resume: str = ResumePolicy.IF_UNCHANGED,
+        verified: set[str] | None = None,
     ) -> None:
-        """Without `run`, the current directory is used and its record is neither checked nor written."""
+        """Without `run`, the current directory is used and its record is neither checked nor written.
+
+        `verified` collects the shared files that were read back, which later uploads of this process need not repeat.
+        """
+        self._verified = set() if verified is None else verified
         self._store, self._fence, self._run, self._resume = store, fence, run, resume
         self._directory = CHECKPOINTS
 
@@ -191,23 +204,41 @@ class RemoteCheckpoints:
         remote_dir = f"{self._directory}/{name}"
         with reader.open_files([entry.name for entry in files]) as sources:
             for entry, source in zip(files, sources, strict=True):
+                path = self._locate(name, entry)
+                if is_shared_file(entry.name) and self._has_shared_file(path, entry):
+                    continue
                 sent = _StreamDigest()
-                self._store.write(f"{remote_dir}/{entry.name}", sent.track(iter(partial(source.read, CHUNK), b"")))
+                self._store.write(path, sent.track(iter(partial(source.read, CHUNK), b"")))
                 if not sent.matches(entry):
                     raise RejectedError(f"{entry.name} on the volume does not match its digest")
-                self._verify(f"{remote_dir}/{entry.name}", entry)
+                self._verify(path, entry)
         self._check_claim()
         self._store.put(f"{remote_dir}/{MANIFEST}", manifest)
         if self._store.get(f"{remote_dir}/{MANIFEST}", MAX_BYTES) != manifest:
             raise RejectedError("its manifest differs after the upload")
         self._check_claim()
 
+    def _locate(self, name: str, entry: FileEntry) -> str:
+        """Return the path of a file of the checkpoint `name`."""
+        folder = f"{SHARED}/{entry.sha256}" if is_shared_file(entry.name) else name
+        return f"{self._directory}/{folder}/{entry.name}"
+
+    def _has_shared_file(self, path: str, entry: FileEntry) -> bool:
+        """Return whether the store has an intact copy. Uploading a damaged one again repairs all its checkpoints."""
+        if self._store.size(path) == entry.bytes and path not in self._verified:
+            with suppress(RejectedError):
+                self._verify(path, entry)
+        return path in self._verified and self._store.size(path) == entry.bytes
+
     def _verify(self, path: str, entry: FileEntry) -> None:
+        self._verified.discard(path)
         received = _StreamDigest()
         for _ in received.track(self._store.read(path)):
             pass
         if not received.matches(entry):
             raise RejectedError(f"{entry.name} differs after the upload")
+        if is_shared_file(entry.name):
+            self._verified.add(path)
 
     def _download(self, name: str, step: int, volume: Volume, expected: ExpectedCheckpoint) -> str:
         remote_dir = f"{self._directory}/{name}"
@@ -220,8 +251,7 @@ class RemoteCheckpoints:
         try:
             for entry in manifest.files:
                 (draft / entry.name).parent.mkdir(parents=True, exist_ok=True)
-                if write_file(draft / entry.name, self._read_bounded(remote_dir, entry)) != (entry.bytes, entry.sha256):
-                    raise RejectedError(f"{entry.name} does not match its digest")
+                self._download_file(self._locate(name, entry), entry, draft / entry.name)
             write_file(draft / MANIFEST, [data])
             sync_directory(draft)
             with self._fence.locked():
@@ -231,10 +261,21 @@ class RemoteCheckpoints:
             raise
         return digest
 
-    def _read_bounded(self, remote_dir: str, entry: FileEntry) -> Iterator[bytes]:
+    def _download_file(self, path: str, entry: FileEntry, target: Path) -> None:
+        try:
+            if write_file(target, self._read_bounded(path, entry)) != (entry.bytes, entry.sha256):
+                raise RejectedError(f"{entry.name} does not match its digest")
+        except RejectedError:
+            if not is_shared_file(entry.name):
+                raise
+            # Older checkpoints have the same damage. The restore decides whether the model can replace the file.
+            self._verified.discard(path)
+            target.unlink()
+
+    def _read_bounded(self, path: str, entry: FileEntry) -> Iterator[bytes]:
         """Stream a file, but no more bytes than the manifest lists, so that a faulty store cannot fill the volume."""
         seen = 0
-        for chunk in self._store.read(f"{remote_dir}/{entry.name}"):
+        for chunk in self._store.read(path):
             seen += len(chunk)
             if seen > entry.bytes:
                 raise RejectedError(f"{entry.name} has more than {entry.bytes} bytes")
@@ -257,6 +298,17 @@ class RemoteCheckpoints:
                 if parse_step(name) is not None and name not in retained:
                     self._check_claim()
                     self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
+            self._delete_unused_shared_files(retained)
+
+    def _delete_unused_shared_files(self, retained: Collection[str]) -> None:
+        """Delete the shared files that no retained checkpoint lists. Raises RejectedError if that is not known."""
+        unused = set(self._store.list_directories(f"{self._directory}/{SHARED}"))
+        for name in retained if unused else ():
+            manifest, _ = decode(self._store.get(f"{self._directory}/{name}/{MANIFEST}", MAX_BYTES) or b"")
+            unused -= {entry.sha256 for entry in manifest.files}
+        for digest in unused:
+            self._check_claim()
+            self._store.remove(f"{self._directory}/{SHARED}/{digest}", first=MANIFEST)
 
     def _list_complete(self) -> tuple[str, ...]:
         names = (n for n in self._store.list_directories(self._directory) if parse_step(n) is not None)
@@ -267,7 +319,12 @@ class RemoteCheckpoints:
         path = f"{self._directory}/{name}"
         if self._store.get(f"{path}/{MANIFEST}", MAX_BYTES) != manifest:
             return False
-        return all(self._store.size(f"{path}/{e.name}") == e.bytes for e in decode(manifest)[0].files)
+        return all(
+            self._has_shared_file(self._locate(name, e), e)
+            if is_shared_file(e.name)
+            else self._store.size(f"{path}/{e.name}") == e.bytes
+            for e in decode(manifest)[0].files
+        )
 
     def _read_claim(self) -> Claim | None:
         data = self._store.get(FENCE, MAX_CLAIM_BYTES)

@@ -40,9 +40,10 @@ def main(fd: int, rank_pid: int) -> None:
     os.nice(NICENESS)
     _add_job_packages()
     connection = socket.socket(fileno=fd)
+    verified: set[str] = set()
     with connection.makefile("rb") as requests:
         for text in requests:
-            connection.sendall(attempt(decode_request(text)).encode())
+            connection.sendall(attempt(decode_request(text), verified).encode())
 
 
 def _add_job_packages() -> None:
@@ -51,12 +52,12 @@ def _add_job_packages() -> None:
     sys.path[position:position] = filter(None, os.environ.get(PACKAGES_PATH, "").split(os.pathsep))
 
 
-def attempt(request: MirrorRequest) -> MirrorResponse:
+def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorResponse:
     """Execute an upload or download request. Failures are returned in the response, not raised."""
     step, volume = request.step or 0, Volume(Path(request.job_dir), request.call)
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
-        remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume)
+        remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume, verified)
         if request.expected is None:
             return MirrorResponse(step=step, digest=remote.copy(volume, step, request.keep))
         fetched = remote.fetch(volume, request.expected, request.avoid)
