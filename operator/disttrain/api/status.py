@@ -135,7 +135,11 @@ class CommittedCheckpoint(ApiModel):
     time: str | None = Field(None, description="When the checkpoint was committed.")
     path: str | None = Field(None, description="Path of the checkpoint on the volume.")
     incarnation: int | None = Field(None, description="The incarnation that wrote the checkpoint.")
-    size: int | None = Field(None, alias="bytes", description="Size of the checkpoint in bytes.")
+    size: int | None = Field(
+        None,
+        alias="bytes",
+        description="Bytes written for the checkpoint, without the files that it shares with earlier ones.",
+    )
     seconds: float | None = Field(None, description="Time taken to write the checkpoint.")
     stalled_seconds: float | None = Field(
         None, description="Total time for which checkpoints have blocked training in that incarnation."

@@ -29,8 +29,11 @@ from torch.utils._pytree import tree_map_only
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
+from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.recovery.state_transfer import gather_state
@@ -534,6 +537,11 @@ class Strategy:
         """Return the tensors under `keys_stable_until_update` that a forward pass may change nevertheless."""
         return list(self.state.model_state_dict().values()) if self.is_sharded else ()
 
+    def frozen_tensors(self) -> FrozenTensors:
+        """Return this rank's parameters that are not trained, by their key and path in `checkpoint_state`."""
+        key, prefix = (self._shard_key, f"{MODEL}.") if self.is_sharded else (MODEL, "")
+        return {key: find_frozen_parameters(unwrap_compiled(self.model), prefix)}
+
     def checkpoint_state(self) -> Mapping[str, Any]:
         """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key."""
         state: dict[str, Any] = {}
@@ -558,7 +566,8 @@ class Strategy:
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
-            for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
+            state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
+            for entry in rank_local[:1]:
                 state |= entry[_SYNC_STATE]
         with torch.no_grad():
             self.sync.rollback()

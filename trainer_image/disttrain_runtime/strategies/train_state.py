@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.optimizers import build_optimizer
@@ -156,7 +157,11 @@ class TrainState:
         """
         tensors, params = unwrap_compiled(self.shard.model).state_dict(), self._optimizer_params()
         sliced = {
-            key: {name: _slice_like(value, tensors[name], name) for name, value in state[key].items()}
+            key: {
+                name: _slice_like(value, tensors[name], name)
+                for name, value in state[key].items()
+                if not tensors[name].is_meta
+            }
             for key in (MODEL, *param_keys)
             if key in state
         }
@@ -187,7 +192,7 @@ def _slice_like(full: Any, owner: Tensor, name: str) -> Any:
 
 
 def _has_dimensions(value: Any) -> bool:
-    return isinstance(value, Tensor) and value.dim() > 0
+    return isinstance(value, Tensor | LazyTensor) and value.dim() > 0
 
 
 def _class_name(value: object) -> str:

@@ -14,6 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
@@ -122,6 +123,10 @@ class StrategyState(TrainingState):
     @override
     def forward_mutable_tensors(self) -> Iterable[Tensor]:
         return self._strategy.forward_mutable_tensors()
+
+    @override
+    def frozen_tensors(self) -> FrozenTensors:
+        return self._strategy.frozen_tensors()
 
     @override
     def fingerprint(self) -> Fingerprint:

@@ -2180,7 +2180,7 @@ spec:
                         description: The incarnation that wrote the checkpoint.
                       bytes:
                         type: integer
-                        description: Size of the checkpoint in bytes.
+                        description: Bytes written for the checkpoint, without the files that it shares with earlier ones.
                       seconds:
                         type: number
                         description: Time taken to write the checkpoint.
