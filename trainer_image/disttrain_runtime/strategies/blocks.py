@@ -1,7 +1,7 @@
 """Discovery of a model's layer structure, and activation checkpointing.
 
-Pipeline and sequence parallelism need the model as a chain of layers. FSDP and activation checkpointing need only its
-repeated blocks.
+Sequence parallelism needs the model as a chain of layers, and pipelines have less to do for one. FSDP and activation
+checkpointing need only its repeated blocks.
 """
 
 from __future__ import annotations
@@ -22,21 +22,33 @@ STAGES = "stages"
 
 
 def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
-    """Return the model's layers with their qualified names, in the order in which each feeds the next.
+    """Return the result of `find_chain` for sequence parallelism.
 
     Raises:
-        TaskError: The model is not a chain, two layers share a parameter, or a parameter belongs to no layer.
+        TaskError: The model is not a chain, or two layers share a parameter.
+    """
+    if (chain := find_chain(model)) is None:
+        raise TaskError(
+            f"Task: parallelism.sequence needs a chain of layers, but the model is a {type(model).__name__}. Make it "
+            f"an nn.Sequential, add a method {STAGES}() that lists its modules in execution order, or remove sequence."
+        )
+    _check_no_shared_parameters(chain)
+    return chain
+
+
+def find_chain(model: nn.Module) -> list[tuple[str, nn.Module]] | None:
+    """Return the model's layers with their qualified names if each feeds the next, and otherwise None.
+
+    Raises:
+        TaskError: The model's list of layers does not match its modules and parameters.
     """
     list_layers = getattr(model, STAGES, None)
-    if callable(list_layers):
+    if callable(list_layers) and not isinstance(list_layers, nn.Module):
         layers = list(list_layers())
-    elif isinstance(model, nn.Sequential):
+    elif isinstance(model, nn.Sequential) and type(model).forward is nn.Sequential.forward:
         layers = list(model)
     else:
-        raise TaskError(
-            f"Task: a pipeline needs a chain of layers, but the model is a {type(model).__name__}. Make it an "
-            f"nn.Sequential, or add a method {STAGES}() that returns its modules in execution order."
-        )
+        return None
     names = {module: name for name, module in model.named_modules()}
     missing = [type(layer).__name__ for layer in layers if layer not in names]
     if missing:
@@ -44,9 +56,13 @@ def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
             f"Task: the model's {STAGES}() returns a {missing[0]} that is not one of its submodules. "
             "Assign the module to an attribute of the model."
         )
-    chain = [(names[layer], layer) for layer in layers]
-    _check_parameter_owners(model, chain)
-    return chain
+    owned = {id(parameter) for layer in layers for parameter in layer.parameters()}
+    for name, parameter in model.named_parameters():
+        if id(parameter) not in owned:
+            raise TaskError(
+                f"Task: parameter {name!r} belongs to none of the model's layers. Move it into one of them."
+            )
+    return [(names[layer], layer) for layer in layers]
 
 
 def find_blocks(model: nn.Module) -> list[nn.Module]:
@@ -126,17 +142,12 @@ def _is_inside(module: nn.Module, blocks: Sequence[nn.Module]) -> bool:
     return any(module is layer for block in blocks for layer in block.modules())
 
 
-def _check_parameter_owners(model: nn.Module, chain: Sequence[tuple[str, nn.Module]]) -> None:
+def _check_no_shared_parameters(chain: Sequence[tuple[str, nn.Module]]) -> None:
     owners: dict[int, int] = {}
     for index, (name, layer) in enumerate(chain):
         for parameter in layer.parameters():
             if (owner := owners.setdefault(id(parameter), index)) != index:
                 raise TaskError(
-                    f"Task: layers {chain[owner][0]!r} and {name!r} share a parameter, so a pipeline cannot put them "
-                    "on different stages. Combine them into one module, or untie them."
+                    f"Task: layers {chain[owner][0]!r} and {name!r} share a parameter, which parallelism.sequence "
+                    "does not support. Combine them into one module, or untie them."
                 )
-    for name, parameter in model.named_parameters():
-        if id(parameter) not in owners:
-            raise TaskError(
-                f"Task: parameter {name!r} belongs to none of the pipeline's layers. Move it into one of them."
-            )

@@ -298,6 +298,7 @@ class Strategy:
             with explain_missing_values() if self.is_sharded else nullcontext():
                 loss = self.plan.forward_backward(batch, total)
         self.sync.reduce_gradients(step)
+        self.plan.finish_reduction()
         if privacy is not None:
             privacy.after_reduction(index)
         self.update(step)

@@ -128,12 +128,13 @@ class TrainState:
             state: The local form.
             param_keys: The keys other than "model" under which tensors are stored by parameter name.
         """
-        tensors, params = unwrap_compiled(self.shard.model).state_dict(), self._optimizer_params()
+        tensors, params = unwrap_compiled(self.shard.model).state_dict(keep_vars=True), self._optimizer_params()
 
         def convert(values: Mapping[str, Any], owners: Mapping[str, Tensor]) -> dict[str, Any]:
             converted = {}
             for name, value in values.items():
-                owner = owners[name]
+                if (owner := owners[name]) in self.shard.copies:
+                    continue
                 if isinstance(owner, DTensor) and isinstance(value, Tensor) and value.shape == to_local(owner).shape:
                     if (position := get_local_slice(owner)) is not None:
                         converted[name] = replace(position, values=value)

@@ -251,6 +251,9 @@ class ParallelPlan(metaclass=ABCMeta):
     def finish_backward(self) -> None:  # noqa: B027 - Optional.
         """Complete and check the gradients after the last microbatch."""
 
+    def finish_reduction(self) -> None:  # noqa: B027 - Optional.
+        """Complete the gradients after the synchronizer has reduced them. Collective within the replica."""
+
     def finish_step(self) -> None:
         """Release what was kept to roll back the step. Called after the optimizer step."""
         self.saved_buffers = {}

@@ -44,6 +44,7 @@ class ModelShard:
         shard_groups: The groups over which single parameters are sharded, by the name of their mesh axis.
         stage_group: The ranks that hold the other pipeline stages, if there are any.
         saves_unsharded_tensors: Whether this rank writes the tensors that several ranks hold into a checkpoint.
+        copies: The parameters that an earlier pipeline stage holds too. Norms and checkpoints count them there.
     """
 
     model: nn.Module
@@ -56,6 +57,7 @@ class ModelShard:
     shard_groups: Mapping[str, dist.ProcessGroup] = field(default_factory=dict)
     stage_group: dist.ProcessGroup | None = None
     saves_unsharded_tensors: bool = True
+    copies: frozenset[nn.Parameter] = frozenset()
 
     def __post_init__(self) -> None:
         # While FSDP has the full parameters gathered, the model lists those instead of the sharded ones.
@@ -177,7 +179,7 @@ class ModelShard:
         named = self._named_params
         squares = torch.zeros(len(named), dtype=torch.float64, device=self.device)
         for position, name in enumerate(named):
-            if name in values:
+            if name in values and named[name] not in self.copies:
                 squares[position] = values[name].detach().abs().double().square().sum()
         for axis, group in self.shard_groups.items():
             is_split = torch.tensor([is_sharded(param, axis) for param in named.values()], device=self.device)

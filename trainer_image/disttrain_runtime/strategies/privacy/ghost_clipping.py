@@ -184,7 +184,7 @@ class _PipelineClipper(GhostClipper):
 
     @override
     def forward_backward(self, batch: Batch, total: float) -> Tensor:
-        return self._plan.run_step(batch, total, self._run_clipped)
+        return self._plan.run_step(batch, total, split_and_pad, self._run_clipped)
 
     @override
     def _probe(self, batch: Batch) -> Tensor:

@@ -10,8 +10,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from typing_extensions import override
 
-from disttrain_runtime.strategies.parallel.pipeline.boundaries import Boundary
-from disttrain_runtime.strategies.parallel.pipeline.stage import StepState, VirtualStage, as_tuple
+from disttrain_runtime.strategies.parallel.pipeline.segment import Segment
+from disttrain_runtime.strategies.parallel.pipeline.stage import StepState, VirtualStage
+from disttrain_runtime.task import Arguments
 
 
 class PipelineEvaluator(nn.Module):
@@ -26,7 +27,7 @@ class PipelineEvaluator(nn.Module):
         stage_ranks: The rank in `group` of each virtual stage.
         group: The ranks of this replica's pipeline.
         device: The device on which activations are received.
-        get_boundaries: Returns the output metadata of each virtual stage for the given inputs.
+        get_segments: Returns the segment of each virtual stage for the given inputs.
     """
 
     def __init__(
@@ -36,41 +37,42 @@ class PipelineEvaluator(nn.Module):
         stage_ranks: Sequence[int],
         group: dist.ProcessGroup,
         device: torch.device,
-        get_boundaries: Callable[[Any], list[Boundary]],
+        get_segments: Callable[[Any], Sequence[Segment]],
     ) -> None:
         super().__init__()
         self.model = model  # Registered so that eval() reaches the whole model: a loss may read `model.training`.
         self.chunks = nn.ModuleList([chunk for _, chunk in sorted(chunks.items())])
         self._indices = sorted(chunks)
-        self._stage_ranks, self._group, self._device, self._get_boundaries = stage_ranks, group, device, get_boundaries
+        self._stage_ranks, self._group, self._device, self._get_segments = stage_ranks, group, device, get_segments
 
     @override
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
-        batch = kwargs if kwargs else inputs[0]
-        boundaries = self._get_boundaries(batch)
+        batch = kwargs or (inputs[0] if len(inputs) == 1 else Arguments(inputs))
+        segments, seed = self._get_segments(batch), torch.initial_seed()
         pending: dict[int, Any] = {}
         for index, chunk in zip(self._indices, self.chunks, strict=True):
             assert isinstance(chunk, VirtualStage)
+            segment = segments[index]
+            chunk.step_state = StepState([batch], [segment], seed)
             if index == 0:
-                chunk.step_state = StepState([batch])
                 stage_inputs: tuple[Any, ...] = ()
             elif self._stage_ranks[index - 1] == self._stage_ranks[index]:
                 stage_inputs = pending.pop(index - 1)
             else:
-                stage_inputs = self._receive(boundaries[index - 1], self._stage_ranks[index - 1])
+                stage_inputs = self._receive(segment.trace.describe(segment.received), self._stage_ranks[index - 1])
             outputs = chunk(*stage_inputs)
             if index + 1 == len(self._stage_ranks):
                 return outputs
-            pending[index] = as_tuple(outputs)
+            pending[index] = outputs
             if self._stage_ranks[index + 1] != self._stage_ranks[index]:
                 self._send(pending.pop(index), self._stage_ranks[index + 1])
         return None
 
     def _send(self, tensors: Sequence[Tensor], dst: int) -> None:
         for tensor in tensors:
-            dist.send(tensor.contiguous(), group=self._group, group_dst=dst)
+            dist.send(tensor, group=self._group, group_dst=dst)
 
-    def _receive(self, like: Boundary, src: int) -> tuple[Tensor, ...]:
+    def _receive(self, like: Sequence[Tensor], src: int) -> tuple[Tensor, ...]:
         buffers = tuple(torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in like)
         for tensor in buffers:
             dist.recv(tensor, group=self._group, group_src=src)

@@ -1,13 +1,14 @@
-"""Splitting of a batch into microbatches of equal size, because a pipeline's buffers have a fixed shape.
+"""Splitting of a batch into the fixed number of microbatches that a pipeline schedule runs.
 
-If the batch does not divide evenly, the last microbatches are padded with repeated samples. Their outputs are removed
-before the loss is computed, so they contribute no gradient.
+`split_evenly` gives the model only real samples, so a loss that it computes itself is right. Per-sample clipping needs
+microbatches of one size, and `split_and_pad` fills them up with repeated samples. Their outputs are removed before the
+loss is computed, so they contribute no gradient.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from disttrain_runtime.strategies.microbatch import compute_loss_fraction, slice_samples
 from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.trainer.sampler import split_range
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,7 @@ class PaddedMicrobatch:
         size: Number of samples, including padding.
         weight: Weight of this microbatch's mean loss in the mean loss of the global batch.
         sample_weights: Weight of each sample, of shape (size,), or None if all weights are 1.
+        terms: What the mean loss must average over, if that is to be checked.
     """
 
     inputs: Any
@@ -36,6 +39,20 @@ class PaddedMicrobatch:
     size: int
     weight: float
     sample_weights: Tensor | None = None
+    terms: float | None = None
+
+
+def split_evenly(batch: Batch, count: int, total: float) -> list[PaddedMicrobatch]:
+    """Split a batch into `count` microbatches whose sizes differ by at most one, the larger ones first.
+
+    If there are too few samples, the remaining microbatches repeat the first with weight zero. See `split_and_pad` for
+    the arguments.
+    """
+    samples, microbatches = len(batch.share.indices), []
+    for first, end in (split_range(samples, index, count) for index in range(count)):
+        microbatch = _make_microbatch(batch, first, max(1, end - first), samples, total)
+        microbatches.append(replace(microbatch, terms=microbatch.weight * total or None))
+    return microbatches
 
 
 def split_and_pad(batch: Batch, count: int, total: float) -> list[PaddedMicrobatch]:

@@ -111,13 +111,17 @@ def partition_by_names(names: Sequence[str], split: Sequence[str], num_chunks: i
 
     Args:
         names: Names of all layers in order.
-        split: Name of the first layer of each virtual stage except the first.
+        split: Name of the first layer of each virtual stage except the first, or of a module that begins with it.
         num_chunks: Number of virtual stages.
 
     Raises:
         EntrypointError: A name is unknown or out of order, or the number of names is wrong.
     """
-    unknown = [name for name in split if name not in names]
+    starts = {
+        name: next((index for index, layer in enumerate(names) if f"{layer}.".startswith(f"{name}.")), -1)
+        for name in split
+    }
+    unknown = [name for name in split if starts[name] < 0]
     if unknown:
         raise EntrypointError(
             f"strategy.parallelism.pipeline.split names {unknown[0]!r}, but the model's layers are: {', '.join(names)}"
@@ -127,7 +131,7 @@ def partition_by_names(names: Sequence[str], split: Sequence[str], num_chunks: i
             f"strategy.parallelism.pipeline.split has {len(split)} name{'' if len(split) == 1 else 's'}, but "
             f"{num_chunks} virtual stages need {num_chunks - 1}. Name the first layer of each stage except the first."
         )
-    ends = [0, *(names.index(name) for name in split), len(names)]
+    ends = [0, *(starts[name] for name in split), len(names)]
     if any(first >= end for first, end in zip(ends, ends[1:], strict=False)):
         raise EntrypointError(
             "strategy.parallelism.pipeline.split must list layers in model order, each once, and not the first layer."

@@ -1,6 +1,6 @@
 """The pipeline plan: consecutive layers are placed on different ranks, and microbatches flow through them.
 
-It is built on `torch.distributed.pipelining`. The layer chain is divided into *chunks* (virtual stages), one or two per
+It is built on `torch.distributed.pipelining`. The layers are divided into *chunks* (virtual stages), one or two per
 rank depending on the schedule. The gradient equals that of a single process: it is the sum over the microbatches of
 each one's mean loss times its share of the global batch. Each rank sends twice the activations at its boundaries per
 step, once in each direction.
@@ -13,6 +13,7 @@ before the first microbatch, and the gradients are reduce-scattered after the la
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -26,12 +27,12 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import NONE
+from disttrain_contract.strategy import NONE, SAMPLE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
-from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, get_layer_chain
+from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
 from disttrain_runtime.strategies.compression import make_half_cast
 from disttrain_runtime.strategies.parallel.fsdp import (
     apply_fsdp,
@@ -39,15 +40,9 @@ from disttrain_runtime.strategies.parallel.fsdp import (
     get_hybrid_shard_size,
     make_precision_policy,
 )
-from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
-    Boundary,
-    copy_to_meta,
-    get_shape_signature,
-    infer_boundaries,
-)
-from disttrain_runtime.strategies.parallel.pipeline.cost import measure_layer_costs
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
-from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_and_pad, strip_padding
+from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
+from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_evenly, strip_padding
 from disttrain_runtime.strategies.parallel.pipeline.partition import (
     VIRTUAL_STAGES_PER_RANK,
     LayerRange,
@@ -56,17 +51,29 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import (
     partition_by_cost,
     partition_by_names,
 )
+from disttrain_runtime.strategies.parallel.pipeline.placement import (
+    Placement,
+    find_ties,
+    place_tensors,
+    restore_ties,
+    sum_tied_gradients,
+)
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
+from disttrain_runtime.strategies.parallel.pipeline.segment import Segment, SegmentRunner, split_trace, verify_segments
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
+from disttrain_runtime.strategies.parallel.pipeline.trace import Trace, Tracer
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
-from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loss import compute_loss
-from disttrain_runtime.trainer.sampler import split_range
 
+logger = logging.getLogger(__name__)
+
+_MAX_SCHEDULES = 16
+"""With padding to the longest sample, most steps have a new shape, and a schedule may keep its receive buffers."""
 _DEFAULT_MICROBATCHES_PER_STAGE = 4
 """This limits the pipeline bubble to a fifth of the step."""
 
@@ -84,24 +91,30 @@ class Pipeline(ShardedPlan):
     def __init__(self, ctx: PlanContext) -> None:
         super().__init__(ctx)
         self._options = options = ctx.config.parallelism
-        chain = get_layer_chain(ctx.task.model)
-        self._layer_names, self._source_layers = [name for name, _ in chain], [layer for _, layer in chain]
+        self._root = unwrap_compiled(ctx.task.model)
+        self._layers = find_layers(self._root, options.split)
+        if not self._layers.is_chain and ctx.config.privacy is not None and ctx.config.privacy.unit == SAMPLE:
+            raise TaskError(
+                "Task: in a pipeline, strategy.privacy needs a model that is split between the layers of an "
+                f"nn.Sequential or of its method stages(), but the model is a {type(self._root).__name__}. Remove "
+                "parallelism.pipeline."
+            )
         self._num_chunks = VIRTUAL_STAGES_PER_RANK[options.schedule] * options.stages
-        self._allowed_starts = list(range(len(chain)))
-        if self.tensor_sharder is not None:
-            self._allowed_starts = find_stage_starts(self.tensor_sharder.plan, self._layer_names)
+        self._layer_names: list[str] = []
+        """The layer of each call in a forward pass."""
+        self._allowed_starts: list[int] = []
         self._ranges: list[LayerRange] = []
-        if options.split:
-            self._ranges = partition_by_names(self._layer_names, options.split, self._num_chunks)
-        check_layer_count(len(chain), self._num_chunks)
-        self._check_pairs_stay_together()
+        if self._layers.is_chain:
+            self._set_layer_order(self._layers.names)
         self.chunks: dict[int, VirtualStage] = {}
-        self._meta_layers: list[nn.Module] = []
+        self._tied_ranks: dict[nn.Parameter, list[int]] = {}
+        """This rank's trainable parameters that have copies, each with the stages that hold it."""
+        self._segments: dict[Trace, list[Segment]] = {}
         self._layer_costs: list[float] = []
         self._adopted_ranges: list[LayerRange] = []
         self._fsdp_axes: tuple[str, ...] = ()
         """FSDP averages gradients over these axes and shards over the last of them."""
-        self._schedules: dict[Any, Schedule] = {}
+        self._schedules: dict[Trace, Schedule] = {}
         self._loss_function: MicrobatchLoss = self._compute_task_loss
         self._losses: list[tuple[Tensor, float]] = []
         """The mean loss and the weight of each microbatch of the current step."""
@@ -148,9 +161,26 @@ class Pipeline(ShardedPlan):
 
     @override
     def warm_up(self, batch: Batch) -> None:
-        """Measure the time that each layer takes, unless the job names the split points."""
+        """Trace the model, and measure the time that each layer takes unless the job names the split points."""
+        self._tracer, self._example = Tracer(self._root, self._layers, self.precision), batch.inputs
+        self._set_layer_order([call.name for call in self._tracer.trace(batch.inputs, training=True).calls])
         if not self._options.split:
-            self._layer_costs = measure_layer_costs(self._source_layers, batch.inputs, self.device)
+            self._layer_costs = self._tracer.measure_costs(batch.inputs)
+
+    def _set_layer_order(self, names: Sequence[str]) -> None:
+        """Find where stages may begin, and check the job's split points."""
+        self._layer_names, self._allowed_starts = list(names), list(range(len(names)))
+        if self.tensor_sharder is not None:
+            self._allowed_starts = find_stage_starts(self.tensor_sharder.plan, self._add_prefix(names))
+        if self._options.split:
+            self._ranges = partition_by_names(names, self._options.split, self._num_chunks)
+        check_layer_count(len(names), self._num_chunks)
+        self._check_pairs_stay_together()
+
+    def _add_prefix(self, names: Sequence[str]) -> list[str]:
+        """Return the names that layers have in the task's model, which torch.compile may have wrapped."""
+        prefix = next(name for name, module in self.task.model.named_modules() if module is self._root)
+        return [f"{prefix}.{name}" if prefix else name for name in names]
 
     @override
     def join(self, group: Group) -> None:
@@ -159,7 +189,7 @@ class Pipeline(ShardedPlan):
         dp_shard_size = get_hybrid_shard_size(group, tp_size) // tp_size if shard == "hybrid" else 1
         position = get_coordinate(group.rank, group.world_size, stages, tp_size, dp_shard_size)
         # This comes before the first collective, so that every rank reports the error itself.
-        _check_batch_norm(self.task, position.dp_size, self.num_microbatches)
+        _check_batch_norm(self.task, position.dp_size, self.num_microbatches, warn=group.is_rank_zero)
         self._mesh = Mesh(group, stages, tp_size, dp_shard_size)
         hybrid_axes = (DATA, DP_SHARD) if self.reduces_gradients else (DP_SHARD,)
         self._fsdp_axes = {NONE: (), "full": (DATA,), "hybrid": hybrid_axes}[shard]
@@ -179,15 +209,20 @@ class Pipeline(ShardedPlan):
 
     @override
     def _shard_model(self, model: nn.Module) -> ModelShard:
-        # Not done in the constructor, where the parameters that the optimizer omits are not frozen yet.
-        self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
         self._ranges = self._choose_ranges()
-        self.chunks, self._schedules = {}, {}
+        self._schedules, self._segments = {}, {}
+        self._placement = placement = self._place_tensors()
         position = self._mesh.coordinate
-        for index, (first, end) in enumerate(self._ranges):
-            if self._get_stage(index) == position.stage:
-                self.chunks[index] = self._build_chunk(model, first, end)
-                self.materialize(self.chunks[index].modules())
+        local = [index for index in range(self._num_chunks) if self._get_stage(index) == position.stage]
+        self._build_chunks(model, local)
+        modules = [self._root.get_submodule(name) for index in local for name in placement.modules[index]]
+        self.materialize([*modules, *self.chunks.values()])
+        stages = {
+            self._root.get_parameter(name): sorted(set(map(self._get_stage, chunks)))
+            for name, chunks in placement.holders.items()
+        }
+        tied = {param: ranks for param, ranks in stages.items() if len(ranks) > 1 and position.stage in ranks}
+        self._tied_ranks = {param: ranks for param, ranks in tied.items() if param.requires_grad}
         sharded_axes = [*self._fsdp_axes[-1:], *([TENSOR] if self._options.tensor > 1 else [])]
         return self._make_shard(
             model,
@@ -196,18 +231,36 @@ class Pipeline(ShardedPlan):
             shard_groups={axis: self._mesh.get_group(axis) for axis in sharded_axes},
             stage_group=self._mesh.get_group(STAGE),
             saves_unsharded_tensors=position.dp_rank == 0 and position.tp_rank == 0,
+            copies=frozenset(param for param, ranks in tied.items() if ranks[0] != position.stage),
         )
 
-    def _build_chunk(self, model: nn.Module, first: int, end: int) -> VirtualStage:
-        """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
-        chain = get_layer_chain(model)[first:end]
-        layers = [layer for _, layer in chain]
+    def _place_tensors(self) -> Placement:
+        """Decide which chunks hold each tensor, and check that they compute what the whole model does."""
+        tracer, inputs = self._tracer, self._example
+        placement = place_tensors(tracer.structure, split_trace(tracer.trace(inputs, training=True), self._ranges))
+        placement.check_supported(self.config, list(map(self._get_stage, range(self._num_chunks))))
+        if not self._layers.is_chain and not self._adopted_ranges:  # An earlier group has verified its ranges.
+            for training in (True,) if self.task.eval_data is None else (True, False):
+                verify_segments(tracer, inputs, self._ranges, placement.modules, training=training)
+        return placement
+
+    def _build_chunks(self, model: nn.Module, indices: Sequence[int]) -> None:
+        """Create this rank's chunks, and apply the other kinds of parallelism to their layers."""
+        root, ties = self._root, find_ties(model)
+        names = {index: list(dict.fromkeys(self._layer_names[slice(*self._ranges[index])])) for index in indices}
+        all_names = list(dict.fromkeys(name for index in indices for name in names[index]))
         if self.tensor_sharder is not None:
-            self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._layer_names[first:end])
+            self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._add_prefix(all_names))
         if self.config.activation_checkpointing:
-            apply_activation_checkpointing(layers)
-        chunk = VirtualStage(layers, first, self.precision)
-        if self._fsdp_axes:
+            # A layer without parameters saves little, and may change the input that the recomputation needs.
+            layers = map(root.get_submodule, all_names)
+            apply_activation_checkpointing([layer for layer in layers if list(layer.parameters())])
+        runner = SegmentRunner(root, self._layers, self.device)
+        self.chunks = {
+            index: VirtualStage(list(map(root.get_submodule, names[index])), runner, self.precision)
+            for index in indices
+        }
+        for chunk in self.chunks.values() if self._fsdp_axes else ():
             apply_fsdp(
                 chunk,
                 self._mesh.submesh(*self._fsdp_axes),
@@ -215,12 +268,12 @@ class Pipeline(ShardedPlan):
                 reshard_after_forward=False,
                 cast=make_half_cast(self.config) if self.reduces_gradients else None,
             )
-        return chunk
+        restore_ties(ties, {module for chunk in self.chunks.values() for module in chunk.modules()})
 
     @override
     def _find_remote_modules(self) -> Collection[nn.Module]:
         local = {module for chunk in self.chunks.values() for module in chunk.modules()}
-        return {module for _, layer in get_layer_chain(self.model) for module in layer.modules()} - local
+        return {module for name in self._layer_names for module in self._root.get_submodule(name).modules()} - local
 
     def _choose_ranges(self) -> list[LayerRange]:
         """Return the layers of each chunk. Collective. Measurements differ between ranks, so rank zero's are used."""
@@ -248,14 +301,20 @@ class Pipeline(ShardedPlan):
 
     @override
     def forward_backward(self, batch: Batch, total: float) -> Tensor:
-        return self.run_step(batch, total, self.run_schedule)
+        return self.run_step(batch, total, split_evenly, self.run_schedule)
 
-    def run_step(self, batch: Batch, total: float, run: Callable[[Sequence[PaddedMicrobatch]], None]) -> Tensor:
-        """Run `forward_backward` with `run` in place of `run_schedule`."""
+    def run_step(
+        self,
+        batch: Batch,
+        total: float,
+        split: Callable[[Batch, int, float], Sequence[PaddedMicrobatch]],
+        run: Callable[[Sequence[PaddedMicrobatch]], None],
+    ) -> Tensor:
+        """Run `forward_backward` with `split` in place of `split_evenly`, and `run` in place of `run_schedule`."""
         self.save_buffers()
         self.hooks.enter(Phase.SYNCHRONIZING)  # Most stages now wait for the first microbatch.
         total /= self.num_averaged_ranks
-        run(split_and_pad(batch, self.num_microbatches, total))
+        run(split(batch, self.num_microbatches, total))
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(loss, batch.share.step, self.group.rank)  # One check is enough, as nothing was updated yet.
         self.finish_backward()
@@ -267,6 +326,13 @@ class Pipeline(ShardedPlan):
             local = (param for param in self.model.parameters() if not param.is_meta)
             reduce_partial_gradients(local, self._mesh.get_group(TENSOR))
 
+    @override
+    def finish_reduction(self) -> None:
+        # Before the reduction over the replicas, each stage would round the same sum in its own way.
+        if self._tied_ranks:
+            self.hooks.enter(Phase.SYNCHRONIZING)
+            sum_tied_gradients(self._tied_ranks, self._mesh.get_group(STAGE))
+
     def run_schedule(
         self,
         microbatches: Sequence[PaddedMicrobatch],
@@ -277,23 +343,32 @@ class Pipeline(ShardedPlan):
         """Run the forward and backward passes of all microbatches, accumulating their gradients. Collective.
 
         Args:
-            microbatches: Exactly `num_microbatches` microbatches of equal size.
+            microbatches: Exactly `num_microbatches` microbatches, of which the first is the largest.
             loss_function: Replaces the task's loss.
             allow_split_backward: Whether the schedule may compute input and weight gradients in separate passes.
         """
-        schedule = self._get_schedule(microbatches[0].inputs)
+        by_size = {m.size: m.inputs for m in microbatches}
+        segments = {size: self._get_segments(inputs, training=True) for size, inputs in by_size.items()}
+        schedule = self._get_schedule(segments[microbatches[0].size])
         # This must come second: building a schedule moves the layers, which makes FSDP free what it has gathered.
         for module in self.model.modules() if self._fsdp_axes else ():
             if isinstance(module, FSDPModule):
                 module.unshard()
         inputs, weights = [m.inputs for m in microbatches], [m.weight for m in microbatches]
-        for chunk in self.chunks.values():
-            chunk.step_state = StepState(inputs, torch.initial_seed(), weights, allow_split_backward)
+        seed, loss = torch.initial_seed(), partial(self._compute_microbatch_loss, microbatches)
+        for index, chunk in self.chunks.items():
+            own = [segments[m.size][index] for m in microbatches]
+            # PyTorch finds the weight gradients of a split pass only along the paths from one input to one output.
+            can_split = self._layers.is_chain or (
+                len(own[0].received) <= 1 and len(own[0].sent) <= 1 and not self._placement.outer_parameters[index]
+            )
+            chunk.step_state = StepState(inputs, own, seed, loss, weights, allow_split_backward and can_split)
         self._losses, self._loss_function = [], loss_function or self._compute_task_loss
         schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
 
-    def _compute_microbatch_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> Tensor:
+    def _compute_microbatch_loss(self, microbatches: Sequence[PaddedMicrobatch], outputs: Any, index: int) -> Tensor:
         """Return the loss from which the last chunk starts its backward pass."""
+        microbatch = microbatches[index]
         if not microbatch.valid_samples:
             return zero_loss(outputs)
         loss, objective = self._loss_function(strip_padding(microbatch, outputs), microbatch)
@@ -301,23 +376,35 @@ class Pipeline(ShardedPlan):
         return objective
 
     def _compute_task_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> tuple[Tensor, Tensor]:
+        terms = microbatch.terms if self.config.privacy is None else None  # With privacy, samples have no weights.
         with self.precision.autocast():
-            loss = compute_loss(self.task, outputs, microbatch.targets)
+            loss = compute_loss(self.task, outputs, microbatch.targets, terms=terms)
         return loss.detach(), self.precision.scale_loss(loss)
 
-    def _get_schedule(self, inputs: Any) -> Schedule:
-        """Return the schedule for microbatches of this shape. Each one allocates its buffers once."""
-        key = get_shape_signature(inputs)
-        if key not in self._schedules:
-            boundaries = self._prepare_boundaries({}, inputs)
+    def _get_segments(self, inputs: Any, *, training: bool) -> list[Segment]:
+        """Return what each chunk runs for a microbatch."""
+        trace = self._tracer.trace(inputs, training=training)
+        if trace not in self._segments:
+            segments = split_trace(trace, self._ranges)
+            self._placement.check_holds(segments)
+            self._segments[trace] = segments
+        return self._segments[trace]
+
+    def _get_schedule(self, segments: Sequence[Segment]) -> Schedule:
+        """Return the schedule for a step whose largest microbatch has these segments."""
+        trace = segments[0].trace
+        if trace not in self._schedules:
+            if len(self._schedules) == _MAX_SCHEDULES:
+                del self._schedules[next(iter(self._schedules))]
             stage_class = PrefetchingStage if self.device.type == "cpu" else Stage
+            loss = torch.empty((), device="meta", requires_grad=True)
             stages = [
                 stage_class(
                     chunk,
                     index,
                     self._num_chunks,
-                    boundaries[index - 1] if index else (),
-                    boundaries[index],
+                    trace.describe(segments[index].received),
+                    (loss,) if segments[index].end is None else trace.describe(segments[index].sent),
                     self.device,
                     self._mesh.get_group(STAGE),
                     self.hooks.enter,
@@ -325,29 +412,15 @@ class Pipeline(ShardedPlan):
                 )
                 for index, chunk in sorted(self.chunks.items())
             ]
-            self._schedules[key] = make_schedule(
-                self._options.schedule, stages, self.num_microbatches, self._compute_microbatch_loss
-            )
-        return self._schedules[key]
-
-    def _prepare_boundaries(self, cache: dict[Any, list[Boundary]], inputs: Any) -> list[Boundary]:
-        """Return the shapes and dtypes of each chunk's outputs, and make the local chunks cast to those dtypes.
-
-        Results are kept in `cache` by the shape of the inputs. Finding them runs the whole model on the meta device,
-        where torch's operators are written in Python and take longer than a real forward pass of a small batch.
-        """
-        if (key := get_shape_signature(inputs)) not in cache:
-            cache[key] = infer_boundaries([self._meta_layers[first:end] for first, end in self._ranges], inputs)
-        for index, chunk in self.chunks.items():
-            chunk.dtypes = [tensor.dtype for tensor in cache[key][index]]
-        return cache[key]
+            self._schedules[trace] = make_schedule(self._options.schedule, stages, self.num_microbatches)
+        return self._schedules[trace]
 
     @override
     def evaluation_model(self) -> nn.Module:
         """Return a module that relays inputs through the stages. Only the last chunk's rank gets the outputs."""
         stages = [self._get_stage(index) for index in range(self._num_chunks)]
-        prepare = partial(self._prepare_boundaries, {})
-        return PipelineEvaluator(self.model, self.chunks, stages, self._mesh.get_group(STAGE), self.device, prepare)
+        split = partial(self._get_segments, training=False)
+        return PipelineEvaluator(self.model, self.chunks, stages, self._mesh.get_group(STAGE), self.device, split)
 
     def _get_stage(self, chunk: int) -> int:
         return get_stage_rank(chunk, self._options.stages, self._options.schedule)
@@ -358,16 +431,20 @@ def _sum_weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
     return (values * values.new_tensor([weight for _, weight in losses])).sum()
 
 
-def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int) -> None:
-    """Reject batch normalization if a microbatch would be padded, because the padding would enter its statistics."""
-    if not any(isinstance(module, _BatchNorm) for module in task.model.modules()):
+def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int, *, warn: bool) -> None:
+    """Reject batch normalization if a microbatch would have too few samples to take statistics from."""
+    if not any(isinstance(module, _BatchNorm) and module.training for module in task.model.modules()):
         return
-    batch_sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
-    ranges = (split_range(size, rank, dp_size) for size in batch_sizes for rank in range(dp_size))
-    sizes = sorted({end - first for first, end in ranges})
-    if any(size % num_microbatches or size < 2 * num_microbatches for size in sizes):
+    smallest = (len(task.train_data) % task.batch_size or task.batch_size) // dp_size
+    if smallest < 2 * num_microbatches:
         raise TaskError(
-            f"Task: batch normalization in a pipeline needs {num_microbatches} equal microbatches of at least 2 "
-            f"samples in every step, but the replicas get {', '.join(map(str, sizes))} samples. Choose batch_size and "
-            "pipeline.microbatches so that they divide evenly, or use layer normalization"
+            f"Task: batch normalization in a pipeline needs at least 2 samples in each of the {num_microbatches} "
+            f"microbatches, but in some step a replica gets only {smallest}. Lower pipeline.microbatches, choose a "
+            "batch_size that leaves more samples for the last batch of an epoch, or use layer normalization"
+        )
+    if warn and num_microbatches > 1:
+        logger.warning(
+            "Batch normalization in a pipeline takes its statistics from each of the %d microbatches, as with gradient "
+            "accumulation, so the result differs from that of whole batches.",
+            num_microbatches,
         )

@@ -13,7 +13,7 @@ With S stages of equal cost and M microbatches, a rank is idle for this fraction
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torch import Tensor
@@ -37,10 +37,8 @@ _MULTI_STAGE: dict[str, type[ScheduleInterleaved1F1B | ScheduleZBVZeroBubble]] =
 Schedule = PipelineScheduleSingle | PipelineScheduleMulti
 
 
-def make_schedule(
-    name: str, stages: Sequence[PipelineStage], microbatches: int, loss: Callable[[Any, Any], Tensor]
-) -> Schedule:
-    """Build the schedule for this rank's stages.
+def make_schedule(name: str, stages: Sequence[PipelineStage], microbatches: int) -> Schedule:
+    """Build the schedule for this rank's stages. The last stage must return the loss.
 
     Gradients are summed over the microbatches, not averaged, because the losses are already weighted.
 
@@ -53,9 +51,13 @@ def make_schedule(
             stage.enable_prefetch(microbatches if name == "gpipe" else stage.num_stages - 1, microbatches)
     try:
         if name in _SINGLE_STAGE:
-            return _SINGLE_STAGE[name](stages[0], microbatches, loss_fn=loss, scale_grads=False)
-        return _MULTI_STAGE[name](list(stages), microbatches, loss_fn=loss, scale_grads=False)
+            return _SINGLE_STAGE[name](stages[0], microbatches, loss_fn=_get_loss, scale_grads=False)
+        return _MULTI_STAGE[name](list(stages), microbatches, loss_fn=_get_loss, scale_grads=False)
     except ValueError as error:
         raise EntrypointError(
             f"strategy.parallelism.pipeline: schedule {name} cannot run with microbatches: {microbatches}. {error}"
         ) from error
+
+
+def _get_loss(output: Tensor, targets: Any) -> Tensor:
+    return output

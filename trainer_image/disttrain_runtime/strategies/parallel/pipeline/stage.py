@@ -14,13 +14,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.pipelining import PipelineStage
+from torch.nn import functional
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.rng import derive_key, extend_key, reseed_torch
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.rng import derive_key
 from disttrain_runtime.strategies.parallel.pipeline.prefetch import Messages, RecvPrefetcher, get_tag, set_tag
+from disttrain_runtime.strategies.parallel.pipeline.segment import Segment, SegmentRunner
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.task import call_model
 
 Values = tuple[Any, ...]
 
@@ -35,8 +37,11 @@ class StepState:
     """Per-step state of a virtual stage, stored outside the module because `nn.Module.__setattr__` is slow.
 
     Attributes:
-        inputs: Model inputs by microbatch. Only the first virtual stage reads them.
+        inputs: Model inputs by microbatch.
+        segments: What to run for each microbatch. The first has the largest activations.
         seed: RNG seed of the step.
+        compute_loss: Maps the model's outputs and the index of a microbatch to the scalar to differentiate. Without
+            it, the last virtual stage returns the outputs.
         loss_weights: Weight of each microbatch's loss. Only the last virtual stage reads them.
         allow_split_backward: Whether a schedule may compute input and weight gradients in separate passes.
         microbatch: Index of the microbatch that is being computed.
@@ -45,7 +50,9 @@ class StepState:
     """
 
     inputs: Sequence[Any] = ()
+    segments: Sequence[Segment] = ()
     seed: int = 0
+    compute_loss: Callable[[Any, int], Tensor] | None = None
     loss_weights: Sequence[float] = ()
     allow_split_backward: bool = True
     microbatch: int = 0
@@ -55,35 +62,48 @@ class StepState:
 class VirtualStage(nn.ModuleList):
     """Consecutive layers that run on one rank.
 
-    The first virtual stage is called without arguments and reads its inputs from `step_state`, because model inputs can
-    have any structure and schedules pass only tensors.
+    It is called with the activations from the previous stage, and reads the model's inputs from `step_state`. The last
+    virtual stage computes the loss itself. Inputs and outputs can have any structure, but schedules pass only tensors.
     """
 
-    def __init__(self, layers: Sequence[nn.Module], first_layer: int, precision: Precision) -> None:
+    def __init__(self, layers: Sequence[nn.Module], runner: SegmentRunner, precision: Precision) -> None:
         super().__init__(layers)
-        self.first_layer, self.precision = first_layer, precision
+        self.runner, self.precision = runner, precision
         self.step_state = StepState()
-        self.dtypes: Sequence[torch.dtype] = ()
-        """The output dtypes that the next stage expects."""
 
     @override
     def forward(self, *values: Tensor) -> Any:
         state = self.step_state
-        state.inputs_require_grad[state.microbatch] = any(isinstance(v, Tensor) and v.requires_grad for v in values)
-        if self.first_layer:
-            value: Any = values[0] if len(values) == 1 else values
-        else:
-            value = state.inputs[state.microbatch]
-        key = derive_key(state.seed, state.microbatch)
+        index = state.microbatch
+        state.inputs_require_grad[index] = any(value.requires_grad for value in values)
+        segment, largest = state.segments[index], state.segments[0]
+        if segment is not largest:
+            values = tuple(map(_unpad, values, segment.trace.describe(segment.received)))
         with self.precision.autocast():
-            for index, layer in enumerate(self, self.first_layer):
-                if self.training:
-                    # A seed per layer makes random numbers independent of the partition and the schedule.
-                    reseed_torch(extend_key(key, index))
-                value = call_model(layer, value)
-        if isinstance(value, tuple):
-            return tuple(t.to(d) for t, d in zip(value, self.dtypes, strict=True))
-        return value if value.dtype is self.dtypes[0] else value.to(self.dtypes[0])
+            outputs = self.runner.run(segment, state.inputs[index], values, derive_key(state.seed, index))
+        if segment.end is None:
+            return outputs if state.compute_loss is None else state.compute_loss(outputs, index)
+        return outputs if segment is largest else _pad_all(outputs, largest.trace.describe(largest.sent))
+
+
+def _pad_all(values: Sequence[Tensor], buffers: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Fill up the activations of a smaller microbatch with zeros, because all messages of a step have one shape."""
+    if len(values) != len(buffers) or any(
+        value.numel() > buffer.numel() or (value.dtype, value.requires_grad) != (buffer.dtype, buffer.requires_grad)
+        for value, buffer in zip(values, buffers, strict=True)
+    ):
+        raise TaskError(
+            "Task: the layers of the model return other kinds of tensors for a smaller microbatch. Choose batch_size "
+            "and pipeline.microbatches so that all microbatches have the same size."
+        )
+    return tuple(
+        functional.pad(value.flatten(), (0, buffer.numel() - value.numel())).view(buffer.shape)
+        for value, buffer in zip(values, buffers, strict=True)
+    )
+
+
+def _unpad(value: Tensor, like: Tensor) -> Tensor:
+    return value.flatten()[: like.numel()].view(like.shape)
 
 
 def get_forward_phase(device: torch.device, *, shared: bool) -> Phase:
@@ -185,7 +205,10 @@ class Stage(PipelineStage):
             bwd_kwargs["stage_output"] = tuple(
                 output.clone() if output._is_view() else output for output in as_tuple(bwd_kwargs["stage_output"])
             )
-        return super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
+        gradients, groups = super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
+        if backward_type == "input":  # They may be views, which cannot be sent.
+            gradients = tuple(gradient if gradient is None else gradient.contiguous() for gradient in gradients)
+        return gradients, groups
 
     @override
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
