@@ -8,7 +8,8 @@ whose typed parameters are the job's arguments:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sized
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Any
 
@@ -100,7 +101,11 @@ class Task:
     method.
     """
     train_data: Any
-    """A map-style dataset whose items are dicts or tuples (*inputs, targets). `__getitems__` is used if it exists."""
+    """A dataset or a stream whose items are dicts or tuples (*inputs, targets). `__getitems__` is used if it exists.
+
+    A stream is an `IterableDataset` that yields the same samples on all ranks, or a function of (index, count) that
+    returns the stream of one of `count` replicas.
+    """
     loss: Loss = get_model_loss
     """Returns the mean loss of a batch. The default is the loss that the model returns, as those of transformers do."""
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
@@ -110,7 +115,7 @@ class Task:
     steps: int | None = None
     """The number of steps to train. Set either this or `epochs`."""
     epochs: int | None = None
-    """The number of passes over `train_data`."""
+    """The number of passes over `train_data`, which must have a length."""
     weight: Weight | None = None
     """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
 
@@ -120,13 +125,13 @@ class Task:
     schedule: Callable[[Optimizer], LRScheduler] | None = None
     """Creates the learning rate scheduler, which is stepped once per training step."""
     eval_data: Any = None
-    """The dataset for evaluation, in the same form as `train_data`."""
+    """The dataset for evaluation, with items like those of `train_data`. It cannot be a stream."""
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
     """The metrics of an evaluation besides the loss, by name. A function returns one value per sample or token."""
     collate: Callable[[list[Any]], Any] | None = None
     """Maps a list of samples to a dict or a tuple (*inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
-    """The number of loader processes per rank. With 0, the training process loads the data."""
+    """The number of loader processes per rank. With 0, the training process loads the data. A stream uses at most 1."""
     tensor_plan: Mapping[str, str] = field(default_factory=dict)
     """For tensor parallelism: "column" or "row" for each linear layer, by name. `*` matches one component of a name."""
 
@@ -142,6 +147,27 @@ class Task:
         if self.steps is not None:
             return self.steps
         return (self.epochs or 0) * -(-len(self.train_data) // self.batch_size)
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether `train_data` can only be iterated over."""
+        return not _is_map_style(self.train_data)
+
+    @property
+    def smallest_batch_size(self) -> int:
+        """The size of the last batch of an epoch, as far as it is known."""
+        samples = len(self.train_data) if isinstance(self.train_data, Sized) else 0
+        return samples % self.batch_size or self.batch_size
+
+
+def is_split_stream(data: Any) -> bool:
+    """Return whether `train_data` is a function that returns one stream per replica."""
+    return callable(data) and (isinstance(data, type) or not (isinstance(data, Iterable) or _is_map_style(data)))
+
+
+def _is_map_style(data: Any) -> bool:
+    is_indexed = isinstance(data, Sized) and hasattr(data, "__getitem__")
+    return is_indexed and not isinstance(data, torch.utils.data.IterableDataset)
 
 
 def _derive_class_weights(loss: Loss) -> Weight | None:
@@ -209,7 +235,10 @@ def _find_errors(task: Task) -> Iterable[str]:
         yield f"model must be a torch.nn.Module, not {_get_type_name(task.model)}{advice}"
     elif not any(p.requires_grad for p in task.model.parameters()):
         yield "model has no parameter that requires a gradient, so there is nothing to train"
-    yield from _find_data_errors("train_data", task.train_data)
+    if task.is_streaming and not isinstance(task.train_data, torch.utils.data.DataLoader):
+        yield from _find_stream_errors(task)
+    else:
+        yield from _find_data_errors("train_data", task.train_data)
     yield from _find_metric_errors(task)
     yield from _find_number_errors(task)
     for name, style in task.tensor_plan.items():
@@ -236,15 +265,31 @@ def _find_metric_errors(task: Task) -> Iterable[str]:
 def _find_data_errors(name: str, data: Any) -> Iterable[str]:
     if isinstance(data, torch.utils.data.DataLoader):
         yield f"{name} must be the Dataset itself, not a DataLoader, because the runtime assigns samples to ranks"
-    elif isinstance(data, torch.utils.data.IterableDataset) or not (
-        isinstance(data, Sized) and hasattr(data, "__getitem__")
-    ):
+    elif not _is_map_style(data):
         yield (
-            f"{name} must be a map-style dataset with len() and [i] (a stream cannot be resumed exactly), "
-            f"not {_get_type_name(data)}"
+            f"{name} must be a map-style dataset with len() and [i], not {_get_type_name(data)}. "
+            "For a stream, pass list(itertools.islice(stream, n))"
         )
     elif len(data) == 0:
         yield f"{name} is empty"
+
+
+def _find_stream_errors(task: Task) -> Iterable[str]:
+    data = task.train_data
+    if is_split_stream(data):
+        try:
+            inspect.signature(data).bind(0, 1)
+        except (TypeError, ValueError):
+            yield "train_data is a function, so it must take (index, count) and return that part of the data"
+    elif not isinstance(data, Iterable):
+        yield f"train_data must be a dataset with len() and [i], or an IterableDataset, not {_get_type_name(data)}"
+    elif isinstance(data, Iterator) and not isinstance(data, torch.utils.data.IterableDataset):
+        yield (
+            f"train_data is a {type(data).__name__}, which can be read only once, but a recovery must read it again. "
+            "Pass an IterableDataset whose __iter__ creates it"
+        )
+    if task.epochs is not None and not isinstance(data, Sized):
+        yield "train_data is a stream without len(), so the length of an epoch is unknown. Give steps instead of epochs"
 
 
 def _find_number_errors(task: Task) -> Iterable[str]:

@@ -42,6 +42,7 @@ class RngStream(IntEnum):
     ORDER = 4
     BETWEEN_STEPS = 5
     AFTER_BATCH = 6
+    STREAM = 7
 
 
 def derive_key(seed: int, *parts: int) -> int:

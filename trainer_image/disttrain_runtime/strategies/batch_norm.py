@@ -6,6 +6,7 @@ the job would fail only after an epoch of training.
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from typing import Any
 
 from torch import Tensor, nn
@@ -49,12 +50,13 @@ class BatchNormCheck:
         has_scalar_channels = (
             self._has_scalar_channels if self._observed else any(isinstance(m, nn.BatchNorm1d) for m in self._layers)
         )
-        smallest = len(task.train_data) % task.batch_size or task.batch_size
+        smallest = task.smallest_batch_size
         if not has_scalar_channels or smallest // max(1, replicas) // accumulate >= 2:
             return
         microbatches = f" and {accumulate} microbatches" if accumulate > 1 else ""
+        samples = f"{len(task.train_data)} samples" if isinstance(task.train_data, Sized) else "a stream"
         raise TaskError(
             f"Task: batch normalization needs 2 samples per replica, but the smallest batch has {smallest} for "
-            f"{replicas} replica{'' if replicas == 1 else 's'}{microbatches} ({len(task.train_data)} samples in "
+            f"{replicas} replica{'' if replicas == 1 else 's'}{microbatches} ({samples} in "
             f"batches of {task.batch_size}). Choose another batch_size."
         )

@@ -26,7 +26,7 @@ from disttrain_runtime.trainer.batch_format import BatchFormat
 from disttrain_runtime.trainer.loss import TokenCount
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
-_LoadedBatch = tuple[BatchSlice, Any, Any, Tensor | None]
+LoadedBatch = tuple[BatchSlice, Any, Any, Tensor | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +62,14 @@ def training_batches(
     task: Task, order: SampleOrder, slices: Iterable[BatchSlice], device: torch.device
 ) -> Iterator[Batch]:
     """Yield the training batch for each slice."""
-    return _load_batches(_BatchDataset(task.train_data, task, order.seed), slices, task.num_loader_workers, device)
+    return _load_batches(BatchDataset(task.train_data, task, order.seed), slices, task.num_loader_workers, device)
 
 
 def load_example_batch(task: Task, count: int, device: torch.device) -> Batch:
     """Return a batch of at most `count` training samples, from the first to the last. It is the same on all ranks."""
     count, last = min(count, task.batch_size, len(task.train_data)), len(task.train_data) - 1
     indices = tuple(last * index // max(1, count - 1) for index in range(count))
-    dataset = _BatchDataset(task.train_data, task, 0)
+    dataset = BatchDataset(task.train_data, task, 0)
     return next(
         _load_batches(dataset, [BatchSlice(0, 0, indices, count, count)], min(1, task.num_loader_workers), device)
     )
@@ -77,27 +77,37 @@ def load_example_batch(task: Task, count: int, device: torch.device) -> Batch:
 
 def evaluation_batches(task: Task, slices: Iterable[BatchSlice], device: torch.device) -> Iterator[Batch]:
     """Yield the evaluation batch for each slice. The seed is fixed, so that metrics do not depend on the run's seed."""
-    return _load_batches(_BatchDataset(task.eval_data, task, 0), slices, task.num_loader_workers, device)
+    return _load_batches(BatchDataset(task.eval_data, task, 0), slices, task.num_loader_workers, device)
 
 
 def _load_batches(
-    dataset: _BatchDataset, slices: Iterable[BatchSlice], loader_workers: int, device: torch.device
+    dataset: BatchDataset, slices: Iterable[BatchSlice], loader_workers: int, device: torch.device
 ) -> Iterator[Batch]:
     """Load the slices in order and move each batch to the device."""
-    loader: Iterable[_LoadedBatch] = map(dataset.__getitem__, slices)
+    return (make_batch(loaded, device) for loaded in load_items(dataset, slices, loader_workers, device))
+
+
+def make_batch(loaded: LoadedBatch, device: torch.device) -> Batch:
+    """Move an item of a `BatchDataset` to the device."""
+    share, inputs, targets, weights = loaded
+    return Batch(share, to_device(inputs, device), to_device(targets, device), weights)
+
+
+def load_items(dataset: Dataset[Any], keys: Iterable[Any], loader_workers: int, device: torch.device) -> Iterator[Any]:
+    """Yield `dataset[key]` for each key, in order. Loader processes, if there are any, work ahead."""
+    loader: Iterable[Any] = map(dataset.__getitem__, keys)
     if loader_workers:
         # batch_size=None makes each slice one item. The loader has its own generator, so that it does not draw from the
         # model's. Forked workers start in milliseconds and need neither a picklable dataset nor another import of
         # torch.
         loader = DataLoader(
-            dataset, batch_size=None, sampler=slices, num_workers=loader_workers, collate_fn=_identity,
+            dataset, batch_size=None, sampler=keys, num_workers=loader_workers, collate_fn=_identity,
             generator=torch.Generator(), multiprocessing_context="fork", pin_memory=device.type == "cuda",
         )  # fmt: skip
-    for share, inputs, targets, weights in _iterate_loader(loader, loader_workers):
-        yield Batch(share, to_device(inputs, device), to_device(targets, device), weights)
+    return _iterate_loader(loader, loader_workers)
 
 
-def _iterate_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iterator[_LoadedBatch]:
+def _iterate_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Iterator[LoadedBatch]:
     """Iterate over the loader, and recognize a worker process that dies in the middle of a batch.
 
     torch checks for dead workers when a read fails, but takes one that is still dying for alive. Errors that the
@@ -113,7 +123,7 @@ def _iterate_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iter
         raise
 
 
-def _start_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iterator[_LoadedBatch]:
+def _start_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Iterator[LoadedBatch]:
     """Start the loader, whose locks and queues need shared memory."""
     try:
         return iter(loader)
@@ -126,7 +136,7 @@ def _start_loader(loader: Iterable[_LoadedBatch], loader_workers: int) -> Iterat
         raise
 
 
-class _BatchDataset(Dataset[Any]):
+class BatchDataset(Dataset[Any]):
     """A dataset whose index is a `BatchSlice` and whose item is a collated batch."""
 
     def __init__(self, data: Any, task: Task, seed: int) -> None:
@@ -135,7 +145,7 @@ class _BatchDataset(Dataset[Any]):
         self.format = BatchFormat(task)
 
     @override
-    def __getitem__(self, share: BatchSlice) -> _LoadedBatch:
+    def __getitem__(self, share: BatchSlice) -> LoadedBatch:
         try:
             return self._load(share)
         except StopIteration as error:  # The training loop would take it for the end of the data.
@@ -143,7 +153,7 @@ class _BatchDataset(Dataset[Any]):
                 "the dataset raised StopIteration, like an exhausted stream. data[i] must return sample i every time"
             ) from error
 
-    def _load(self, share: BatchSlice) -> _LoadedBatch:
+    def _load(self, share: BatchSlice) -> LoadedBatch:
         inputs, targets = self.format.split(self._collate(share), len(share.indices))
         if self.weight is None:
             return share, inputs, targets, None

@@ -23,6 +23,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import evaluate
 from disttrain_runtime.trainer.sampler import SampleOrder
 from disttrain_runtime.trainer.step_metrics import StepMetrics
+from disttrain_runtime.trainer.stream import Stream
 
 
 class TaskHooks(TrainingHooks):
@@ -32,7 +33,7 @@ class TaskHooks(TrainingHooks):
         eval_metrics: The result of the latest evaluation in this process.
     """
 
-    def __init__(self, task: Task, strategy: Strategy, order: SampleOrder, runtime: RankRuntime) -> None:
+    def __init__(self, task: Task, strategy: Strategy, order: SampleOrder | Stream, runtime: RankRuntime) -> None:
         config = runtime.config
         self._task, self._strategy, self._order, self._runtime = task, strategy, order, runtime
         self._evaluate_every = (config.run.evaluation.every_steps or 0) if task.eval_data is not None else 0
@@ -53,6 +54,8 @@ class TaskHooks(TrainingHooks):
     @override
     def on_restore(self, engine: RecoveryEngine) -> None:
         config, recorder, step = self._runtime.config, self._recorder, engine.step
+        if isinstance(self._order, Stream):
+            self._order.resume(engine.group, step)
         limit = self._strategy.begin(config, step)
         engine.total_steps, self._early_termination = (
             (limit.step, limit.ending) if limit else (self._task.total_steps, None)

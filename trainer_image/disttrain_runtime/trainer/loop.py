@@ -26,6 +26,10 @@ from disttrain_runtime.trainer.hooks import TaskHooks
 from disttrain_runtime.trainer.loss import Pair, check_equal_weights, derive_weight
 from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.strategy_state import StrategyState
+from disttrain_runtime.trainer.stream import Stream
+
+_STREAM_EXAMPLES = 32
+"""How many samples of a stream are examined for padding."""
 
 
 class TaskTrainer:
@@ -34,9 +38,16 @@ class TaskTrainer:
     def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
-        task = add_derived_weight(task, run.strategy, device)
-        self._task, self._runtime, self._is_warm = task, runtime, False
-        self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
+        self._runtime, self._is_warm = runtime, False
+        self._order: SampleOrder | Stream
+        if task.is_streaming:
+            self._order = Stream(task, run, self._enter_phase, runtime.is_aborted)
+            examples = replace(task, train_data=self._order.read_examples(min(task.batch_size, _STREAM_EXAMPLES)))
+            task = replace(task, weight=add_derived_weight(examples, run.strategy, device).weight)
+        else:
+            self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
+            task = add_derived_weight(task, run.strategy, device)
+        self._task = task
         hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
         self.strategy = make_strategy(run.strategy, task, device, hooks)
         check_metric(task, run.evaluation.metric)
@@ -64,13 +75,19 @@ class TaskTrainer:
     def iterate_batches(self, first_step: int, end_step: int) -> Iterator[Batch]:
         """Yield this rank's batch for each step in the range."""
         strategy, order = self.strategy, self._order
+        if isinstance(order, Stream):
+            return order.iterate_batches(self._task, strategy, range(first_step, end_step))
         slices = (strategy.select_samples(order, step) for step in range(first_step, end_step))
         return training_batches(self._task, replace(order, seed=strategy.rng_seed(order.seed)), slices, strategy.device)
 
     def _warm_up(self) -> None:
-        strategy, order = self.strategy, self._order
-        samples = order.global_batch(0)[: strategy.warm_up_batch_size(order.batch_size)]
-        batches = training_batches(self._task, order, [slice_batch(samples, 0, 0, 1)], strategy.device)
+        task, strategy, order = self._task, self.strategy, self._order
+        count = min(task.batch_size, strategy.warm_up_batch_size(task.batch_size))
+        if isinstance(order, Stream):
+            task = replace(task, train_data=order.read_examples(count))
+            order = SampleOrder(seed=order.seed, samples=len(task.train_data), batch_size=count)
+        samples = order.global_batch(0)[:count]
+        batches = training_batches(task, order, [slice_batch(samples, 0, 0, 1)], strategy.device)
         with single_rank_group():
             strategy.warm_up(next(batches))
             dry_run_evaluation(self._task, strategy, self._runtime.config)

@@ -2,7 +2,7 @@
 
 The engine knows nothing about strategies, and a strategy knows nothing about the engine. Besides forwarding calls,
 the adapter adds what makes a step of a `Task` replayable: the sample order and the RNG seeds both follow from the step
-number, so neither has any state to save.
+number, so neither has any state to save. Only a stream adds its position.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.trainer.stream import Stream
+
+_STREAM = "stream"
 
 
 class StrategyState(TrainingState):
     """The model, optimizer and data position of a `Task`."""
 
-    def __init__(self, strategy: Strategy, order: SampleOrder, *, is_elastic: bool = False) -> None:
+    def __init__(self, strategy: Strategy, order: SampleOrder | Stream, *, is_elastic: bool = False) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
 
@@ -64,7 +67,17 @@ class StrategyState(TrainingState):
     def shards(self) -> ShardedState | None:
         return self._strategy if self._strategy.is_sharded else None
 
-    # The remaining members only forward to the strategy.
+    def _add_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {**state, _STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else state
+
+    def _load_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Load the position of a stream, and return the rest of the state."""
+        if not isinstance(self._order, Stream):
+            return state
+        self._order.load_state_dict(state[_STREAM])
+        return {key: value for key, value in state.items() if key != _STREAM}
+
+    # The remaining members forward to the strategy.
 
     @property
     @override
@@ -117,19 +130,20 @@ class StrategyState(TrainingState):
 
     @override
     def state_dict(self) -> Mapping[str, Any]:
-        return self._strategy.state_dict()
+        return self._add_stream(self._strategy.state_dict())
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_state_dict(state)
+        self._strategy.load_state_dict(self._load_stream(state))
 
     @override
     def checkpoint_state(self) -> Mapping[str, Any]:
-        return self._strategy.checkpoint_state()
+        state = self._strategy.checkpoint_state()
+        return self._add_stream(state) if self._strategy.group.is_rank_zero else state
 
     @override
     def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_checkpoint_state(state)
+        self._strategy.load_checkpoint_state(self._load_stream(state))
 
     @override
     def broadcast_initial_state(self) -> None:

@@ -369,7 +369,7 @@ def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int) -> None:
     """Reject batch normalization if a microbatch would be padded, because the padding would enter its statistics."""
     if not any(isinstance(module, _BatchNorm) for module in task.model.modules()):
         return
-    batch_sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
+    batch_sizes = {task.batch_size, task.smallest_batch_size}
     ranges = (split_range(size, rank, dp_size) for size in batch_sizes for rank in range(dp_size))
     sizes = sorted({end - first for first, end in ranges})
     if any(size % num_microbatches or size < 2 * num_microbatches for size in sizes):

@@ -1,0 +1,166 @@
+"""Reads a stream from a given position, for `Stream`. It does not communicate, so it can run in a loader process.
+
+The global generators are seeded before the samples of each step are read. A stream that shuffles or augments with them
+therefore yields the same samples on every rank, and again after a recovery.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from copy import deepcopy
+from dataclasses import fields, is_dataclass
+from functools import cache
+from itertools import islice
+from pathlib import PurePath
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
+from disttrain_runtime.task import is_split_stream
+
+logger = logging.getLogger(__name__)
+
+NO_SAMPLES = 0
+"""The digest of a step without samples."""
+_MAX_DEPTH = 8
+"""How deep `digest_samples` looks into a sample, which may refer to anything."""
+
+
+class StreamSource:
+    """Opens a task's stream at the start of a pass, or at a saved state. Create it before anything reads the stream.
+
+    Args:
+        data: An iterable, or a function that returns one for (index, count).
+        seed: The job's seed.
+    """
+
+    def __init__(self, data: Any, seed: int) -> None:
+        self._data, self._seed = data, seed
+        self.is_split = is_split_stream(data)
+        self._initial_state = None if self.is_split else deepcopy(_get_state(data))
+
+    def open(self, part: int, parts: int, epoch: int, batch: int = 0, state: str = "") -> StreamReader:
+        """Return a reader for a pass over one part. With `state`, it continues at this batch of the pass.
+
+        Raises:
+            TaskError: The task's function does not return a stream.
+        """
+        seed, stream = derive_key(self._seed, epoch), self._data
+        if self.is_split:
+            reseed(self._seed, RngStream.BUILD, 0, 0)  # All replicas must agree on a random division of the data.
+            stream = self._data(part, parts)
+            if not (isinstance(stream, Iterable) or hasattr(stream, "__getitem__")):
+                raise TaskError(f"Task: train_data({part}, {parts}) must return an iterable, not {type(stream)}")
+        elif self._initial_state is not None:
+            stream.load_state_dict(deepcopy(self._initial_state))
+        if callable(set_epoch := getattr(stream, "set_epoch", None)):
+            set_epoch(epoch)
+        if state:
+            stream.load_state_dict(_decode_state(state))
+        return StreamReader(stream, seed, part, batch, state)
+
+
+class StreamReader:
+    """One pass over one stream."""
+
+    def __init__(self, stream: Any, seed: int, part: int, batch: int, state: str) -> None:
+        self._stream, self._seed, self._part, self._batch, self._initial_state = stream, seed, part, batch, state
+        self._iterator: Iterator[Any] | None = None
+        self._has_ended = False
+
+    def read(self, count: int) -> list[Any]:
+        """Return the samples of the next step. There are fewer than `count` only at the end of the stream."""
+        if self._has_ended:  # Some iterators would start again.
+            return []
+        reseed(self._seed, RngStream.STREAM, self._batch, self._part)
+        if self._iterator is None:
+            self._iterator = _iterate(self._stream)
+        samples = list(islice(self._iterator, count))
+        self._batch, self._has_ended = self._batch + 1, len(samples) < count
+        return samples
+
+    def encode_state(self) -> str:
+        """Return the stream's state as JSON, or an empty string if it has none that can be saved."""
+        if self._iterator is None:
+            return self._initial_state
+        if (state := _get_state(self._stream)) is None:
+            return ""
+        try:
+            structure, tensors = flatten_state({"state": state})
+        except TaskError as error:
+            _warn_once(f"the stream's {error}")
+            return ""
+        values = {name: [str(t.dtype), t.shape, t.flatten().tolist()] for name, t in tensors.get("state", {}).items()}
+        return json.dumps([structure.decode(), values])
+
+
+def _iterate(stream: Any) -> Iterator[Any]:
+    yield from stream  # `islice` would call `iter` in each step, which rewinds a stream that is its own iterator.
+
+
+def _decode_state(text: str) -> Any:
+    structure, values = json.loads(text)
+    tensors = {
+        name: torch.tensor(numbers, dtype=getattr(torch, dtype.removeprefix("torch."))).reshape(shape)
+        for name, (dtype, shape, numbers) in values.items()
+    }
+    return unflatten_state(structure.encode(), {"state": tensors})["state"]
+
+
+def _get_state(stream: Any) -> Any:
+    if not (hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")):
+        return None
+    try:
+        return stream.state_dict()
+    except (AttributeError, TypeError) as error:  # It needs arguments, or an iteration that has begun.
+        _warn_once(f"the stream's state_dict() raised {error!r}.")
+        return None
+
+
+@cache
+def _warn_once(problem: str) -> None:
+    logger.warning("%s A recovery may have to read the stream from its start.", problem)
+
+
+def digest_samples(samples: list[Any]) -> int:
+    """Return a positive 62-bit hash of the contents of some samples, or `NO_SAMPLES`."""
+    digest = xxhash.xxh3_64()
+    for piece in _serialize(samples, _MAX_DEPTH):
+        digest.update(piece)
+    return (digest.intdigest() >> 3) + 1 if samples else NO_SAMPLES
+
+
+def _serialize(value: Any, depth: int) -> Iterator[bytes]:
+    """Yield the contents of a value. Whatever may differ between processes, such as an address, is left out."""
+    if isinstance(value, bytes | bytearray):
+        yield bytes(value)
+    elif isinstance(value, str | int | float | PurePath):
+        yield repr(value).encode()
+    elif isinstance(value, Tensor):
+        if value.layout is torch.strided and not value.is_nested and value.numel():
+            copy = value.detach().cpu().clone(memory_format=torch.contiguous_format)
+            yield ctypes.string_at(copy.data_ptr(), copy.nbytes)  # This needs no NumPy, and works for every dtype.
+    elif callable(getattr(value, "tobytes", None)):  # An array or an image.
+        has_objects = getattr(getattr(value, "dtype", None), "hasobject", False)
+        yield from _serialize(value.tolist(), depth - 1) if has_objects else [value.tobytes()]
+    elif depth > 0:
+        for item in _list_contents(value):
+            yield from _serialize(item, depth - 1)
+
+
+def _list_contents(value: Any) -> Iterable[Any]:
+    if isinstance(value, Mapping):
+        return (value[key] for key in sorted(value, key=str))  # The order may come from a set.
+    if isinstance(value, list | tuple):
+        return value
+    if is_dataclass(value):
+        return (getattr(value, field.name) for field in fields(value))
+    return (item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_"))
