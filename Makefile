@@ -139,6 +139,10 @@ test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on th
 			tests/integration/gloo/recovery/test_reconfigure.py tests/integration/gloo/recovery/test_timeouts.py || exit 1; \
 	done
 
+.PHONY: model-matrix
+model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
+	@PYTHONPATH=tests $(PY) -c "from support.scenarios.hub_matrix import main; main()"
+
 .PHONY: accuracy
 accuracy: setup ## compare the accuracy of asynchronous strategies with five synchronous runs
 	@$(PY) -m pytest -q -m accuracy

@@ -28,9 +28,17 @@ _STREAM = "stream"
 class StrategyState(TrainingState):
     """The model, optimizer and data position of a `Task`."""
 
-    def __init__(self, strategy: Strategy, order: SampleOrder | Stream, *, is_elastic: bool = False) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        order: SampleOrder | Stream,
+        *,
+        is_elastic: bool = False,
+        static_files: Mapping[str, bytes] | None = None,
+    ) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
+        self._static_files = static_files or {}
 
     @override
     def join(self, group: Group) -> None:
@@ -61,6 +69,10 @@ class StrategyState(TrainingState):
     @override
     def data_position(self, step: int) -> tuple[int, int]:
         return self._order.epoch(step), self._order.position(step)
+
+    @override
+    def static_files(self) -> Mapping[str, bytes]:
+        return self._static_files
 
     @property
     @override

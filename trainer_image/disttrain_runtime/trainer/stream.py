@@ -183,12 +183,37 @@ class Stream:
     ) -> Generator[Batch, None, bool]:
         """Read from `start` and yield the batches of `steps`. Return False, before any, if `expected` is not met."""
         self._enter(Phase.STARTING)  # Skipping samples may take very long.
-        group, is_split = strategy.group, self._source.is_split
-        part = strategy.dp_info.dp_rank if is_split else 0
+        part = strategy.dp_info.dp_rank if self._source.is_split else 0
+        marked = {steps.start, steps.stop - 1, expected.step if expected is not None else steps.start}
         pending: tuple[StreamPosition, _Reading] | None = None
+        for step, reading, total in self._read_passes(task, strategy, start, steps, marked):
+            if expected is not None and (step == expected.step or not total):
+                is_met = step == expected.step and reading.digest == expected.digests[part]
+                if strategy.group.all_reduce_max([not is_met])[0]:
+                    return False
+                expected = None
+            if not total or reading.batch is None:
+                continue
+            if reading.digest is not None:
+                pending = StreamPosition(step, self._epoch, step - self._epoch_start, (), ()), reading
+            # Between sync points, replicas must not wait for each other.
+            if pending is not None and (step == steps.start or strategy.is_sync_step(step)):
+                self._add_position(strategy, *pending, is_first=step == steps.start)
+                pending = None
+            batch = make_batch(reading.batch, strategy.device)
+            yield replace(batch, share=replace(batch.share, global_batch_size=total))
+        return True
+
+    def _read_passes(
+        self, task: Task, strategy: Strategy, start: StreamPosition, steps: range, marked: set[int]
+    ) -> Iterator[tuple[int, _Reading, int]]:
+        """Yield each step from `start` on, with this rank's reading and the size of the global batch.
+
+        A size of 0 marks the end of a pass. The same step then follows again, as the first of the next pass.
+        """
+        is_split = self._source.is_split
         while True:
             self._epoch, self._epoch_start = start.epoch, start.step - start.batch
-            marked = {steps.start, expected.step if expected is not None else steps.start}
             dataset = _StreamDataset(self._source, task, strategy, self.seed, start, steps.start, marked)
             remaining = range(start.step, steps.stop)
             readings = load_items(dataset, remaining, min(1, task.num_loader_workers), strategy.device)
@@ -198,29 +223,15 @@ class Stream:
                 if is_split and step > steps.start:
                     self._enter(Phase.SYNCHRONIZING)
                 total = sum(self._gather_parts(strategy, reading.size)) if is_split else reading.size
-                if expected is not None and (step == expected.step or not total):
-                    if group.all_reduce_max([step != expected.step or reading.digest != expected.digests[part]])[0]:
-                        return False
-                    expected = None
+                yield step, reading, total
                 if not total:
                     break
-                if step < steps.start:
-                    continue
-                if reading.digest is not None:
-                    pending = StreamPosition(step, self._epoch, step - self._epoch_start, (), ()), reading
-                # Between sync points, replicas must not wait for each other.
-                if pending is not None and (step == steps.start or strategy.is_sync_step(step)):
-                    self._add_position(strategy, *pending, is_first=step == steps.start)
-                    pending = None
-                assert reading.batch is not None
-                batch = make_batch(reading.batch, strategy.device)
-                yield replace(batch, share=replace(batch.share, global_batch_size=total))
             else:
-                return True
+                return
             if step == self._epoch_start:
                 raise _make_empty_error()
             start = StreamPosition(step, start.epoch + 1, 0, (), ())
-            if start.epoch == 1 and task.epochs is None and step >= steps.start and group.is_rank_zero:
+            if start.epoch == 1 and task.epochs is None and strategy.group.is_rank_zero:
                 logger.warning("train_data ended after %d of %d steps, and is repeated.", step, steps.stop)
 
     def _gather_parts(self, strategy: Strategy, value: int) -> list[int]:

@@ -78,8 +78,10 @@ def test_training_waits_for_late_rank(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.more
-def test_gossip_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
-    train_with_late_rank(tmp_path, "gossip", "--delay", "13", "--shorten-connect", "false")
+def test_every_method_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
+    arguments = "--delay", "13", "--shorten-connect", "false"
+    with ThreadPoolExecutor(len(METHODS)) as pool:  # The jobs mostly sleep.
+        list(pool.map(lambda name: train_with_late_rank(tmp_path / name, name, *arguments), METHODS))
 
 
 def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:

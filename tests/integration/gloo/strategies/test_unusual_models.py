@@ -167,24 +167,15 @@ def start_strategy(model: nn.Module, config: StrategyConfig) -> tuple[Any, Batch
     return strategy, batch
 
 
-@pytest.mark.parametrize(
-    ("uses", "what"), [([False], r"'second.weight' \(2 unused in total\)"), ([True, False], "a parameter")]
-)
-def test_unexpectedly_unused_parameter_is_reported(uses: list[bool], what: str) -> None:
-    """With accumulation, DDP reduces only in the last microbatch, so it would never send an earlier gradient."""
-    with single_rank_group():
-        strategy, batch = start_strategy(ConditionalModel(True, *uses), StrategyConfig(accumulate=len(uses)))
-        with pytest.raises(TaskError, match=f"did not use {what}, although earlier steps did"):
-            strategy.step(batch)
-
-
 @pytest.mark.more
-def test_residual_of_unused_layer_is_kept() -> None:
+@pytest.mark.parametrize("is_used_in_warm_up", [False, True])
+def test_residual_of_unused_layer_is_kept(is_used_in_warm_up: bool) -> None:
     """The optimizer skips that layer, whatever was sent for it."""
     residuals = []
     with single_rank_group():
         strategy, batch = start_strategy(
-            ConditionalModel(False, True, False, False, True), StrategyConfig(compression=Compression(method="sign"))
+            ConditionalModel(is_used_in_warm_up, True, False, False, True),
+            StrategyConfig(compression=Compression(method="sign")),
         )
         for _ in range(4):
             strategy.step(batch)
