@@ -185,6 +185,10 @@ install: cluster-up image-load ## install the operator into the cluster with Hel
 bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older commit, and `make test` (over an hour)
 	@$(PY) -m benchmarks.first_run $(OPTIONS)
 
+.PHONY: bench-examples
+bench-examples: setup ## record the learning curves of the examples, as root (EXAMPLES=finetune_whisper for one)
+	.venv/bin/python -m benchmarks.examples $(EXAMPLES)
+
 .PHONY: bench-compare
 bench-compare: setup ## compare step time, final weights and recovery time with an older commit (BASELINE=647bbbd)
 	@$(PY) -m benchmarks.compare_commits $(or $(BASELINE),647bbbd)

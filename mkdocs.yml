@@ -80,6 +80,8 @@ nav:
           - Digits: examples/digits.md
           - Language: examples/language.md
           - Speech: examples/speech.md
+          - Fine-tune GPT-2: examples/finetune_gpt2.md
+          - Fine-tune Whisper: examples/finetune_whisper.md
   - Administration:
       - Overview: admin/README.md
       - Pods: admin/pods.md

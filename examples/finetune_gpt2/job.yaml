@@ -8,7 +8,7 @@ spec:
   image: docker.io/disttrain/trainer:dev
   entrypoint: finetune_gpt2.task:build    # examples/finetune_gpt2/task.py
   args: [--steps, "30"]
-  env: [{name: HF_HOME, value: $(DISTTRAIN_JOB_DIR)/huggingface}]
+  env: [{name: HF_HOME, value: /checkpoints/finetune-gpt2/huggingface}]
   workers: 2
   resources:
     requests: {memory: 4Gi}

@@ -8,7 +8,7 @@ spec:
   image: docker.io/disttrain/trainer:dev
   entrypoint: finetune_whisper.task:build    # examples/finetune_whisper/task.py
   args: [--steps, "80"]
-  env: [{name: HF_HOME, value: $(DISTTRAIN_JOB_DIR)/huggingface}]
+  env: [{name: HF_HOME, value: /checkpoints/finetune-whisper/huggingface}]
   workers: 2
   resources:
     requests: {memory: 3Gi}

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import yaml
+from safetensors.numpy import load_file
 
 from disttrain.sdk import Client
 from disttrain.sdk.volume.manifest import COMPONENT
@@ -132,6 +133,9 @@ def test_checkpoints_of_a_running_task(cluster: Cluster, tmp_path: Path) -> None
             assert result.in_manifest >= 2 and (result.path / "model.safetensors").is_file()
         (reader,) = list_access_pods(cluster)
         assert reader["spec"]["nodeName"] == cluster.job("task").pods()["task-0"]["spec"]["nodeName"]
+    exported = client.export("task", tmp_path / "exported")
+    assert exported.step >= 10 and exported.files == ("model.safetensors",)
+    assert load_file(exported.path / "model.safetensors")
 
 
 @pytest.mark.more

@@ -24,13 +24,19 @@ def read_files(directory: Path) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def write_checkpoint(job_dir: Path, step: int, files: Mapping[str, bytes], framework: str = "") -> Path:
+def write_checkpoint(
+    job_dir: Path,
+    step: int,
+    files: Mapping[str, bytes],
+    framework: str = "",
+    parameters: tuple[manifest.ParameterShape, ...] = (),
+) -> Path:
     """Write a committed checkpoint, with a manifest from the runtime's own encoder."""
     directory = job_dir / "checkpoints" / ("call-0001" if framework else "") / f"step-{step:08d}"
     described = manifest.Manifest(
         job=job_dir.name, job_uid="uid", step=step, incarnation=1, world_size=2, epoch=0, position=0,
         sampling=manifest.Sampling(seed=0, randomness="", samples=0, batch_size=0),
-        fingerprint=manifest.Fingerprint(parameters=(), optimizer=""), framework=framework,
+        fingerprint=manifest.Fingerprint(parameters=parameters, optimizer=""), framework=framework,
         files=tuple(manifest.FileEntry(n, len(data), hashlib.sha256(data).hexdigest()) for n, data in files.items()),
     )  # fmt: skip
     write_files(directory, {**files, "manifest.json": manifest.encode(described)[0]})

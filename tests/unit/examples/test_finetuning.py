@@ -1,0 +1,55 @@
+"""The fine-tuning examples train their pretrained models, and their exports work as the READMEs show."""
+
+from __future__ import annotations
+
+import importlib
+from pathlib import Path
+
+import pytest
+import yaml
+
+pytest.importorskip("torch")
+
+from transformers import pipeline
+
+from disttrain.sdk.export import FolderSource, export_model
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_operator.manifests.strategy import strategy_config
+from support.harness.gloo_ranks import Ranks
+
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+
+
+@pytest.fixture(autouse=True)
+def _examples_are_importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(str(EXAMPLES))
+
+
+def train_and_export(name: str, steps: int, folder: Path) -> tuple[float, str]:
+    """Run an example with the strategy of its job. Return its evaluation loss and its exported folder."""
+    spec = yaml.safe_load((EXAMPLES / name / "job.yaml").read_text())["spec"]
+    importlib.import_module(f"{name}.task").build()  # The ranks would time out during a slow download.
+    run = RunConfig(
+        entrypoint=spec["entrypoint"], args=("--steps", str(steps)), strategy=strategy_config(spec["strategy"]),
+        checkpoint=CheckpointConfig(every_steps=steps),
+    )  # fmt: skip
+    with Ranks(folder, run, spec["workers"], job_dir=folder / "job") as ranks:
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
+        loss = ranks.reports.progress().metrics["evalLoss"]
+    return loss, str(export_model(FolderSource(folder / "job"), folder / "out").path)
+
+
+def test_gpt2_generates_text(tmp_path: Path) -> None:
+    loss, folder = train_and_export("finetune_gpt2", 2, tmp_path)
+    assert loss < 5, "random weights have a loss of 10.8"
+    (result,) = pipeline("text-generation", folder)("The Queen of", max_new_tokens=5, do_sample=False)
+    assert len(result["generated_text"].split()) > 3
+
+
+def test_whisper_transcribes(tmp_path: Path) -> None:
+    loss, folder = train_and_export("finetune_whisper", 10, tmp_path)
+    assert loss < 3
+    audio, _ = importlib.import_module("finetune_whisper.task").make_utterances(range(1), per_voice=1)[0]
+    assert pipeline("automatic-speech-recognition", folder)(audio.numpy(), max_new_tokens=10)["text"].strip()
