@@ -187,7 +187,7 @@ bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older
 
 .PHONY: bench-examples
 bench-examples: setup ## record the learning curves of the examples, as root (EXAMPLES=finetune_whisper for one)
-	.venv/bin/python -m benchmarks.examples $(EXAMPLES)
+	@$(PY) -m benchmarks.examples $(EXAMPLES)
 
 .PHONY: bench-compare
 bench-compare: setup ## compare step time, final weights and recovery time with an older commit (BASELINE=647bbbd)

@@ -37,7 +37,7 @@ def train_and_export(name: str, steps: int, folder: Path) -> tuple[float, str]:
     )  # fmt: skip
     with Ranks(folder, run, spec["workers"], job_dir=folder / "job") as ranks:
         assert ranks.wait_for_exit() == [0, 0], ranks.output()
-        loss = ranks.reports.progress().metrics["evalLoss"]
+        loss = ranks.reports.progress.metrics["evalLoss"]
     return loss, str(export_model(FolderSource(folder / "job"), folder / "out").path)
 
 

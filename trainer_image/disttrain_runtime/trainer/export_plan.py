@@ -20,39 +20,56 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
+from disttrain_runtime.task import Task
 
 logger = logging.getLogger(__name__)
 
 _MODELING = "transformers.modeling_utils"
+_GENERATION_CONFIG = "generation_config.json"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
 """The children under which peft's layers keep the module that they replace."""
 
 
-def make_export_files(model: nn.Module, processor: Any) -> dict[str, bytes]:
+def make_export_files(task: Task) -> dict[str, bytes]:
     """Return the static files for the checkpoints. There are none if the state dict is all there is to export."""
-    plan = make_export_plan(model, processor)
+    plan = make_export_plan(task)
     return {} if plan == ExportPlan() else {PLAN_FILE: plan.encode()}
 
 
-def make_export_plan(model: nn.Module, processor: Any) -> ExportPlan:
-    """Describe the folder for a model and its tokenizer or processor. Neither the weights nor the network are needed.
+def make_export_plan(task: Task) -> ExportPlan:
+    """Describe the folder for a task's model and processor. Neither the weights nor the network are needed.
 
     What cannot be described becomes a warning, because the checkpoints still have all weights.
     """
     try:
-        plan = _plan_model(model)
+        plan = _plan_model(task.model)
+        _apply_initial_values(plan, task)
     except Exception as error:  # The model's class and its libraries may raise anything.
         problem = f"the model cannot be exported for from_pretrained ({type(error).__name__}: {error})"
         plan = ExportPlan(warnings=[f"{problem}. Load {MODEL_WEIGHTS} with load_state_dict instead"])
-    if processor is not None:
+    if task.processor is not None:
         try:
-            plan.files = _capture_files(processor.save_pretrained) | plan.files
+            plan.files = _capture_files(task.processor.save_pretrained) | plan.files
         except Exception as error:
             plan.warnings.append(f"Task.processor cannot be saved ({type(error).__name__}: {error}). Save it yourself")
     for warning in plan.warnings:
         logger.warning("disttrain export: %s", warning)
     return plan
+
+
+def _apply_initial_values(plan: ExportPlan, task: Task) -> None:
+    """Account for a model that was built from a configuration, and gets its values from the runtime."""
+    if task.pretrained is None:
+        if BASE_FOLDER + MODEL_WEIGHTS in plan.weights and any(p.is_meta for p in task.model.parameters()):
+            plan.needs_base = True  # Its weights are random, whatever name its configuration has.
+        return
+    # from_pretrained would have read this file. Whisper cannot generate without the settings in it.
+    if (file := Path(task.pretrained, _GENERATION_CONFIG)).is_file():
+        for path in plan.files.keys() & {_GENERATION_CONFIG, BASE_FOLDER + _GENERATION_CONFIG}:
+            own = json.loads(plan.files[path])
+            if own.pop("_from_model_config", False):
+                plan.files[path] = json.dumps(own | json.loads(file.read_bytes()), indent=2).encode()
 
 
 def _plan_model(model: nn.Module) -> ExportPlan:
@@ -98,7 +115,7 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
         if model.can_generate():  # Its save_pretrained refuses unused settings, which many hub models have.
             generation = copy.copy(model.generation_config)
             generation.compile_config = None
-            generation.to_json_file(Path(folder, "generation_config.json"))
+            generation.to_json_file(Path(folder, _GENERATION_CONFIG))
 
     return ExportPlan(files=_capture_files(save), weights={MODEL_WEIGHTS: {k: names[v] for k, v in renamed.items()}})
 

@@ -46,7 +46,7 @@ class TaskTrainer:
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
         hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
-        export_files = make_export_files(task.model, task.processor) if runtime.config.job_dir is not None else {}
+        export_files = make_export_files(task) if runtime.config.job_dir is not None else {}
         self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
         check_metric(task, run.evaluation.metric)
         self._warm_up()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from disttrain.sdk.export import Exported, FolderSource, export_model
 from disttrain_runtime.checkpoint.manifest import ParameterShape
 from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.trainer.export_plan import make_export_files
+from disttrain_runtime.trainer.export_plan import make_export_files, make_export_plan
 from support.job_files import write_checkpoint
 from support.tasks.hub_models import MODELS, WORDS, make_model, make_samples, make_task
 
@@ -32,7 +33,8 @@ LORA = {"r": 2, "target_modules": ["q_proj", "v_proj"]}
 
 def train_and_export(model: nn.Module, folder: Path, processor: Any = None, **options: Any) -> Exported:
     """Make the plan, change all that training would change, and export a checkpoint of the result."""
-    static = {f"static-{name}": data for name, data in make_export_files(model, processor).items()}
+    task = make_task("llama", model=model, processor=processor)
+    static = {f"static-{name}": data for name, data in make_export_files(task).items()}
     statistics = [buffer for name, buffer in model.named_buffers() if name.endswith("running_mean")]
     for tensor in (*(p for p in model.parameters() if p.requires_grad), *statistics):
         tensor.data.add_(torch.randn_like(tensor), alpha=0.1)
@@ -90,7 +92,13 @@ def test_model_in_a_wrapper(tmp_path: Path) -> None:
 def test_plan_needs_no_values(name: str) -> None:
     with torch.device("meta"):
         model = make_model(name)
-    assert make_export_files(model, None) == make_export_files(make_model(name), None) != {}
+    assert make_export_files(make_task(name, model=model)) == make_export_files(make_task(name)) != {}
+
+
+def test_generation_settings_come_from_the_pretrained_folder(tmp_path: Path) -> None:
+    (tmp_path / "generation_config.json").write_text('{"num_beams": 3}')
+    plan = make_export_plan(make_task("whisper", pretrained=tmp_path))
+    assert json.loads(plan.files["generation_config.json"])["num_beams"] == 3
 
 
 def test_processor_is_saved(tmp_path: Path) -> None:
