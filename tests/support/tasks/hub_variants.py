@@ -41,3 +41,11 @@ def build_without_padding(name: str) -> Task:
     for sample in samples:
         sample["labels"] = sample["labels"].masked_fill(sample["labels"] == IGNORED, 3)
     return make_task(name, train_data=samples)
+
+
+def build_with_positions(name: str) -> Task:
+    """Build a task in which each sample has its own input for the position embedding."""
+    task = build_without_padding(name)
+    for sample in task.train_data:
+        sample["position_ids"] = torch.arange(len(sample["input_ids"]))
+    return task

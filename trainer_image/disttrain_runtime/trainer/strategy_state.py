@@ -14,6 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
@@ -121,6 +122,10 @@ class StrategyState(TrainingState):
         return self._strategy.is_sync_step(completed_steps)
 
     @override
+    def can_roll_back(self) -> bool:
+        return not self._strategy.is_update_interrupted
+
+    @override
     def rollback(self) -> None:
         self._strategy.rollback()
 
@@ -135,6 +140,10 @@ class StrategyState(TrainingState):
     @override
     def forward_mutable_tensors(self) -> Iterable[Tensor]:
         return self._strategy.forward_mutable_tensors()
+
+    @override
+    def frozen_tensors(self) -> FrozenTensors:
+        return self._strategy.frozen_tensors()
 
     @override
     def fingerprint(self) -> Fingerprint:

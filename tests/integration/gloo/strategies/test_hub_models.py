@@ -61,10 +61,11 @@ def test_layer_drop_works_under_all_reduce(tmp_path: Path) -> None:
 def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
     private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
     jobs = {row: Job(row, private, entrypoint=f"{VARIANTS}:build_without_padding") for row in ROWS}
+    jobs["positions"] = Job("gpt2", private, entrypoint=f"{VARIANTS}:build_with_positions")
     jobs["padded"] = Job("llama", private)
     for column in ("full shard", "tensor 2", "pipeline 2"):
         jobs[column] = replace(jobs["lora"], strategy=replace(COLUMNS[column], privacy=private.privacy))
     outcomes = run_jobs(jobs, tmp_path)
     print(outcomes)
     assert not (failures := describe_failures(outcomes)), failures
-    assert outcomes["lora"].kind == TRAINS
+    assert outcomes["lora"].kind == outcomes["positions"].kind == TRAINS
