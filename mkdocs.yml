@@ -56,6 +56,7 @@ nav:
           - Your own loop: guides/training-context.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
+          - Streams: guides/streams.md
       - Run:
           - Run a script: guides/run.md
           - Without a cluster: guides/local.md
@@ -80,6 +81,8 @@ nav:
           - Digits: examples/digits.md
           - Language: examples/language.md
           - Speech: examples/speech.md
+          - Fine-tune GPT-2: examples/finetune_gpt2.md
+          - Fine-tune Whisper: examples/finetune_whisper.md
   - Administration:
       - Overview: admin/README.md
       - Pods: admin/pods.md
@@ -91,6 +94,7 @@ nav:
       - Upgrades: admin/upgrades.md
   - Strategies:
       - Overview: strategies/README.md
+      - Hub models: strategies/models.md
       - Parallelism:
           - strategies/fsdp.md
           - strategies/tensor.md

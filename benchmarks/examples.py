@@ -115,12 +115,15 @@ def get_activation_bytes(task: Task) -> int:
     """Return the size in bytes of one batch's activations at the widest layer boundary."""
     import torch
 
-    from disttrain_runtime.strategies.blocks import get_layer_chain
-    from disttrain_runtime.strategies.parallel.pipeline.boundaries import copy_to_meta, infer_boundaries
+    from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
+    from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
+    from disttrain_runtime.strategies.precision import Precision
+    from disttrain_runtime.trainer.data import load_example_batch
 
-    layers = copy_to_meta([layer for _, layer in get_layer_chain(task.model)])
-    inputs = torch.stack([task.train_data[0][0]] * task.batch_size)
-    boundaries = infer_boundaries([[layer] for layer in layers], inputs)[:-1]
+    cpu = torch.device("cpu")
+    tracer = Tracer(task.model, find_layers(task.model), Precision("fp32", cpu))
+    trace = tracer.trace(load_example_batch(task, task.batch_size, cpu).inputs, training=True)
+    boundaries = [trace.describe(trace.find_crossing(position)) for position in range(1, len(trace.calls))]
     return max(sum(t.numel() * t.element_size() for t in tensors) for tensors in boundaries)
 
 

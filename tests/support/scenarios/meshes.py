@@ -174,7 +174,7 @@ def resume_from_checkpoint(join_group: JoinGroup, before: MeshCase, after: MeshC
     def start(case: MeshCase, slowest_layer: int) -> RankTrainer:
         costs = [1.0] * len(list(case.task().model.children()))
         costs[slowest_layer] = 100.0
-        with patch("disttrain_runtime.strategies.parallel.pipeline.plan.measure_layer_costs", return_value=costs):
+        with patch("disttrain_runtime.strategies.parallel.pipeline.trace.Tracer.measure_costs", return_value=costs):
             return start_case(join_group, case)
 
     trainer = start(before, slowest_layer=-1)

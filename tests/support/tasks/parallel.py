@@ -125,11 +125,11 @@ def build_views(**arguments: Any) -> Task:
 
 
 class FailingLayer(nn.Module):
-    """Raises an error in a real forward pass."""
+    """Raises an error in training, but not in the warm-up, which has a process group of one rank."""
 
     @override
     def forward(self, x: Tensor) -> Tensor:
-        if x.device.type != "meta":
+        if torch.distributed.get_world_size() > 1:
             raise ValueError("the layer failed")
         return x
 

@@ -17,8 +17,7 @@ from torch import nn
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import FailureClass
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.parallel.pipeline import plan
-from disttrain_runtime.strategies.parallel.pipeline.boundaries import infer_boundaries
+from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
 from disttrain_runtime.trainer.evaluate import evaluate
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
@@ -81,8 +80,7 @@ def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -
 
 class SlowLayer(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        if x.device.type != "meta":
-            time.sleep(0.05)
+        time.sleep(0.05)
         return x
 
 
@@ -113,7 +111,7 @@ def test_trains_in_bf16(tmp_path: Path) -> None:
             2,
             "batch normalization in a pipeline",
         ),
-        (replace(TWO_STAGES, entrypoint="support.tasks.basic:build_ledger", args=()), 2, "the model is a Ledger"),
+        (replace(TWO_STAGES, entrypoint="support.tasks.basic:build_ledger", args=()), 2, "the model has 0 layers"),
     ],
 )
 def test_unsupported_model_or_mesh_is_reported(tmp_path: Path, config: RunConfig, world: int, message: str) -> None:
@@ -138,13 +136,14 @@ def test_nan_loss_fails_before_update(tmp_path: Path) -> None:
 def list_inferred_batch_sizes(join_group: JoinGroup) -> list[int]:
     trainer = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)), build())
     strategy, sizes = trainer.strategy, []
+    record = Tracer._record
 
-    def record(stages: Any, inputs: Any) -> Any:
+    def count_samples(tracer: Tracer, inputs: Any, *args: Any) -> Any:
         sizes.append(len(inputs))
-        return infer_boundaries(stages, inputs)
+        return record(tracer, inputs, *args)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plan, "infer_boundaries", record)
+        patch.setattr(Tracer, "_record", count_samples)
         model = strategy.evaluation_model()
         evaluate(trainer.task, model, trainer.group, strategy.dp_info, lambda _: None, strategy.microbatches)
     return sizes

@@ -435,8 +435,7 @@ def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int, *, warn: 
     """Reject batch normalization if a microbatch would have too few samples to take statistics from."""
     if not any(isinstance(module, _BatchNorm) and module.training for module in task.model.modules()):
         return
-    smallest = (len(task.train_data) % task.batch_size or task.batch_size) // dp_size
-    if smallest < 2 * num_microbatches:
+    if (smallest := task.smallest_batch_size // dp_size) < 2 * num_microbatches:
         raise TaskError(
             f"Task: batch normalization in a pipeline needs at least 2 samples in each of the {num_microbatches} "
             f"microbatches, but in some step a replica gets only {smallest}. Lower pipeline.microbatches, choose a "
