@@ -8,9 +8,10 @@ whose typed parameters are the job's arguments:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sized
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, fields, is_dataclass
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -89,6 +90,29 @@ class Counted:
     """Maps the float64 sum of all counts to the metric."""
 
 
+@runtime_checkable
+class Stateful(Protocol):
+    """An object whose state can be saved, such as an `nn.Module`."""
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the state as tensors, numbers and strings, in any nesting of dicts and lists."""
+
+    def load_state_dict(self, state: Any, /) -> Any:
+        """Load the result of `state_dict`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskEvent:
+    """The argument of a callback."""
+
+    step: int
+    """The number of completed steps."""
+    metrics: Mapping[str, float]
+    """`loss` and `lr` after a step, and otherwise the results of the latest evaluation. All ranks get the same."""
+    is_rank_zero: bool
+    """Whether this is the one rank that should write files and logs."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Task:
     """Everything that is specific to one training run. Invalid fields raise `TaskError` at construction."""
@@ -103,8 +127,11 @@ class Task:
     """A map-style dataset whose items are dicts or tuples (*inputs, targets). `__getitems__` is used if it exists."""
     loss: Loss = get_model_loss
     """Returns the mean loss of a batch. The default is the loss that the model returns, as those of transformers do."""
-    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
-    """Creates the optimizer from the parameters, for example `partial(torch.optim.SGD, lr=0.1)`."""
+    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer | Sequence[Optimizer]]
+    """Creates the optimizer from the parameters, for example `partial(torch.optim.SGD, lr=0.1)`.
+
+    It may return a list of optimizers over disjoint parameters, such as Muon and AdamW. All of them step in each step.
+    """
     batch_size: int
     """The global batch size. More workers make a step faster but do not change it."""
     steps: int | None = None
@@ -118,11 +145,26 @@ class Task:
     a cross-entropy loss over padded tokens and for a masked mean, also inside the model, so few tasks need to set it.
     """
     schedule: Callable[[Optimizer], LRScheduler] | None = None
-    """Creates the learning rate scheduler, which is stepped once per training step."""
+    """Creates the learning rate scheduler of each optimizer, which is stepped once per training step.
+
+    A scheduler that takes a metric, such as `ReduceLROnPlateau`, is stepped after each evaluation instead, or with the
+    mean training loss if there is no `eval_data`. The interval is `spec.evaluation.everySteps`, or else one epoch.
+    """
     eval_data: Any = None
     """The dataset for evaluation, in the same form as `train_data`."""
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
     """The metrics of an evaluation besides the loss, by name. A function returns one value per sample or token."""
+    extra_state: Mapping[str, Stateful] = field(default_factory=dict)
+    """Further objects to save and recover with the model, by name, such as an `AveragedModel`.
+
+    Change them only in `on_step`, `on_evaluation` or a hook of the optimizer, and in the same way on all ranks.
+    """
+    on_step: Callable[[TaskEvent], object] | None = None
+    """Called on every rank after each update, without gradients. It must be quick and must not communicate."""
+    on_evaluation: Callable[[TaskEvent], object] | None = None
+    """Called on every rank after each evaluation."""
+    on_end: Callable[[TaskEvent], object] | None = None
+    """Called on every rank when training is complete, after the final checkpoint and evaluation."""
     collate: Callable[[list[Any]], Any] | None = None
     """Maps a list of samples to a dict or a tuple (*inputs, targets). The default is torch's `default_collate`."""
     num_loader_workers: int = 0
@@ -220,8 +262,29 @@ def _find_errors(task: Task) -> Iterable[str]:
         if not callable(value) and not (value is None and name in ("weight", "schedule", "collate")):
             advice = f". {OWN_LOOP_ADVICE}" if name == "loss" and isinstance(value, (tuple, list, Mapping)) else ""
             yield f"{name} must be callable, not {_get_type_name(value)}{advice}"
-    if isinstance(task.optimizer, Optimizer):
+    yield from _find_callback_errors(task)
+    if isinstance(task.optimizer, (Optimizer, list, tuple)):
         yield "optimizer must be a function that creates one from parameters (use functools.partial), not an optimizer"
+
+
+def _find_callback_errors(task: Task) -> Iterable[str]:
+    for name in ("on_step", "on_evaluation", "on_end"):
+        if (callback := getattr(task, name)) is None:
+            continue
+        try:
+            inspect.signature(callback).bind(None)
+        except TypeError:
+            yield f"{name} must be a function of one argument, a TaskEvent"
+        except ValueError:  # A built-in function may have no signature.
+            pass
+    if task.on_evaluation is not None and task.eval_data is None:
+        yield "on_evaluation is given but eval_data is not. Add eval_data, or remove the callback"
+    if not isinstance(task.extra_state, Mapping):
+        yield f"extra_state must be a dict of objects by name, not {_get_type_name(task.extra_state)}"
+        return
+    for name, value in task.extra_state.items():
+        if not isinstance(value, Stateful):
+            yield f"extra_state[{name!r}] must have state_dict() and load_state_dict(), unlike {_get_type_name(value)}"
 
 
 def _find_metric_errors(task: Task) -> Iterable[str]:

@@ -159,7 +159,9 @@ class ExtraState:
             if name not in saved:
                 continue
             full = saved[name]
-            if key := next((k for k, v in entries.items() if k not in full or _get_shape(full[k]) != _get_shape(v)), None):
+            if key := next(
+                (k for k, v in entries.items() if k not in full or _get_shape(full[k]) != _get_shape(v)), None
+            ):
                 raise _make_mismatch_error(name, f"{key} is missing or has another shape")
             saved[name] = {k: select_local(full[k], v) if _get_shape(v) else full[k] for k, v in entries.items()}
         return {EXTRA_STATE: saved}

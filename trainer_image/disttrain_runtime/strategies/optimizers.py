@@ -8,17 +8,28 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
-from torch import nn
-from torch.optim import Optimizer
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.optim import Muon, Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.task import Task
+from disttrain_runtime.strategies.combined_optimizer import (
+    CombinedOptimizer,
+    CombinedSchedule,
+    list_optimizers,
+    list_schedules,
+)
+from disttrain_runtime.strategies.parallel.dtensor import select_local
+from disttrain_runtime.task import OWN_LOOP_ADVICE, Task
 
+_ORTHOGONALIZE = "_zeropower_via_newtonschulz"
 _STEP_COUNTERS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
 """Scheduler fields that depend on the step, even if the first step leaves them unchanged, as in `SequentialLR`."""
 
@@ -38,21 +49,78 @@ def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Opt
         TaskError: The optimizer has unknown parameters, a `step` method needs arguments, or the schedule is too short.
     """
     originals = list(task.model.parameters())
-    optimizer = task.optimizer(originals)
+    optimizer = _create_optimizer(task, originals)
     counterparts = dict(zip(map(id, originals), parameters, strict=True))
     _check_known_parameters(optimizer, set(counterparts))
     if optimizer.state:
-        optimizer = task.optimizer(parameters)
+        optimizer = _create_optimizer(task, parameters)
         _check_known_parameters(optimizer, set(map(id, parameters)))
     else:
         for group in optimizer.param_groups:
             group["params"] = [counterparts[id(p)] for p in group["params"]]
-    _check_step_signature(optimizer, "optimizer")
-    schedule = task.schedule(optimizer) if task.schedule else None
-    if schedule is not None:
-        _check_step_signature(schedule, "schedule")
-        _check_schedule_length(schedule, task)
-    return optimizer, schedule
+    schedules = []
+    for part in list_optimizers(optimizer):
+        _check_step_signature(part, "optimizer")
+        if task.schedule is not None and (schedule := task.schedule(part)) is not None:
+            if not takes_metric(schedule):
+                _check_step_signature(schedule, "schedule")
+            _check_schedule_length(schedule, task)
+            schedules.append(schedule)
+    return optimizer, CombinedSchedule(schedules) if len(schedules) > 1 else next(iter(schedules), None)
+
+
+def takes_metric(schedule: LRScheduler) -> bool:
+    """Return whether a schedule is stepped with a metric, like `ReduceLROnPlateau`."""
+    return _list_required_arguments(schedule) in (["metrics"], ["metric"])
+
+
+def needs_whole_matrices(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's step communicates, because it has Muon orthogonalize sharded matrices."""
+    groups = (group for part in list_optimizers(optimizer) if isinstance(part, Muon) for group in part.param_groups)
+    return any(isinstance(param, DTensor) for group in groups for param in group["params"])
+
+
+@contextmanager
+def gather_whole_matrices() -> Iterator[None]:
+    """Make Muon gather one update at a time and orthogonalize it as a single process does.
+
+    On DTensors it would communicate in each iteration, and its partial sums in bf16 would change the result.
+    """
+    namespace = vars(sys.modules[Muon.__init__.__module__])  # torch.optim does not expose this module.
+    orthogonalize: Callable[..., Tensor] = namespace[_ORTHOGONALIZE]
+
+    def orthogonalize_whole(update: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        if not isinstance(update, DTensor):
+            return orthogonalize(update, *args, **kwargs)
+        whole, mesh = orthogonalize(update.full_tensor(), *args, **kwargs), update.device_mesh
+        local = select_local(whole, update).contiguous()
+        return DTensor.from_local(local, mesh, update.placements, shape=update.shape, stride=update.stride())
+
+    namespace[_ORTHOGONALIZE] = orthogonalize_whole
+    try:
+        yield
+    finally:
+        namespace[_ORTHOGONALIZE] = orthogonalize
+
+
+def _create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:
+    """Call the task's factory, and combine its optimizers if there are several."""
+    created = task.optimizer(parameters)
+    optimizers = list(created) if isinstance(created, (list, tuple)) else [created]
+    if not optimizers or not all(hasattr(optimizer, "param_groups") for optimizer in optimizers):
+        raise TaskError(
+            f"Task: optimizer must return an optimizer or a list of optimizers, but returned {type(created).__name__}"
+            + (f" of {', '.join(type(value).__name__ for value in optimizers)}" if optimizers != [created] else "")
+        )
+    owners: dict[int, Optimizer] = {}
+    for optimizer in optimizers:
+        for param in (param for group in optimizer.param_groups for param in group["params"]):
+            if (other := owners.setdefault(id(param), optimizer)) is not optimizer:
+                raise TaskError(
+                    f"Task: the optimizers {type(other).__name__} and {type(optimizer).__name__} share a parameter. "
+                    f"Give each parameter to only one of them. {OWN_LOOP_ADVICE}"
+                )
+    return optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
 
 def reapply_hyperparameters(
@@ -74,7 +142,7 @@ def reapply_hyperparameters(
     Returns:
         Whether anything changed.
     """
-    if not finished:
+    if not finished or any(map(takes_metric, list_schedules(schedule))):  # Past metrics cannot be replayed.
         return False
     new_optimizer, new_schedule = build_optimizer(task, parameters)
     if schedule is None or new_schedule is None:
@@ -154,11 +222,15 @@ def _check_schedule_length(schedule: LRScheduler, task: Task) -> None:
 
 def _check_step_signature(instance: Optimizer | LRScheduler, field: str) -> None:
     """Reject an optimizer or schedule whose `step` method has required arguments."""
-    arguments = list(inspect.signature(type(instance).step).parameters.values())[1:]
-    if required := [
-        p.name for p in arguments if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
-    ]:
+    if required := _list_required_arguments(instance):
         raise TaskError(
             f"Task: {field}: {type(instance).__name__}.step requires {required[0]!r}, but it is called without "
-            f"arguments. Choose another {field}."
+            f"arguments. Choose another {field}. {OWN_LOOP_ADVICE}"
         )
+
+
+def _list_required_arguments(instance: Optimizer | LRScheduler) -> list[str]:
+    arguments = list(inspect.signature(type(instance).step).parameters.values())[1:]
+    return [
+        p.name for p in arguments if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
+    ]

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, final
 
@@ -33,8 +33,11 @@ from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.state_transfer import gather_state
-from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
+from disttrain_runtime.strategies.extra_state import ExtraState, find_averaged_models
+from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
@@ -69,9 +72,11 @@ class Strategy:
         sync: Keeps the replicas of the current shard in agreement.
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
+        extra_state: The task's further objects that are saved and recovered.
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
+        has_partial_update: Whether a failure has interrupted the optimizer's step, so that the shard is unusable.
     """
 
     def __init__(
@@ -82,7 +87,8 @@ class Strategy:
         self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
         self.precision = plan.precision
         self.is_sharded = self.lockstep = plan.shard.is_sharded
-        self.has_pending_update = False
+        self.has_pending_update = self.has_partial_update = False
+        self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
         self._initial_loss_scale = self.precision.state_dict()
@@ -91,6 +97,27 @@ class Strategy:
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
+        named = self.task.extra_state
+        for name, value in {**find_averaged_models(self.optimizer, named, plan.model), **named}.items():
+            self.extra_state.register(name, value)
+        self._check_synchronizer()
+        if not self.is_sharded:
+            self.extra_state.follow_model()
+
+    def _check_synchronizer(self) -> None:
+        """Reject the parts of a task that the synchronization method cannot keep equal on all replicas."""
+        if self.sync.owns_update and isinstance(self.optimizer, CombinedOptimizer):
+            feature = "several optimizers"
+        elif self.sync.uses_snapshot and self.extra_state:
+            feature = "extra_state, such as an average of the weights"
+        elif self.sync.uses_snapshot and self.state.metric_schedules:
+            feature = "a schedule that is driven by a metric"
+        else:
+            return
+        raise TaskError(
+            f"Task: strategy.synchronization.method {self.config.synchronization.method} does not support {feature}, "
+            "because the ranks do not all make the same update in every step. Use allReduce"
+        )
 
     # ----- Properties -----
 
@@ -170,6 +197,7 @@ class Strategy:
         self.plan.broadcast_initial_weights()
         if self.is_sharded:
             self._activate(self._reshard())
+        self.extra_state.reset(self.group)
         self._finished = 0
         with torch.no_grad():
             self.sync.reset()
@@ -227,8 +255,9 @@ class Strategy:
     def _activate(self, sync: Synchronizer) -> None:
         """Train with this synchronizer and its shard from now on."""
         self.sync, self.state = sync, sync.state
-        self.has_pending_update, self._stashed_params = False, []
+        self.has_pending_update, self.has_partial_update, self._stashed_params = False, False, []
         self.precision.load_state_dict(self._initial_loss_scale)
+        self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
         if self.privacy is not None:
@@ -277,6 +306,7 @@ class Strategy:
         self.sync.reduce_gradients(step)
         if privacy is not None:
             privacy.after_reduction(index)
+        self.hooks.after_backward(batch, loss)
         self.update(step)
         return loss
 
@@ -288,6 +318,7 @@ class Strategy:
         if self.sync.uses_snapshot:
             self._step_optimizer()
             self._finished = step.finished
+            self.hooks.after_update(step.finished)
             self.sync.after_update(step)
             if not self.sync.is_sync_step(step.finished):
                 return
@@ -296,23 +327,26 @@ class Strategy:
             self.group.wait_for_device()
         self._finished = step.finished
         # Without lockstep, a peer that is ahead does not prove that this rank's GPU has received everything.
-        self.has_pending_update = self.lockstep
+        self.has_pending_update = self.lockstep and (self.sync.uses_snapshot or not self.state.needs_whole_matrices)
         self.hooks.before_update()
         self.commit_update()
 
     @torch.no_grad()
     def commit_update(self) -> None:
-        """Commit the current sync point. This needs no communication."""
+        """Commit the current sync point. This needs no communication if `has_pending_update` is set."""
         self.has_pending_update = False
         if self.sync.uses_snapshot:
             self.sync.commit()
             self._take_snapshot()
             return
+        self.has_partial_update = self.state.needs_whole_matrices
         self._step_optimizer()
         if self._overflowed:
             self.sync.rollback()
         else:
             self.sync.commit()
+        self.hooks.after_update(self._finished)
+        self.has_partial_update = False
 
     @torch.no_grad()
     def rollback(self) -> None:
@@ -363,8 +397,9 @@ class Strategy:
                 gradient.mul_(factor.to(gradient.dtype))
 
     def _step_optimizer(self) -> None:
-        """Advance the optimizer, the loss scale and the schedule. This needs no communication."""
-        self.hooks.enter(Phase.UPDATING)
+        """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
+        gathers = self.state.needs_whole_matrices
+        self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -375,11 +410,12 @@ class Strategy:
                 # warning that no step was taken.
                 vars(self.optimizer)["_opt_called"] = True
             elif not self._overflowed:
-                with implicit_replication():  # The foreach kernels get DTensors and plain tensors in one list.
+                # The foreach kernels get DTensors and plain tensors in one list.
+                with implicit_replication(), gather_whole_matrices() if gathers else nullcontext():
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
-        if self.state.schedule is not None:
-            self.state.schedule.step()
+        for schedule in self.state.step_schedules:
+            schedule.step()
         self.plan.finish_step()
 
     # ----- Evaluation and monitoring -----
@@ -556,6 +592,7 @@ class Strategy:
             self._activate(self._reshard())
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
+            state |= self.extra_state.from_checkpoint(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
             for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
                 state |= entry[_SYNC_STATE]
@@ -584,7 +621,9 @@ class Strategy:
     def _to_checkpoint(self) -> dict[str, Any]:
         excluded = self.sync.state_dict()
         state = {key: value for key, value in self._shared_state().items() if key not in excluded}
-        return self.state.to_checkpoint(state, self.sync.per_param_state())
+        return self.state.to_checkpoint(state, self.sync.per_param_state()) | self.extra_state.to_checkpoint(
+            self.state.shard
+        )
 
     # ----- Capturing and loading state -----
 
@@ -594,7 +633,7 @@ class Strategy:
         return state if self.privacy is None else {**state, **self.privacy.state_dict()}
 
     def _capture_shared_state(self) -> dict[str, Any]:
-        state = self.state.state_dict(self.sync.global_params)
+        state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
         if not self.sync.shares_optimizer_state:
             state.pop(SCALER_KEY, None)
             state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
@@ -608,6 +647,7 @@ class Strategy:
         self.plan.saved_buffers, self._stashed_params = {}, []
         self._finished = state.get(_STEPS, 0)
         self.state.load_state_dict(state)
+        self.extra_state.load_state_dict(state)
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])

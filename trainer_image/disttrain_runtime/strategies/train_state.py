@@ -18,7 +18,8 @@ from torch.distributed.tensor import DTensor
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.optimizers import build_optimizer
+from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
+from disttrain_runtime.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric
 from disttrain_runtime.strategies.parallel.dtensor import (
     from_local_like,
     get_local_offsets,
@@ -39,6 +40,9 @@ class TrainState:
     def __init__(self, task: Task, shard: ModelShard, precision: Precision) -> None:
         self.shard, self.precision = shard, precision
         self.optimizer, self.schedule = build_optimizer(task, list(shard.model.parameters()))
+        self.metric_schedules = [schedule for schedule in list_schedules(self.schedule) if takes_metric(schedule)]
+        self.step_schedules = [schedule for schedule in list_schedules(self.schedule) if not takes_metric(schedule)]
+        self.needs_whole_matrices = needs_whole_matrices(self.optimizer)
         optimized = {id(param) for group in self.optimizer.param_groups for param in group["params"]}
         for param in shard.model.parameters():
             # Nothing would clear the gradient of such a parameter, and it would count towards the clipping norm.
@@ -54,8 +58,8 @@ class TrainState:
                 for name, value in entries
                 if isinstance(value, Tensor)
             ),
-            optimizer=_class_name(self.optimizer),
-            schedule=_class_name(self.schedule) if self.schedule is not None else "",
+            optimizer=", ".join(map(_class_name, list_optimizers(self.optimizer))),
+            schedule=", ".join(map(_class_name, list_schedules(self.schedule))),
         )
 
     def state_dict(self, params: Mapping[str, Tensor] | None = None) -> dict[str, Any]:

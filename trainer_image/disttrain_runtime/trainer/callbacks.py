@@ -40,7 +40,9 @@ class TaskCallbacks:
         TaskError: A schedule needs a metric that the job cannot provide.
     """
 
-    def __init__(self, task: Task, strategy: Strategy, evaluation: EvaluationConfig, steps_per_epoch: int | None) -> None:
+    def __init__(
+        self, task: Task, strategy: Strategy, evaluation: EvaluationConfig, steps_per_epoch: int | None
+    ) -> None:
         self._task, self._strategy = task, strategy
         schedules = strategy.state.metric_schedules
         self.interval = evaluation.every_steps or (steps_per_epoch if schedules else 0) or 0
@@ -89,13 +91,17 @@ class TaskCallbacks:
     def after_update(self, step: int) -> None:
         """Finish the update that completes `step` steps. This needs no communication."""
         if self._follows_training_loss:
-            total, weight = self._interval_loss = [a + b for a, b in zip(self._interval_loss, self._step_loss, strict=True)]
+            total, weight = self._interval_loss = [
+                a + b for a, b in zip(self._interval_loss, self._step_loss, strict=True)
+            ]
             if step % self.interval == 0:
                 self._step_schedules({LOSS: total / weight} if weight else {})
                 self._interval_loss = [0.0, 0.0]
         if self._task.on_step is not None:
             (total, weight), rate = self._step_loss, self._strategy.learning_rate
-            metrics = ({TRAINING_LOSS: total / weight} if weight else {}) | ({} if rate is None else {LEARNING_RATE: rate})
+            metrics = ({TRAINING_LOSS: total / weight} if weight else {}) | (
+                {} if rate is None else {LEARNING_RATE: rate}
+            )
             self._call("on_step", self._task.on_step, step, metrics)
 
     def after_evaluation(self, step: int, metrics: Mapping[str, float], *, is_periodic: bool) -> None:
@@ -121,7 +127,9 @@ class TaskCallbacks:
             if name in metrics:
                 schedule.step(metrics[name])  # type: ignore[arg-type]
 
-    def _call(self, name: str, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]) -> None:
+    def _call(
+        self, name: str, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]
+    ) -> None:
         try:
             callback(TaskEvent(step=step, metrics=dict(metrics), is_rank_zero=self._strategy.group.is_rank_zero))
         except RuntimeError as error:

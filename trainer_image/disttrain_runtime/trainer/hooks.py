@@ -20,6 +20,7 @@ from disttrain_runtime.recovery.engine import RecoveryEngine, TrainingHooks
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.evaluate import evaluate
 from disttrain_runtime.trainer.sampler import SampleOrder
 from disttrain_runtime.trainer.step_metrics import StepMetrics
@@ -32,10 +33,13 @@ class TaskHooks(TrainingHooks):
         eval_metrics: The result of the latest evaluation in this process.
     """
 
-    def __init__(self, task: Task, strategy: Strategy, order: SampleOrder, runtime: RankRuntime) -> None:
+    def __init__(
+        self, task: Task, strategy: Strategy, order: SampleOrder, runtime: RankRuntime, callbacks: TaskCallbacks
+    ) -> None:
         config = runtime.config
         self._task, self._strategy, self._order, self._runtime = task, strategy, order, runtime
-        self._evaluate_every = (config.run.evaluation.every_steps or 0) if task.eval_data is not None else 0
+        self._callbacks = callbacks
+        self._evaluate_every = callbacks.interval if task.eval_data is not None else 0
         self._record_every = max(1, task.total_steps // HISTORY_POINTS) if config.job_dir is not None else 0
         self._recorder = MetricsRecorder(config.run.evaluation)
         self._step_metrics = StepMetrics(strategy)
@@ -70,6 +74,7 @@ class TaskHooks(TrainingHooks):
         else:
             recorder.resume_as_follower(step)
         self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
+        is_missing |= self._is_evaluation_due(step) and self._callbacks.needs_evaluation(step)
         is_missing, should_stop = map(bool, engine.group.all_reduce_max([is_missing, should_stop]))
         if should_stop:
             self._stop_early(engine)
@@ -100,6 +105,9 @@ class TaskHooks(TrainingHooks):
     def evaluate(self, engine: RecoveryEngine, *, is_final: bool) -> bool:
         if is_due := is_final or self._is_evaluation_due(engine.step):
             self._evaluate(engine)
+        if is_final:
+            with engine.progress.paused():
+                self._callbacks.finish(engine.step, self.eval_metrics)
         return is_due
 
     @override
@@ -136,11 +144,13 @@ class TaskHooks(TrainingHooks):
                 strategy.microbatches,
                 strategy.autocast,
             )
+            self._callbacks.after_evaluation(step, self.eval_metrics, is_periodic=self._is_evaluation_due(step))
         if engine.group.is_rank_zero:
             self._runtime.reporter.report_metrics(step, self.eval_metrics)
         is_best = recorder.add_evaluation(step, self.eval_metrics, checkpointer.has_checkpoint)
         decisions = [is_best, recorder.early_stop is not None] if engine.group.is_rank_zero else [False, False]
         should_save, should_stop = engine.group.all_reduce_max(decisions)
+        self._runtime.heartbeat.enter(Phase.REPORTING)  # Until now, a rank may have waited for another's callback.
         checkpointer.protect_best(recorder.best_steps, step)
         if should_save:
             engine.save_best()

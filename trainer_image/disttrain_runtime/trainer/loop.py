@@ -20,6 +20,7 @@ from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.hooks import TaskHooks
@@ -37,11 +38,18 @@ class TaskTrainer:
         task = add_derived_weight(task, run.strategy, device)
         self._task, self._runtime, self._is_warm = task, runtime, False
         self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
-        hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
+        hooks = StrategyHooks(
+            enter=self._enter_phase,
+            before_update=self._before_update,
+            is_aborted=runtime.is_aborted,
+            after_backward=lambda batch, loss: self._callbacks.after_backward(batch, loss),
+            after_update=lambda step: self._callbacks.after_update(step),
+        )
         self.strategy = make_strategy(run.strategy, task, device, hooks)
         check_metric(task, run.evaluation.metric)
+        self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, self._order.steps_per_epoch)
         self._warm_up()
-        self.hooks = TaskHooks(task, self.strategy, self._order, runtime)
+        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks)
         state = StrategyState(self.strategy, self._order, is_elastic=run.elastic)
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 

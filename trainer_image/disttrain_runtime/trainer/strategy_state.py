@@ -96,6 +96,10 @@ class StrategyState(TrainingState):
         return self._strategy.is_sync_step(completed_steps)
 
     @override
+    def can_roll_back(self) -> bool:
+        return not self._strategy.has_partial_update
+
+    @override
     def rollback(self) -> None:
         self._strategy.rollback()
 

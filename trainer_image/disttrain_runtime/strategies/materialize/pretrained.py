@@ -115,7 +115,9 @@ def _list_files(location: Path) -> list[Path]:
     if (location / _SINGLE_FILE).exists():
         return [location / _SINGLE_FILE]
     if (location / _INDEX).exists():
-        return [location / name for name in sorted(set(json.loads((location / _INDEX).read_text())["weight_map"].values()))]
+        return [
+            location / name for name in sorted(set(json.loads((location / _INDEX).read_text())["weight_map"].values()))
+        ]
     if files := sorted(location.glob("*.safetensors")):
         return files
     raise FileNotFoundError("it has no safetensors file")
