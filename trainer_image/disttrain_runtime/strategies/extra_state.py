@@ -54,6 +54,11 @@ class ExtraState:
     def __bool__(self) -> bool:
         return bool(self._objects)
 
+    @property
+    def has_copies(self) -> bool:
+        """Whether some object holds a copy of a partitioned model."""
+        return self._is_sharded and bool(self._copies)
+
     def register(self, name: str, value: Stateful) -> None:
         """Add an object. Call this before the first process group.
 

@@ -26,11 +26,14 @@ from torch import Tensor, nn
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.utils._pytree import tree_map_only
 
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
+from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.errors import TaskError
@@ -41,11 +44,13 @@ from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapp
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
+from disttrain_runtime.strategies.parallel.task_guards import explain_missing_values
 from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
+from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
@@ -76,7 +81,8 @@ class Strategy:
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
-        has_partial_update: Whether a failure has interrupted the optimizer's step, so that the shard is unusable.
+        is_update_interrupted: Whether the optimizer step of a shard ended with an error, which leaves the shard
+            unusable. A hook that reads a sharded parameter may communicate, and so be interrupted by a peer's failure.
     """
 
     def __init__(
@@ -87,7 +93,9 @@ class Strategy:
         self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
         self.precision = plan.precision
         self.is_sharded = self.lockstep = plan.shard.is_sharded
-        self.has_pending_update = self.has_partial_update = False
+        self.has_pending_update = self.is_update_interrupted = False
+        self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
+        """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
         self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
@@ -194,9 +202,13 @@ class Strategy:
 
     def broadcast_initial_state(self) -> None:
         """Start all ranks from rank zero's initial weights. Collective."""
-        self.plan.broadcast_initial_weights()
-        if self.is_sharded:
-            self._activate(self._reshard())
+        if isinstance(self.plan, ShardedPlan):
+            self._discard_shard()
+            shard = self.plan.apply()
+            self.plan.broadcast_initial_weights()
+            self._activate(self._join_shard(shard))
+        else:
+            self.plan.broadcast_initial_weights()
         self.extra_state.reset(self.group)
         self._finished = 0
         with torch.no_grad():
@@ -210,6 +222,7 @@ class Strategy:
             The step at which training must end, if that is before the task's last step.
         """
         self._finished = step
+        self.plan.verify()
         return None if self.privacy is None else self.privacy.begin(config, step)
 
     def reapply_hyperparameters(self, finished: int) -> None:
@@ -241,13 +254,20 @@ class Strategy:
         return self._synchronizer_class(ctx)
 
     def _reshard(self) -> Synchronizer:
-        """Shard a new copy of the model and return its synchronizer. Collective.
-
-        The previous state stays in use until `_activate`, so it survives if the group fails in between.
-        """
+        """Partition the model anew, and return its synchronizer. The caller must load a state into it. Collective."""
         assert isinstance(self.plan, ShardedPlan)
-        with self.plan.source_model_access():
-            sync = self._make_synchronizer(self.plan.apply())
+        self.plan.materializer.discard_built_values()
+        return self._join_shard(self.plan.apply())
+
+    def _discard_shard(self) -> None:
+        """Give up this rank's shard and free its optimizer state, before another state is loaded."""
+        self._detached = {}, {}
+        self.optimizer.zero_grad(set_to_none=True)
+        self.optimizer.state.clear()
+        release_free_memory()
+
+    def _join_shard(self, shard: ModelShard) -> Synchronizer:
+        sync = self._make_synchronizer(shard)
         sync.channel = self._channel
         sync.join(self.group)
         return sync
@@ -255,7 +275,8 @@ class Strategy:
     def _activate(self, sync: Synchronizer) -> None:
         """Train with this synchronizer and its shard from now on."""
         self.sync, self.state = sync, sync.state
-        self.has_pending_update, self.has_partial_update, self._stashed_params = False, False, []
+        self.has_pending_update, self._stashed_params = False, []
+        self.is_update_interrupted, self._detached = False, None
         self.precision.load_state_dict(self._initial_loss_scale)
         self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
@@ -302,7 +323,8 @@ class Strategy:
             loss = privacy.forward_backward(batch)
         else:
             step, total = self._count_loss_terms(batch)
-            loss = self.plan.forward_backward(batch, total)
+            with explain_missing_values() if self.is_sharded else nullcontext():
+                loss = self.plan.forward_backward(batch, total)
         self.sync.reduce_gradients(step)
         if privacy is not None:
             privacy.after_reduction(index)
@@ -316,9 +338,8 @@ class Strategy:
         self._prepare_gradients()
         self.sync.before_optimizer_step(step, overflowed=self._overflowed)
         if self.sync.uses_snapshot:
-            self._step_optimizer()
             self._finished = step.finished
-            self.hooks.after_update(step.finished)
+            self._step_optimizer()
             self.sync.after_update(step)
             if not self.sync.is_sync_step(step.finished):
                 return
@@ -339,14 +360,11 @@ class Strategy:
             self.sync.commit()
             self._take_snapshot()
             return
-        self.has_partial_update = self.state.needs_whole_matrices
         self._step_optimizer()
         if self._overflowed:
             self.sync.rollback()
         else:
             self.sync.commit()
-        self.hooks.after_update(self._finished)
-        self.has_partial_update = False
 
     @torch.no_grad()
     def rollback(self) -> None:
@@ -355,6 +373,8 @@ class Strategy:
         A sharded strategy only discards what would affect `shard_state_dict`, because a load must follow anyway.
         """
         self.has_pending_update = False
+        if self._detached is not None:
+            return
         self.sync.rollback()
         self.plan.restore_buffers()
         self.optimizer.zero_grad(set_to_none=True)
@@ -400,6 +420,7 @@ class Strategy:
         """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
         gathers = self.state.needs_whole_matrices
         self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
+        self.is_update_interrupted = self.is_sharded
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -411,12 +432,24 @@ class Strategy:
                 vars(self.optimizer)["_opt_called"] = True
             elif not self._overflowed:
                 # The foreach kernels get DTensors and plain tensors in one list.
-                with implicit_replication(), gather_whole_matrices() if gathers else nullcontext():
+                with (
+                    implicit_replication(),
+                    self.watch_task_code(),
+                    gather_whole_matrices() if gathers else nullcontext(),
+                ):
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
-        for schedule in self.state.step_schedules:
-            schedule.step()
+        with self.watch_task_code():
+            for schedule in self.state.step_schedules:
+                schedule.step()
+            self.hooks.after_update(self._finished)
+        self.is_update_interrupted = False
         self.plan.finish_step()
+
+    def watch_task_code(self) -> AbstractContextManager[None]:
+        """Return a context for hooks and callbacks, in which a use of what this rank lacks raises `TaskError`."""
+        # A copy of the model has meta tensors for the other stages too, so updating it from those is correct.
+        return explain_missing_values() if self.extra_state.has_copies else self.plan.watch_task_code()
 
     # ----- Evaluation and monitoring -----
 
@@ -480,6 +513,8 @@ class Strategy:
 
     def rank_local_state(self) -> Mapping[str, Any]:
         """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[1]
         return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
 
     def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
@@ -511,6 +546,8 @@ class Strategy:
 
     def shard_state_dict(self) -> dict[str, Any]:
         """Return this rank's shard of the state at the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[0]
         state = self._shared_state()
         # The replacement of a rank in the only replica continues that replica. Otherwise a replica's own state must
         # not be duplicated into another one.
@@ -524,6 +561,9 @@ class Strategy:
         source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
         # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
         rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}
+        # If the group fails before `_activate`, this rank must still be able to offer the shard that it has now.
+        is_empty = self.state.shard.is_placeholder
+        self._detached = self._detached or ({} if is_empty else self.shard_state_dict(), self.rank_local_state())
         sync = self._reshard()
         usable = self._select_for_shard([rank_local], sync.shard)
         if sync.uses_snapshot and self.has_rank_local_state:
@@ -569,6 +609,11 @@ class Strategy:
         """Return the tensors under `keys_stable_until_update` that a forward pass may change nevertheless."""
         return list(self.state.model_state_dict().values()) if self.is_sharded else ()
 
+    def frozen_tensors(self) -> FrozenTensors:
+        """Return this rank's parameters that are not trained, by their key and path in `checkpoint_state`."""
+        key, prefix = (self._shard_key, f"{MODEL}.") if self.is_sharded else (MODEL, "")
+        return {key: find_frozen_parameters(unwrap_compiled(self.model), prefix)}
+
     def checkpoint_state(self) -> Mapping[str, Any]:
         """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key."""
         state: dict[str, Any] = {}
@@ -589,12 +634,14 @@ class Strategy:
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
+            self._discard_shard()
             self._activate(self._reshard())
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state |= self.extra_state.from_checkpoint(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
-            for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
+            state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
+            for entry in rank_local[:1]:
                 state |= entry[_SYNC_STATE]
         with torch.no_grad():
             self.sync.rollback()

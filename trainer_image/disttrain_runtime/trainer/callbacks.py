@@ -102,7 +102,7 @@ class TaskCallbacks:
             metrics = ({TRAINING_LOSS: total / weight} if weight else {}) | (
                 {} if rate is None else {LEARNING_RATE: rate}
             )
-            self._call("on_step", self._task.on_step, step, metrics)
+            self._call(self._task.on_step, step, metrics)
 
     def after_evaluation(self, step: int, metrics: Mapping[str, float], *, is_periodic: bool) -> None:
         """Pass on the result of an evaluation, unless the state has seen it before a failure."""
@@ -110,7 +110,7 @@ class TaskCallbacks:
             return
         if self._task.on_evaluation is not None:
             self._strategy.hooks.enter(Phase.BETWEEN_STEPS)
-            self._call("on_evaluation", self._task.on_evaluation, step, metrics)
+            self._call(self._task.on_evaluation, step, metrics)
         if is_periodic:
             self._step_schedules(metrics)
         self._evaluated_step = step
@@ -119,7 +119,7 @@ class TaskCallbacks:
         """Call `on_end`, and wait until it has returned on all ranks. Collective."""
         if self._task.on_end is not None:
             self._strategy.hooks.enter(Phase.BETWEEN_STEPS)
-            self._call("on_end", self._task.on_end, step, metrics)
+            self._call(self._task.on_end, step, metrics)
             self._strategy.group.barrier()
 
     def _step_schedules(self, metrics: Mapping[str, float]) -> None:
@@ -127,19 +127,9 @@ class TaskCallbacks:
             if name in metrics:
                 schedule.step(metrics[name])  # type: ignore[arg-type]
 
-    def _call(
-        self, name: str, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]
-    ) -> None:
-        try:
+    def _call(self, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]) -> None:
+        with self._strategy.watch_task_code():
             callback(TaskEvent(step=step, metrics=dict(metrics), is_rank_zero=self._strategy.group.is_rank_zero))
-        except RuntimeError as error:
-            if not self._strategy.is_sharded or not any(word in str(error) for word in ("DTensor", "meta")):
-                raise
-            raise TaskError(
-                f"Task: {name} uses the model as a whole, but with strategy.parallelism a rank has only a part of it "
-                f"({str(error).splitlines()[0]}). Put an average of the weights into extra_state as an AveragedModel, "
-                "use `disttrain export` to get the whole model, or remove strategy.parallelism"
-            ) from error
 
 
 def _select_metric(schedule: object, evaluation: EvaluationConfig) -> str:

@@ -7,11 +7,12 @@ progress reports and graceful stops come from the context. `StrategyState` prese
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
 
 import torch
+from torch import nn
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
@@ -23,6 +24,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
+from disttrain_runtime.trainer.export_plan import make_export_files
 from disttrain_runtime.trainer.hooks import TaskHooks
 from disttrain_runtime.trainer.loss import Pair, check_equal_weights, derive_weight
 from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
@@ -32,7 +34,13 @@ from disttrain_runtime.trainer.strategy_state import StrategyState
 class TaskTrainer:
     """Trains a task on one rank."""
 
-    def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
+    def __init__(
+        self,
+        task: Task,
+        runtime: RankRuntime,
+        device: torch.device,
+        rebuild_model: Callable[[], nn.Module] | None = None,
+    ) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
         task = add_derived_weight(task, run.strategy, device)
@@ -45,12 +53,13 @@ class TaskTrainer:
             after_backward=lambda batch, loss: self._callbacks.after_backward(batch, loss),
             after_update=lambda step: self._callbacks.after_update(step),
         )
-        self.strategy = make_strategy(run.strategy, task, device, hooks)
+        export_files = make_export_files(task) if runtime.config.job_dir is not None else {}
+        self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
         check_metric(task, run.evaluation.metric)
         self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, self._order.steps_per_epoch)
         self._warm_up()
         self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks)
-        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic)
+        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic, static_files=export_files)
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 
     def run(self) -> None:

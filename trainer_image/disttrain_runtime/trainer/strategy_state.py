@@ -14,6 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
@@ -25,9 +26,17 @@ from disttrain_runtime.trainer.sampler import SampleOrder
 class StrategyState(TrainingState):
     """The model, optimizer and data position of a `Task`."""
 
-    def __init__(self, strategy: Strategy, order: SampleOrder, *, is_elastic: bool = False) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        order: SampleOrder,
+        *,
+        is_elastic: bool = False,
+        static_files: Mapping[str, bytes] | None = None,
+    ) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
+        self._static_files = static_files or {}
 
     @override
     def join(self, group: Group) -> None:
@@ -58,6 +67,10 @@ class StrategyState(TrainingState):
     @override
     def data_position(self, step: int) -> tuple[int, int]:
         return self._order.epoch(step), self._order.position(step)
+
+    @override
+    def static_files(self) -> Mapping[str, bytes]:
+        return self._static_files
 
     @property
     @override
@@ -97,7 +110,7 @@ class StrategyState(TrainingState):
 
     @override
     def can_roll_back(self) -> bool:
-        return not self._strategy.has_partial_update
+        return not self._strategy.is_update_interrupted
 
     @override
     def rollback(self) -> None:
@@ -114,6 +127,10 @@ class StrategyState(TrainingState):
     @override
     def forward_mutable_tensors(self) -> Iterable[Tensor]:
         return self._strategy.forward_mutable_tensors()
+
+    @override
+    def frozen_tensors(self) -> FrozenTensors:
+        return self._strategy.frozen_tensors()
 
     @override
     def fingerprint(self) -> Fingerprint:

@@ -33,7 +33,7 @@ from disttrain_runtime.strategies.materialize.tensors import (
     list_model_tensors,
     redirect,
 )
-from disttrain_runtime.strategies.parallel.dtensor import copy_from_full
+from disttrain_runtime.strategies.parallel.dtensor import allocate_like, copy_from_full
 from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.task import Task
 
@@ -71,6 +71,11 @@ class Materializer:
         self._built_values: dict[ModelTensor, Tensor] = {}
         self._buffers: dict[ModelTensor, tuple[Tensor, Tensor]] = {}
         """The object and the initial values of each buffer."""
+        if task.initializer is not None and not any(tensor.original.is_meta for tensor in self._tensors):
+            raise TaskError(
+                "Task: initializer is for a model on the meta device, but this one has values. Build it inside "
+                "`with torch.device('meta')`, or call model.apply(initializer) yourself"
+            )
         if needs_values(task):
             _check_no_meta_attributes(task.model)
             self._load_buffers()
@@ -112,7 +117,7 @@ class Materializer:
                 continue
             if tensor.is_parameter:
                 meta = tensor.get_current()
-                parameter = nn.Parameter(torch.empty_like(meta, device=device), meta.requires_grad)
+                parameter = nn.Parameter(allocate_like(meta, device), meta.requires_grad)
                 vars(parameter).update({key: value for key, value in vars(meta).items() if not key.startswith("_")})
                 tensor.install(parameter)
             else:
@@ -254,7 +259,7 @@ class Materializer:
 def needs_values(task: Task) -> bool:
     """Return whether the task's model was not built with all the values that training starts from."""
     tensors = (*task.model.parameters(), *task.model.buffers())
-    return task.pretrained is not None or any(tensor.is_meta for tensor in tensors)
+    return task.pretrained is not None or task.initializer is not None or any(tensor.is_meta for tensor in tensors)
 
 
 def _distribute(tensor: ModelTensor, full: Tensor, group: Group, src_rank: int) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
@@ -72,6 +73,32 @@ def get_local_slice(tensor: DTensor) -> TensorSlice | None:
 def get_local_offsets(tensor: Tensor) -> tuple[int, ...]:
     """Return the offsets of this rank's shard in the full tensor. They are zero for a plain tensor."""
     return _get_bounds(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
+
+
+def allocate_like(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return an uninitialized tensor on `device` with the shape and the placements of another."""
+    local = torch.empty_like(to_local(tensor.detach()), device=device)
+    if not isinstance(tensor, DTensor):
+        return local
+    mesh, placements = tensor.device_mesh, tensor.placements
+    return DTensor.from_local(local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
+
+
+def select_local(full: Any, owner: Tensor) -> Tensor:
+    """Return the region of a full tensor that this rank holds of `owner`. It is a view unless `full` is lazy."""
+    bounds = zip(get_local_offsets(owner), to_local(owner.detach()).shape, strict=True)
+    region: Tensor = full[tuple(slice(offset, offset + size) for offset, size in bounds)]
+    return region
+
+
+def copy_from_full(owner: Tensor, full: Tensor) -> None:
+    """Overwrite this rank's part of a tensor with its region of the full values."""
+    to_local(owner.detach()).copy_(select_local(full, owner))
+
+
+def copy_to_full(full: Tensor, owner: Tensor) -> None:
+    """Write this rank's part of a tensor into its region of the full values."""
+    select_local(full, owner).copy_(to_local(owner.detach()))
 
 
 def _get_coordinate(tensor: DTensor) -> Sequence[int]:

@@ -44,7 +44,6 @@ from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
     copy_to_meta,
     get_shape_signature,
     infer_boundaries,
-    move_to_meta_,
 )
 from disttrain_runtime.strategies.parallel.pipeline.cost import measure_layer_costs
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
@@ -60,9 +59,9 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import (
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
-from disttrain_runtime.strategies.parallel.sequence import apply_sequence_parallel, reduce_partial_gradients
+from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.shard import ModelShard
-from disttrain_runtime.strategies.parallel.tensor import find_stage_starts, resolve_tensor_plan, shard_layers
+from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loss import compute_loss
@@ -89,8 +88,8 @@ class Pipeline(ShardedPlan):
         self._layer_names, self._source_layers = [name for name, _ in chain], [layer for _, layer in chain]
         self._num_chunks = VIRTUAL_STAGES_PER_RANK[options.schedule] * options.stages
         self._allowed_starts = list(range(len(chain)))
-        if options.tensor > 1:
-            self._allowed_starts = find_stage_starts(ctx.task.model, ctx.task.tensor_plan, self._layer_names)
+        if self.tensor_sharder is not None:
+            self._allowed_starts = find_stage_starts(self.tensor_sharder.plan, self._layer_names)
         self._ranges: list[LayerRange] = []
         if options.split:
             self._ranges = partition_by_names(self._layer_names, options.split, self._num_chunks)
@@ -184,13 +183,11 @@ class Pipeline(ShardedPlan):
         self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
         self._ranges = self._choose_ranges()
         self.chunks, self._schedules = {}, {}
-        position, layers = self._mesh.coordinate, [layer for _, layer in get_layer_chain(model)]
+        position = self._mesh.coordinate
         for index, (first, end) in enumerate(self._ranges):
             if self._get_stage(index) == position.stage:
                 self.chunks[index] = self._build_chunk(model, first, end)
-            else:
-                for layer in layers[first:end]:
-                    move_to_meta_(layer)
+                self.materialize(self.chunks[index].modules())
         sharded_axes = [*self._fsdp_axes[-1:], *([TENSOR] if self._options.tensor > 1 else [])]
         return self._make_shard(
             model,
@@ -204,13 +201,9 @@ class Pipeline(ShardedPlan):
     def _build_chunk(self, model: nn.Module, first: int, end: int) -> VirtualStage:
         """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
         chain = get_layer_chain(model)[first:end]
-        layers = [layer.to(self.device) for _, layer in chain]
-        if self._options.tensor > 1:
-            styles, tp_mesh = resolve_tensor_plan(self.task.model, self.task.tensor_plan), self._mesh.submesh(TENSOR)
-            if self._options.sequence:
-                apply_sequence_parallel(chain, styles, tp_mesh)
-            else:
-                shard_layers(model, styles, tp_mesh, within=self._layer_names[first:end])
+        layers = [layer for _, layer in chain]
+        if self.tensor_sharder is not None:
+            self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._layer_names[first:end])
         if self.config.activation_checkpointing:
             apply_activation_checkpointing(layers)
         chunk = VirtualStage(layers, first, self.precision)

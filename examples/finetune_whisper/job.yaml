@@ -1,0 +1,22 @@
+# Fine-tunes openai/whisper-tiny on two workers.
+# Run `kubectl apply -f job.yaml`, then watch it with `kubectl get dtj finetune-whisper -w`.
+apiVersion: disttrain.dev/v1alpha1
+kind: DistTrainJob
+metadata:
+  name: finetune-whisper
+spec:
+  image: docker.io/disttrain/trainer:dev
+  entrypoint: finetune_whisper.task:build    # examples/finetune_whisper/task.py
+  args: [--steps, "80"]
+  env: [{name: HF_HOME, value: /checkpoints/finetune-whisper/huggingface}]
+  workers: 2
+  resources:
+    requests: {memory: 3Gi}
+  strategy:
+    maxGradNorm: 1.0
+  checkpoint:
+    volume: {size: 3Gi}                      # It also holds the downloaded model, for the pods that replace lost ones.
+    everySeconds: 60
+    keep: 2
+  evaluation:
+    everySteps: 10
