@@ -56,6 +56,7 @@ nav:
           - Your own loop: guides/training-context.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
+          - Streams: guides/streams.md
       - Run:
           - Run a script: guides/run.md
           - Without a cluster: guides/local.md
@@ -93,6 +94,7 @@ nav:
       - Upgrades: admin/upgrades.md
   - Strategies:
       - Overview: strategies/README.md
+      - Hub models: strategies/models.md
       - Parallelism:
           - strategies/fsdp.md
           - strategies/tensor.md

@@ -11,7 +11,7 @@ from torch.utils.data import default_collate
 
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.trainer.sampler import SampleOrder, split_range
 
 Weights = Mapping[str, Tensor]
 TOLERANCE = 1e-3
@@ -24,13 +24,16 @@ def copy_weights(task: Task) -> dict[str, Tensor]:
     return {name: value.detach().clone() for name, value in task.model.state_dict().items()}
 
 
-def train_reference(task: Task, replicas: int = 1) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+def train_reference(
+    task: Task, replicas: int = 1, microbatches: int = 1
+) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Train the task's model in place, with the sample order of seed 0. Return its state dict before and after.
 
     Args:
         task: Its samples are dicts for a model that returns its loss, or pairs for the task's loss.
         replicas: Into how many equal parts a batch is split, for batch normalization and random layers. Each part
             draws the random numbers of one replica, and the buffers follow the first part, as in DDP.
+        microbatches: Into how many equal parts the batch of a replica is split. Each of them updates the buffers.
     """
     model, initial = task.model.train(), copy_weights(task)
     optimizer: Any = task.optimizer(model.parameters())
@@ -41,7 +44,9 @@ def train_reference(task: Task, replicas: int = 1) -> tuple[dict[str, Tensor], d
             buffers = [buffer.clone() for buffer in model.buffers()]
             samples = [task.train_data[index] for index in order.batch_slice(step, replica, replicas).indices]
             reseed(0, RngStream.MODEL, step, replica)
-            (_compute_loss(task, (task.collate or default_collate)(samples)) / replicas).backward()
+            for first, end in (split_range(len(samples), part, microbatches) for part in range(microbatches)):
+                loss = _compute_loss(task, (task.collate or default_collate)(samples[first:end]))
+                (loss / replicas / microbatches).backward()
             for buffer, saved in zip(model.buffers(), buffers, strict=True) if replica else ():
                 buffer.copy_(saved)
         optimizer.step()

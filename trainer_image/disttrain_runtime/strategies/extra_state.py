@@ -88,20 +88,19 @@ class ExtraState:
 
     def _place_module(self, module: nn.Module) -> None:
         """Move a module to the device, except for the copies of the model that `follow_model` allocates."""
-        if module is self._model:
+        if any(module is other for other in self._model.modules()):
             return
         tensors = _get_tensors(module)
         if (self._is_sharded or any(t.is_meta for t in tensors.values())) and _is_copy(module, self._model):
             self._copies.append(module)
             _replace_tensors(module, tensors, torch.device("meta"))
             return
-        if not any(t.is_meta for t in chain(module.parameters(recurse=False), module.buffers(recurse=False))):
-            module._apply(lambda tensor: tensor.to(self._device), recurse=False)  # type: ignore[no-untyped-call]
-        elif not any(module is other for other in self._model.modules()):
+        if any(t.is_meta for t in chain(module.parameters(recurse=False), module.buffers(recurse=False))):
             raise TaskError(
                 f"Task: extra_state has a {type(module).__name__} on the meta device that is not part of a copy of "
                 "the whole model, so it gets no values. Build it on the CPU"
             )
+        module._apply(lambda tensor: tensor.to(self._device), recurse=False)  # type: ignore[no-untyped-call]
         for child in module.children():
             self._place_module(child)
 

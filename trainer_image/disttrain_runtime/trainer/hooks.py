@@ -24,6 +24,7 @@ from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.evaluate import evaluate
 from disttrain_runtime.trainer.sampler import SampleOrder
 from disttrain_runtime.trainer.step_metrics import StepMetrics
+from disttrain_runtime.trainer.stream import Stream
 
 
 class TaskHooks(TrainingHooks):
@@ -34,7 +35,12 @@ class TaskHooks(TrainingHooks):
     """
 
     def __init__(
-        self, task: Task, strategy: Strategy, order: SampleOrder, runtime: RankRuntime, callbacks: TaskCallbacks
+        self,
+        task: Task,
+        strategy: Strategy,
+        order: SampleOrder | Stream,
+        runtime: RankRuntime,
+        callbacks: TaskCallbacks,
     ) -> None:
         config = runtime.config
         self._task, self._strategy, self._order, self._runtime = task, strategy, order, runtime
@@ -57,6 +63,8 @@ class TaskHooks(TrainingHooks):
     @override
     def on_restore(self, engine: RecoveryEngine) -> None:
         config, recorder, step = self._runtime.config, self._recorder, engine.step
+        if isinstance(self._order, Stream):
+            self._order.resume(engine.group, step)
         limit = self._strategy.begin(config, step)
         engine.total_steps, self._early_termination = (
             (limit.step, limit.ending) if limit else (self._task.total_steps, None)

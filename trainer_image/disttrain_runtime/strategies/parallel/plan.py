@@ -7,6 +7,7 @@ optimizer or about how replicas synchronize. The plans are `Replicated`, `FSDP`,
 
 from __future__ import annotations
 
+import logging
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -37,6 +38,8 @@ from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loss import compute_loss
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +161,8 @@ class ParallelPlan(metaclass=ABCMeta):
         """
         dp_size = group.world_size // self.config.parallelism.tensor
         self._batch_norm_check.validate(self.task, dp_size, self.config.accumulate)
+        if self._batch_norm_check.has_local_statistics and dp_size * self.config.accumulate > 1 and group.is_rank_zero:
+            logger.info("batch normalization uses the statistics of each replica and microbatch, not of a whole batch")
         self.group = group
 
     def broadcast_initial_weights(self) -> None:
