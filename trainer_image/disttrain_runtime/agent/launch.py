@@ -21,6 +21,7 @@ from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.recovery.nccl import NCCL_RECOVERY_ENV
+from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
 from disttrain_runtime.system.devices import has_accelerator
 
 WORKER_MODULE = "disttrain_runtime.worker"
@@ -34,7 +35,7 @@ SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", "torch._dynamo")
 """The modules that it imports for a script: only those parts of torch that do not depend on when they are imported."""
 SPARE = -1
 """The rank and the local rank of a spare."""
-MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
+MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(DEFAULT_MMAP_THRESHOLD)}
 """Keeps glibc from returning the memory of each step to the kernel.
 
 With the defaults, the resulting page faults take up to a third of a CPU step, depending on the address layout. The trim

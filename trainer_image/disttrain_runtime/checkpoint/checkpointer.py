@@ -38,7 +38,7 @@ from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.sharing import repair_shared_files
 from disttrain_runtime.checkpoint.state import CheckpointableState
-from disttrain_runtime.checkpoint.tensor_file import save
+from disttrain_runtime.checkpoint.tensor_file import write_full_model
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, describe_os_error, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
@@ -380,20 +380,17 @@ class Checkpointer:
                 f"training finished, but its result (step {step}) could not be saved. Make room on the volume and "
                 f"run the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
             )
-        if self._state.is_sharded and self._config.job_dir is not None:
+        if self._state.is_sharded and self._group.is_rank_zero and self._config.job_dir is not None:
             self._export_full_model(Volume(self._config.job_dir).path(step))
         self._heartbeat.enter(Phase.SAVING)
         self._uploader.flush()
 
     def _export_full_model(self, checkpoint: Path) -> None:
-        """Write the unsharded model next to the shards, for use in other programs. Collective."""
-        self._heartbeat.enter(Phase.SAVING)  # This may take as long as a save.
-        model = self._state.full_state_dict()
-        if self._group.is_rank_zero and "model" in model:
-            try:
-                save(model["model"], checkpoint / "model.safetensors")
-            except OSError as error:
-                logger.warning("the result was saved in shards, but not as one model.safetensors: %s", error)
+        """Write the unsharded model next to the committed shards, for use in other programs."""
+        try:
+            write_full_model(checkpoint, on_tensor=lambda: self._heartbeat.enter(Phase.SAVING))
+        except (OSError, ValueError) as error:
+            logger.warning("the result was saved in shards, but not as one model.safetensors: %s", error)
 
     def save_without_group(self, step: int, now: float) -> None:
         """Save `step` on a rank that must stop between two groups, even if rank zero is gone.

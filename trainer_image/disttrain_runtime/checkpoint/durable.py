@@ -50,6 +50,11 @@ def sync_directory(path: Path) -> None:
 
 def replace_file(path: Path, *parts: bytes | memoryview, mode: int = 0o644) -> None:
     """Replace a file atomically. After a crash it has either the old or the new contents."""
+    replace_file_from(path, parts, mode)
+
+
+def replace_file_from(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o644) -> None:
+    """Do the same as `replace_file` with contents that are produced while the file is written."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     temporary.unlink(missing_ok=True)
     write_file(temporary, parts, mode)

@@ -93,7 +93,3 @@ class CheckpointableState(ABC):
     @abstractmethod
     def broadcast_initial_state(self) -> None:
         """Give all ranks the same initial state when there is no checkpoint. Collective."""
-
-    def full_state_dict(self) -> Mapping[str, Any]:
-        """Return the unsharded model under the key "model" on rank zero. Collective. Used only for sharded state."""
-        return self.state_dict()

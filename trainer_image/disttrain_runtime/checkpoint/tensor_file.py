@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
@@ -19,8 +19,8 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from disttrain_contract.checkpoint_files import DTYPES
-from disttrain_runtime.checkpoint.durable import replace_file
+from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint
+from disttrain_runtime.checkpoint.durable import replace_file, replace_file_from
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.system.buffers import view_bytes
 
@@ -79,6 +79,32 @@ def save(tensors: Mapping[str, Tensor], path: Path) -> None:
     layout = compute_layout(tensors)
     bodies = (tensors[entry.name].detach().cpu().contiguous().view(-1) for entry in layout.entries if entry.bytes)
     replace_file(path, layout.header, *(view_bytes(body) for body in bodies))
+
+
+def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:
+    """Join the model's shards in a checkpoint folder into its `model.safetensors`, one tensor at a time.
+
+    Raises:
+        OSError: A file cannot be read or written.
+        ValueError: The checkpoint is damaged.
+    """
+    stored = StoredCheckpoint.open(checkpoint)
+    if not (tensors := stored.list_tensors()):
+        return
+    layout = compute_layout(
+        {name: torch.empty(t.shape, dtype=DTYPES_BY_NAME[t.dtype], device="meta") for name, t in tensors.items()}
+    )
+
+    def read_parts() -> Iterator[bytes | memoryview]:
+        yield layout.header
+        for entry in layout.entries:
+            for name in tensors[entry.name].files:
+                on_tensor()
+                stored.verify([name])
+            if entry.bytes:
+                yield memoryview(stored.read_tensor(tensors[entry.name]))
+
+    replace_file_from(checkpoint / f"{MODEL_KEY}{TENSORS_SUFFIX}", read_parts())
 
 
 def parse(data: bytes) -> dict[str, Tensor]:

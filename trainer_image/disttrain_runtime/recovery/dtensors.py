@@ -79,16 +79,6 @@ def check_optimizer_state(optimizer: Optimizer, label: str) -> None:
                 )
 
 
-def gather_tensors(state: Mapping[str, Any], *, keep: bool) -> dict[str, Tensor]:
-    """Return the full tensors of a flat state dict on the CPU if `keep`, and otherwise nothing. Collective."""
-    tensors = {}
-    for name, value in state.items():
-        full = value.full_tensor() if is_dtensor(value) else value
-        if keep and isinstance(full, Tensor):
-            tensors[name] = full.detach().cpu()
-    return tensors
-
-
 def _contains_dtensor(state: Any) -> bool:
     items = state.values() if isinstance(state, Mapping) else state if isinstance(state, list | tuple) else ()
     return is_dtensor(state) or any(map(_contains_dtensor, items))

@@ -551,13 +551,6 @@ class ObjectState(TrainingState):
             self.load_state_dict(state)
 
     @override
-    def full_state_dict(self) -> Mapping[str, Any]:
-        if MODEL_KEY not in self._modules:
-            return {}
-        model = self._modules[MODEL_KEY].state_dict()
-        return {MODEL_KEY: dtensors.gather_tensors(model, keep=self._group.is_rank_zero)}
-
-    @override
     def fingerprint(self) -> Fingerprint:
         shapes = tuple(
             ParameterShape(

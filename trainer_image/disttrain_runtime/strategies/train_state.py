@@ -22,8 +22,8 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.optimizers import build_optimizer
 from disttrain_runtime.strategies.parallel.dtensor import (
     from_local_like,
-    get_local_offsets,
     get_local_slice,
+    select_local,
     to_local,
     to_local_value,
 )
@@ -187,8 +187,7 @@ def _slice_like(full: Any, owner: Tensor, name: str) -> Any:
             f"Task: the optimizer state {name!r} has another shape than its parameter, so it cannot be sharded. Use an "
             "element-wise optimizer (SGD, Adam, AdamW), or remove strategy.parallelism.tensor and shard"
         )
-    bounds = zip(get_local_offsets(owner), to_local(owner).shape, strict=True)
-    return full[tuple(slice(offset, offset + size) for offset, size in bounds)]
+    return select_local(full, owner)
 
 
 def _has_dimensions(value: Any) -> bool:

@@ -155,7 +155,3 @@ class StrategyState(TrainingState):
     @override
     def broadcast_initial_state(self) -> None:
         self._strategy.broadcast_initial_state()
-
-    @override
-    def full_state_dict(self) -> Mapping[str, Any]:
-        return self._strategy.full_state_dict()

@@ -34,9 +34,13 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_b
 from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
 from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.system.allocator import map_large_allocations
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loss import compute_loss
+
+_LARGE_MODEL_BYTES, _LARGE_ALLOCATION_BYTES = 128 << 20, 1 << 20
+"""Gathering and freeing the blocks of a large model fragments the heap until it is larger than a whole replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +298,8 @@ class ShardedPlan(ParallelPlan):
         assert ctx.materializer is not None, "make_strategy provides one"
         self.materializer, self._guard = ctx.materializer, PartitionGuard(ctx.task.model)
         self.task = self._guard.wrap_functions(ctx.task)
+        if ctx.device.type == "cpu" and sum(p.nbytes for p in ctx.task.model.parameters()) >= _LARGE_MODEL_BYTES:
+            map_large_allocations(_LARGE_ALLOCATION_BYTES)
 
     @property
     @abstractmethod
