@@ -56,6 +56,8 @@ nav:
           - Your own loop: guides/training-context.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
+          - Large models: guides/large-models.md
+          - Streams: guides/streams.md
       - Run:
           - Run a script: guides/run.md
           - Without a cluster: guides/local.md
@@ -93,6 +95,7 @@ nav:
       - Upgrades: admin/upgrades.md
   - Strategies:
       - Overview: strategies/README.md
+      - Hub models: strategies/models.md
       - Parallelism:
           - strategies/fsdp.md
           - strategies/tensor.md

@@ -20,9 +20,8 @@ from safetensors.torch import load
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint
-from disttrain_runtime.checkpoint.durable import replace_file, replace_file_from
+from disttrain_runtime.checkpoint.durable import replace_file_from
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.system.buffers import view_bytes
 
 ALIGNMENT = 8
 """The data section starts at a multiple of this, so that the file can be memory-mapped."""
@@ -72,13 +71,6 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
         entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
     return FileLayout(_encode_header(entries), tuple(entries), end)
-
-
-def save(tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Write tensors to a safetensors file atomically, without a staging buffer. Raises OSError."""
-    layout = compute_layout(tensors)
-    bodies = (tensors[entry.name].detach().cpu().contiguous().view(-1) for entry in layout.entries if entry.bytes)
-    replace_file(path, layout.header, *(view_bytes(body) for body in bodies))
 
 
 def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:

@@ -30,7 +30,7 @@ from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
-from disttrain_runtime.checkpoint.lazy import read_tensors
+from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.state import FrozenTensors
@@ -47,7 +47,6 @@ from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, Ste
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
-from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
@@ -181,6 +180,7 @@ class Strategy:
             shard = self.plan.apply()
             self.plan.broadcast_initial_weights()
             self._activate(self._join_shard(shard))
+            self.plan.release_memory()
         else:
             self.plan.broadcast_initial_weights()
         self._finished = 0
@@ -237,7 +237,6 @@ class Strategy:
         self._detached = {}, {}
         self.optimizer.zero_grad(set_to_none=True)
         self.optimizer.state.clear()
-        release_free_memory()
 
     def _join_shard(self, shard: ModelShard) -> Synchronizer:
         sync = self._make_synchronizer(shard)
@@ -590,12 +589,15 @@ class Strategy:
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
+        # Tensors that are read from the files here belong to nobody else, so they need not be copied again.
+        is_lazy = any(isinstance(value, LazyTensor) for value in state[MODEL].values())
         if isinstance(self.plan, ShardedPlan):
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
             self._discard_shard()
             self._activate(self._reshard())
+            self.plan.release_memory()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
@@ -604,7 +606,7 @@ class Strategy:
                 state |= entry[_SYNC_STATE]
         with torch.no_grad():
             self.sync.rollback()
-        self._load_shared_state(state)
+        self._load_shared_state(state, copy=not is_lazy)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
         self.load_rank_local_state(rank_local)
@@ -644,13 +646,13 @@ class Strategy:
         return {**state, **self.sync.per_param_state(), **self.sync.state_dict()}
 
     @torch.no_grad()
-    def _load_shared_state(self, state: Mapping[str, Any]) -> None:
+    def _load_shared_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
         if not self.sync.shares_optimizer_state:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers, self._stashed_params = {}, []
         self._finished = state.get(_STEPS, 0)
-        self.state.load_state_dict(state)
+        self.state.load_state_dict(state, copy=copy)
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])

@@ -70,15 +70,15 @@ class TrainState:
             state[SCHEDULE] = self.schedule.state_dict()
         return state | self.precision.state_dict()
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load the local form of a state, and drop all gradients."""
+    def load_state_dict(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
+        """Load the local form of a state, and drop all gradients. Without `copy`, the optimizer keeps its tensors."""
         self.optimizer.zero_grad(set_to_none=True)
         if self.shard.is_sharded:
             for name, tensor in self.model_state_dict().items():
                 tensor.copy_(state[MODEL][name])
         else:
             unwrap_compiled(self.shard.model).load_state_dict(state[MODEL])
-        self.load_optimizer_state(state[OPTIMIZER])
+        self.load_optimizer_state(state[OPTIMIZER], copy=copy)
         if self.schedule is not None:
             self.schedule.load_state_dict(state[SCHEDULE])
         self.precision.load_state_dict(state)
@@ -108,12 +108,12 @@ class TrainState:
         }
         return {**state, "state": local}
 
-    def load_optimizer_state(self, state: Mapping[str, Any]) -> None:
+    def load_optimizer_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
         """Load what `optimizer_state_dict` returned. An unsharded optimizer may keep using the given tensors."""
         if self.shard.is_sharded:
             params = self._optimizer_params()
             entries = {
-                index: {name: from_local_like(value, params[index]) for name, value in entry.items()}
+                index: {name: from_local_like(value, params[index], copy=copy) for name, value in entry.items()}
                 for index, entry in state["state"].items()
             }
             state = {**state, "state": entries}

@@ -27,16 +27,15 @@ def to_local_value(value: Any) -> Any:
     return to_local(value) if isinstance(value, Tensor) else value
 
 
-def from_local_like(value: Any, parameter: nn.Parameter) -> Any:
+def from_local_like(value: Any, parameter: nn.Parameter, *, copy: bool = True) -> Any:
     """Copy a local optimizer state value, and give it the device and placements of its parameter.
 
-    This is the inverse of `to_local_value`. It copies because an optimizer keeps the tensors that it loads.
+    This is the inverse of `to_local_value`. It copies by default because an optimizer keeps the tensors that it loads.
     """
     if not isinstance(value, Tensor):
         return value
-    local = value.to(
-        parameter.device if value.dim() else value.device, copy=True
-    )  # Adam's step count stays on the CPU.
+    device = parameter.device if value.dim() else value.device  # Adam's step count stays on the CPU.
+    local = value.to(device, copy=copy or value.untyped_storage().nbytes() > value.nbytes)
     if not isinstance(parameter, DTensor) or value.shape != to_local(parameter).shape:
         return local
     return DTensor.from_local(

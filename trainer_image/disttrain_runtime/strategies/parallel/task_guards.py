@@ -123,7 +123,7 @@ class _RemoteModule:
     def __getattribute__(self, name: str) -> Any:
         attributes = object.__getattribute__(self, "__dict__")
         guard, prefix = attributes[_GUARD]
-        if not guard.is_active:
+        if not guard.is_active or name.startswith("__"):
             return super().__getattribute__(name)
         if name in ("_parameters", "_buffers"):
             return {key: _hide_values(tensor, prefix + key) for key, tensor in attributes[name].items()}

@@ -1,0 +1,71 @@
+"""Unchanged hub models train what a plain loop trains, or are refused before the first step."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+from disttrain_contract.strategy import Privacy, StrategyConfig
+from support.scenarios.hub_matrix import (
+    COLUMNS,
+    MATCHES,
+    PAGE,
+    ROWS,
+    TRAINS,
+    Job,
+    describe_failures,
+    insert_table,
+    list_cells,
+    run_jobs,
+)
+
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
+
+VARIANTS = "support.tasks.hub_variants"
+
+
+def assert_all_match(jobs: dict[object, Job], folder: Path) -> None:
+    others = {key: outcome for key, outcome in run_jobs(jobs, folder).items() if outcome.kind != MATCHES}
+    assert not others, "\n".join(f"{key}: {outcome.detail}" for key, outcome in others.items())
+
+
+def test_matrix_is_as_documented(tmp_path: Path) -> None:
+    outcomes = run_jobs(list_cells(), tmp_path)
+    assert not (failures := describe_failures(outcomes)), failures
+    required = [(row, column) for row in ROWS for column in ("all-reduce", "full shard")]
+    required += [(row, "tensor 2") for row in ROWS if row != "resnet"]
+    required += [(row, "pipeline 2") for row in ("llama", "gpt2", "vit")]
+    assert not {cell: outcomes[cell] for cell in required if outcomes[cell].kind != MATCHES}
+    assert insert_table(PAGE.read_text(), outcomes) == PAGE.read_text(), "run `make model-matrix`"
+
+
+def test_activation_checkpointing_works_with_default_cache(tmp_path: Path) -> None:
+    cells = [(row, "all-reduce") for row in ROWS] + [("llama", column) for column in COLUMNS] + [("t5", "full shard")]
+    jobs: dict[object, Job] = {cell: list_cells()[cell] for cell in cells}
+    jobs["prefix"] = Job("llama", StrategyConfig(), entrypoint=f"{VARIANTS}:build_with_prefix")
+    for key, job in jobs.items():
+        jobs[key] = replace(job, strategy=replace(job.strategy, activation_checkpointing=True))
+    assert_all_match(jobs, tmp_path)
+
+
+def test_layer_drop_works_under_all_reduce(tmp_path: Path) -> None:
+    job = Job("sgd", StrategyConfig(), replicas=2, entrypoint=f"{VARIANTS}:build_with_layer_drop")
+    accumulated = replace(job, name="adamw", strategy=StrategyConfig(accumulate=2), microbatches=2)
+    assert_all_match({"sgd": job, "adamw": replace(job, name="adamw"), "accumulated": accumulated}, tmp_path)
+
+
+def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
+    private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
+    jobs = {row: Job(row, private, entrypoint=f"{VARIANTS}:build_without_padding") for row in ROWS}
+    jobs["positions"] = Job("gpt2", private, entrypoint=f"{VARIANTS}:build_with_positions")
+    jobs["padded"] = Job("llama", private)
+    for column in ("full shard", "tensor 2", "pipeline 2"):
+        jobs[column] = replace(jobs["lora"], strategy=replace(COLUMNS[column], privacy=private.privacy))
+    outcomes = run_jobs(jobs, tmp_path)
+    print(outcomes)
+    assert not (failures := describe_failures(outcomes)), failures
+    assert outcomes["lora"].kind == outcomes["positions"].kind == TRAINS

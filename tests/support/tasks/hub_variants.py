@@ -1,0 +1,51 @@
+"""Tasks with hub models that skip layers, that read their key-value cache in training, or that suit privacy."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+import transformers
+
+from disttrain_runtime.task import Task
+from support.tasks.hub_models import IGNORED, make_model, make_samples, make_task
+
+
+def build_with_layer_drop(name: str) -> Task:
+    """Build wav2vec2 with the library's default dropout and layer drop. `name` is "sgd" or "adamw"."""
+    sizes = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 4, "intermediate_size": 64}
+    encoder = {"conv_dim": (16, 16), "conv_stride": (5, 2), "conv_kernel": (10, 3), "classifier_proj_size": 16}
+    positions = {"num_conv_pos_embeddings": 8, "num_conv_pos_embedding_groups": 2}
+    model = transformers.Wav2Vec2ForSequenceClassification(transformers.Wav2Vec2Config(**sizes, **encoder, **positions))
+    return Task(
+        model=model,
+        train_data=[({"input_values": torch.randn(400), "labels": torch.tensor(i % 2)}, i % 2) for i in range(64)],
+        loss=lambda outputs, _: outputs.loss,
+        optimizer=partial(torch.optim.SGD, lr=0.01) if name == "sgd" else partial(torch.optim.AdamW, eps=1e-3),
+        batch_size=8,
+        steps=20,
+    )
+
+
+def build_with_prefix(name: str) -> Task:
+    """Build prefix tuning, whose trained parameters reach the model only through the key-value cache."""
+    from peft import PrefixTuningConfig, get_peft_model
+
+    prefix = PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
+    return make_task(name, model=get_peft_model(make_model(name), prefix))
+
+
+def build_without_padding(name: str) -> Task:
+    """Build a task in which all samples have the same weight."""
+    samples = make_samples(name)
+    for sample in samples:
+        sample["labels"] = sample["labels"].masked_fill(sample["labels"] == IGNORED, 3)
+    return make_task(name, train_data=samples)
+
+
+def build_with_positions(name: str) -> Task:
+    """Build a task in which each sample has its own input for the position embedding."""
+    task = build_without_padding(name)
+    for sample in task.train_data:
+        sample["position_ids"] = torch.arange(len(sample["input_ids"]))
+    return task
