@@ -257,6 +257,10 @@ bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
 bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
+.PHONY: bench-shard-memory
+bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand-written FSDP2 (needs 10 GB)
+	@$(PY) -m benchmarks.strategies.shard_memory $(OPTIONS)
+
 .PHONY: bench-storm
 bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
 	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
