@@ -245,6 +245,18 @@ bench-soak: setup ## check for leaks over 1,000 consecutive recoveries
 bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
 	@$(PY) -m benchmarks.checkpoint.stall
 
+.PHONY: bench-checkpoint-run-time
+bench-checkpoint-run-time: setup ## compare the wall time of a run with 20 checkpoints of 400 MB with tuned DCP (5 minutes)
+	@$(PY) -m benchmarks.checkpoint.run_time $(OPTIONS)
+
+.PHONY: bench-lora-checkpoints
+bench-lora-checkpoints: setup ## compare the bytes per checkpoint of a LoRA job with those of commit 647bbbd (1 minute)
+	@$(PY) -m benchmarks.checkpoint.lora_bytes $(OPTIONS)
+
+.PHONY: bench-task-throughput
+bench-task-throughput: setup ## compare the speed of a Task without faults with torchrun (6 minutes)
+	@$(PY) -m benchmarks.recovery.throughput $(OPTIONS)
+
 .PHONY: bench-strategies
 bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))

@@ -56,6 +56,15 @@ def build_environment(checkout: Path) -> dict[str, str]:
 
 
 @contextmanager
+def check_out(commit: str) -> Iterator[Path]:
+    """Extract the files of a commit into a temporary directory."""
+    with tempfile.TemporaryDirectory() as directory:
+        archive = subprocess.check_output(["git", "archive", commit], cwd=HERE.parent)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+        yield Path(directory)
+
+
+@contextmanager
 def start_runner(checkout: Path) -> Iterator[subprocess.Popen[str]]:
     """Start the process that runs training jobs with the checkout's runtime."""
     with subprocess.Popen(
@@ -157,10 +166,8 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=10, help="runs of each strategy on each side")
     parser.add_argument("--only", nargs="+", choices=STRATEGIES, help="print only these rows and record nothing")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as baseline:
-        archive = subprocess.check_output(["git", "archive", options.baseline], cwd=HERE.parent)
-        subprocess.run(["tar", "-x", "-C", baseline], input=archive, check=True)
-        checkouts = {"ours": options.checkout.resolve(), "baseline": Path(baseline)}
+    with check_out(options.baseline) as baseline:
+        checkouts = {"ours": options.checkout.resolve(), "baseline": baseline}
         strategies = measure_strategies(checkouts, options.only or list(STRATEGIES), options.pairs)
         if not options.only:
             record_results(strategies, measure_recovery(checkouts, pairs=5), options.baseline)

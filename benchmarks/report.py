@@ -15,17 +15,20 @@ from typing import Any
 
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
+    "checkpoint_run_time": "checkpoint.run_time",
     "edit_to_step": "startup.samples",
     "goodput": "recovery.trace",
     "hang": "recovery.hang",
     "lightning_recovery": "scripts.recovery",
     "local_start": "startup.samples",
+    "lora_checkpoint_bytes": "checkpoint.lora_bytes",
     "partition": "recovery.partition",
     "recoverable_step": "recovery.recoverable_step",
     "recoverable_step_split": "recovery.recoverable_step",
     "script_throughput": "scripts.throughput",
     "steps_under_faults": "scripts.faults",
     "storm": "recovery.storm",
+    "task_throughput": "scripts.throughput",
     "trainer_recovery": "scripts.recovery",
 }
 """Maps each result file to the module whose `build_report` presents it."""

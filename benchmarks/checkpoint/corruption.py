@@ -3,9 +3,12 @@
     make bench-corruption                                             # 100,000 trials, a few minutes
     python -m benchmarks.checkpoint.corruption --count 2000 --seed 7  # the size that the tests use
 
-Half of the trials use checkpoints written by one rank, and half use checkpoints with two shards. Each trial corrupts
-the newer of two checkpoints and runs `find_latest`. It passes if the older checkpoint is chosen, or the newer one with
-exactly its original contents (extra files are ignored). Other contents or an exception are a failure.
+The trials are divided among checkpoints written by one rank and with two shards, with and without frozen and tied
+parameters. Each trial corrupts the newer of two checkpoints and restores as a job would. It passes if the older
+checkpoint is chosen, or the newer one with exactly its original state. Another state or an exception is a failure.
+
+The two checkpoints share their frozen file, so damage to it hits both. A model with the same frozen parameters must
+restore nevertheless. Any other model may then find no checkpoint, but must never continue with its own parameters.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import logging
 import random
 import struct
 import sys
@@ -20,14 +24,16 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_contract.checkpoint_files import is_shared_file
+from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
     ExpectedCheckpoint,
@@ -38,79 +44,110 @@ from disttrain_runtime.checkpoint.manifest import (
     decode,
     encode,
 )
+from disttrain_runtime.checkpoint.opening import BroadcastLoader, LazyLoader, Loader
 from disttrain_runtime.checkpoint.restore import find_latest
 from disttrain_runtime.checkpoint.sharded import make_draft_name
 from disttrain_runtime.checkpoint.slices import TensorSlice
+from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
+from disttrain_runtime.distributed.group import SoloGroup
 
 Files = dict[str, bytes]
 RESULTS = Path(__file__).parents[1] / "results"
 MANIFEST = "manifest.json"
 OLD, NEW = 10, 20
 SAMPLING = Sampling(seed=0, randomness="r", samples=100, batch_size=10)
-FINGERPRINT = Fingerprint(parameters=(ParameterShape("w", "float32", (64,)),), optimizer="AdamW")
-EXPECTED = ExpectedCheckpoint(job="job", sampling=SAMPLING, fingerprint=FINGERPRINT)
+FROZEN_NAMES = ("base", "tied")
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """A kind of checkpoint, and the value of the restoring model's frozen parameters. The saved ones are 1."""
+
+    is_sharded: bool = False
+    has_frozen: bool = False
+    own_frozen_value: float | None = None
+
+    @property
+    def fingerprint(self) -> Fingerprint:
+        """The model's tensors."""
+        names = ("w", *FROZEN_NAMES) if self.has_frozen else ("w",)
+        return Fingerprint(parameters=tuple(ParameterShape(n, "float32", (64,)) for n in names), optimizer="AdamW")
+
+    @property
+    def corruptions(self) -> dict[str, Corruption]:
+        """The damage that applies to this kind."""
+        return CORRUPTIONS | ({"hostile slice": hostile_slice} if self.is_sharded else {})
 
 
 class CorruptibleVolume:
     """A volume with two checkpoints. The files of the newer one can be replaced."""
 
-    def __init__(self, job_dir: Path, *, sharded: bool = False) -> None:
-        self.volume, self._fence = Volume(job_dir), Fence(job_dir, FenceHolder("uid", 1))
+    def __init__(self, job_dir: Path, kind: Kind) -> None:
+        self.volume, self._fence, self.kind = Volume(job_dir), Fence(job_dir, FenceHolder("uid", 1)), kind
         self.volume.create()
         self._fence.claim()
         for step in (OLD, NEW):
-            (self._write_sharded if sharded else self._write)(step)
+            (self._write_sharded if kind.is_sharded else self._write)(step)
         self.older, self.newer = (self._read(step) for step in (OLD, NEW))
         self.on_disk = dict(self.newer)
 
     def _write(self, step: int) -> None:
-        write_checkpoint(
-            self.volume, self._fence, SnapshotBuffers().capture(make_state(step)).finish(), make_metadata(step)
-        )
+        snapshot = self._capture(make_state(step, self.kind), "model", "")
+        write_checkpoint(self.volume, self._fence, snapshot, make_metadata(step, self.kind))
 
     def _write_sharded(self, step: int) -> None:
         draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
         for shard in (0, 1):
-            snapshot = SnapshotBuffers().capture({f"part_{shard}": make_shard(step, shard)}).finish()
-            write_shard(draft, shard, snapshot, make_metadata(step), self._fence)
+            snapshot = self._capture({f"part_{shard}": make_state(step, self.kind, shard)}, f"part_{shard}", "model.")
+            write_shard(draft, shard, snapshot, make_metadata(step, self.kind), self._fence)
         commit_sharded(self.volume, self._fence, draft)
 
+    def _capture(self, state: dict[str, Any], key: str, prefix: str) -> Snapshot:
+        frozen = {key: {prefix + name: torch.empty(0) for name in FROZEN_NAMES}}  # A capture needs only the names.
+        return SnapshotBuffers().capture(state, constants=Constants(frozen, {})).finish()
+
     def replace_files(self, files: Files) -> None:
-        """Replace the files of the newer checkpoint, writing only those that differ."""
-        folder = self.volume.path(NEW)
+        """Replace the files of the newer checkpoint, writing only those that differ. Shared files change in both."""
+        folder, older = self.volume.path(NEW), self.volume.path(OLD)
         for name in self.on_disk.keys() - files.keys():
             (folder / name).unlink()
+            if is_shared_file(name):
+                (older / name).write_bytes(self.older[name])
         for name, data in files.items():
+            if is_shared_file(name) and name not in self.on_disk:
+                (folder / name).hardlink_to(older / name)
             if self.on_disk.get(name) != data:
                 (folder / name).write_bytes(data)
         self.on_disk = dict(files)
+
+    @property
+    def is_older_damaged(self) -> bool:
+        """Whether a file that both checkpoints share is damaged."""
+        return any(is_shared_file(name) and data != self.older[name] for name, data in self.on_disk.items())
 
     def _read(self, step: int) -> Files:
         return {path.name: path.read_bytes() for path in sorted(self.volume.path(step).iterdir())}
 
 
-def make_state(step: int) -> dict[str, object]:
-    """Return a model and optimizer state whose values identify the step."""
-    moments = {"exp_avg": torch.full((64,), step / 7), "step": torch.tensor(float(step))}
-    return {"model": {"w": torch.full((64,), float(step))}, "optimizer": {"state": {0: moments}, "lr": 0.1}}
+def make_state(step: int, kind: Kind, shard: int | None = None) -> dict[str, Any]:
+    """Return a model and optimizer state whose values identify the step, or one of its two shards."""
 
-
-def make_shard(step: int, shard: int) -> dict[str, object]:
-    """Return one of two shards of the state that `make_state` returns."""
-
-    def make_slice(value: float) -> TensorSlice:
+    def fill(value: float) -> Any:
+        if shard is None:
+            return torch.full((64,), value)
         return TensorSlice(torch.full((32,), value), (32 * shard,), (64,))
 
-    moments = {"exp_avg": make_slice(step / 7), "step": torch.tensor(float(step))}
-    return {"model": {"w": make_slice(float(step))}, "optimizer": {"state": {0: moments}, "lr": 0.1}}
+    frozen = dict.fromkeys(FROZEN_NAMES, fill(1.0)) if kind.has_frozen else {}
+    moments = {"exp_avg": fill(step / 7), "step": torch.tensor(float(step))}
+    return {"model": {"w": fill(float(step)), **frozen}, "optimizer": {"state": {0: moments}, "lr": 0.1}}
 
 
-def make_metadata(step: int) -> CheckpointMetadata:
+def make_metadata(step: int, kind: Kind) -> CheckpointMetadata:
     """Return the manifest metadata for a step."""
     return CheckpointMetadata(
-        job="job", step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING, fingerprint=FINGERPRINT
+        job="job", step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING, fingerprint=kind.fingerprint
     )  # fmt: skip
 
 
@@ -304,8 +341,13 @@ CORRUPTIONS: dict[str, Corruption] = {
     "hostile file": hostile_file,
     "hostile manifest": hostile_manifest,
 }
-SHARDED_CORRUPTIONS = CORRUPTIONS | {"hostile slice": hostile_slice}
-KINDS = {"one piece": CORRUPTIONS, "parts": SHARDED_CORRUPTIONS}
+KINDS = {
+    "one piece": Kind(),
+    "parts": Kind(is_sharded=True),
+    "same frozen": Kind(has_frozen=True, own_frozen_value=1.0),
+    "other frozen": Kind(has_frozen=True, own_frozen_value=2.0),
+    "frozen parts": Kind(is_sharded=True, has_frozen=True),
+}
 
 
 def _replace_with_valid_digest(files: Files, name: str, data: bytes) -> None:
@@ -316,24 +358,39 @@ def _replace_with_valid_digest(files: Files, name: str, data: bytes) -> None:
 
 
 def classify_restore(job: CorruptibleVolume) -> str:
-    """Run `find_latest` and return "rejected", "unchanged" or a description of the failure."""
+    """Find and load a checkpoint, and return "rejected", "unchanged" or a description of the failure."""
+    kind, value = job.kind, job.kind.own_frozen_value
+    own = {} if value is None else {"model": dict.fromkeys(FROZEN_NAMES, torch.full((64,), value))}
+    loader: Loader = (
+        LazyLoader(job.volume) if kind.is_sharded else BroadcastLoader(SoloGroup(0, 1, torch.device("cpu")), own)
+    )
+    expected = ExpectedCheckpoint(job="job", sampling=SAMPLING, fingerprint=kind.fingerprint)
     try:
-        candidate = find_latest(job.volume, EXPECTED).verified
+        found = find_latest(job.volume, expected, loader.verify).verified
+        if found is None:
+            return "rejected" if job.is_older_damaged and value != 1.0 else "no checkpoint was found"
+        sizes = {entry.name: entry.bytes for entry in found.manifest.files}
+        state = read_tensors(loader.load(found.manifest.step, found.files.items(), sizes))
     except Exception as error:
         return f"raised {type(error).__name__}: {error}"[:200]
-    if candidate is None:
-        return "no checkpoint was found, although the older one is valid"
-    original = job.older if candidate.manifest.step == OLD else job.newer
-    manifest, digest = decode(original[MANIFEST])
-    contents = {name: data for name, data in original.items() if name != MANIFEST}
-    if (candidate.manifest, candidate.digest, dict(candidate.files)) != (manifest, digest, contents):
+    step = OLD if found.manifest.step == OLD else NEW
+    manifest, _ = decode((job.older if step == OLD else job.newer)[MANIFEST])
+    is_same_manifest = replace(found.manifest, files=()) == replace(manifest, files=())
+    if not is_same_manifest or _describe(state) != _describe(make_state(step, kind)):
         return "ACCEPTED"
-    return "rejected" if candidate.manifest.step == OLD else "unchanged"
+    return "rejected" if step == OLD else "unchanged"
+
+
+def _describe(state: Any) -> Any:
+    """Return nested state in a form that can be compared exactly."""
+    if isinstance(state, dict):
+        return {key: _describe(value) for key, value in state.items()}
+    return (state.dtype, state.tolist()) if isinstance(state, torch.Tensor) else state
 
 
 def run(job_dir: Path, count: int, seed: int, kind: str = "one piece") -> dict[str, Counter[str]]:
     """Run `count` trials on one of the `KINDS` of checkpoint and count the outcomes by corruption."""
-    rng, job, corruptions = random.Random(seed), CorruptibleVolume(job_dir, sharded=kind == "parts"), KINDS[kind]
+    rng, job, corruptions = random.Random(seed), CorruptibleVolume(job_dir, KINDS[kind]), KINDS[kind].corruptions
     outcomes: dict[str, Counter[str]] = {name: Counter() for name in corruptions}
     for _ in range(count):
         name = rng.choice(list(corruptions))
@@ -352,18 +409,19 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=100_000)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(2**32))
     options = parser.parse_args()
+    logging.disable(logging.WARNING)  # Every restore by a model with other frozen parameters warns.
     print(f"seed {options.seed}", flush=True)
     start = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         candidate = {kind: run(Path(folder) / kind, options.count // len(KINDS), options.seed, kind) for kind in KINDS}
     elapsed, invalid = time.monotonic() - start, 0
-    print(f"{'checkpoint':<12}{'damage':<18}{'tried':>8}{'rejected':>10}{'unchanged':>11}{'accepted':>10}")
+    print(f"{'checkpoint':<14}{'damage':<18}{'tried':>8}{'rejected':>10}{'unchanged':>11}{'accepted':>10}")
     for kind, outcomes in candidate.items():
         for name, counts in outcomes.items():
             accepted = counts.total() - counts["rejected"] - counts["unchanged"]
             invalid += accepted
             columns = f"{counts.total():>8}{counts['rejected']:>10}{counts['unchanged']:>11}{accepted:>10}"
-            print(f"{kind:<12}{name:<18}{columns}")
+            print(f"{kind:<14}{name:<18}{columns}")
     print(f"{options.count} trials in {elapsed:.0f} s: {invalid} accepted or mishandled")
     RESULTS.mkdir(exist_ok=True)
     result = {

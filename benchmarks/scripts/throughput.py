@@ -66,12 +66,12 @@ def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[fl
     return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
 
 
-def summarize(samples: Sequence[Sample]) -> TargetResult:
+def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECONDS) -> TargetResult:
     """Compare the pairs. A target this close to 1 is met if the interval reaches it."""
     ours, baseline = _list_speeds(samples, OURS), _list_speeds(samples, BASELINE)
     ratio, low, high = estimate_ratio(ours, baseline)
     step_seconds = 1 / statistics.median(baseline)
-    caveat = "" if step_seconds >= MIN_STEP_SECONDS else " That is shorter than the 100 ms that the target assumes."
+    caveat = "" if step_seconds >= min_step_seconds else " That is shorter than the 100 ms that the target assumes."
     return TargetResult(
         value=ratio,
         target=f">= {LIMIT}",

@@ -105,6 +105,13 @@ def state_of(value: float) -> dict[str, Any]:
     return {"model": {"w": torch.full((64,), float(value))}}
 
 
+def flip_last_bit(path: Path) -> None:
+    """Damage a file in place, and thereby all hard links to it."""
+    data = bytearray(path.read_bytes())
+    data[-1] ^= 1
+    path.write_bytes(data)
+
+
 @contextmanager
 def block_commits(job: CheckpointDir) -> Iterator[None]:
     """Hold the fence's lock, so that a save blocks just before its commit."""

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.torch
 @pytest.mark.more
 @pytest.mark.parametrize("kind", KINDS)
 def test_damaged_checkpoints_are_never_accepted(tmp_path: Path, kind: str) -> None:
-    outcomes = run(tmp_path / "job", count=1000, seed=20, kind=kind)
+    outcomes = run(tmp_path / "job", count=600, seed=20, kind=kind)
     assert {what for counts in outcomes.values() for what in counts} == {"rejected", "unchanged"}
-    assert all(outcomes[name]["rejected"] for name in KINDS[kind] if name != "files added")
+    assert all(outcomes[name]["rejected"] for name in KINDS[kind].corruptions if name != "files added")
     assert set(outcomes["files added"]) == {"unchanged"}

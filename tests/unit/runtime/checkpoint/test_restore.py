@@ -21,7 +21,7 @@ from disttrain_runtime.checkpoint.opening import search
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.restore import assemble, find_latest
 from disttrain_runtime.errors import ForeignCheckpointError, StorageError
-from support.checkpoints import SAMPLING, CheckpointDir
+from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 
 pytestmark = pytest.mark.torch
 
@@ -35,12 +35,6 @@ def test_newest_checkpoint_is_restored(job: CheckpointDir) -> None:
     state = assemble(result.verified.files.items())
     assert state["model"]["w"].tolist() == [30.0] * 64
     assert state["optimizer"] == {"state": {0: {"step": state["optimizer"]["state"][0]["step"]}}, "lr": 0.1}
-
-
-def flip(path: Path) -> None:
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    path.write_bytes(data)
 
 
 def replace_with_symlink(path: Path) -> None:
@@ -57,8 +51,8 @@ def replace_with_fifo(path: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "why"),
     [
-        (lambda folder: flip(folder / "model.safetensors"), "model.safetensors does not match its digest"),
-        (lambda folder: flip(folder / "structure.json"), "structure.json does not match its digest"),
+        (lambda folder: flip_last_bit(folder / "model.safetensors"), "model.safetensors does not match its digest"),
+        (lambda folder: flip_last_bit(folder / "structure.json"), "structure.json does not match its digest"),
         (lambda folder: (folder / "optimizer.safetensors").unlink(), "optimizer.safetensors is missing"),
         (lambda folder: (folder / "manifest.json").unlink(), "manifest.json is missing"),
         (lambda folder: os.truncate(folder / "model.safetensors", 20), "model.safetensors has 20 bytes instead of"),
@@ -235,7 +229,7 @@ def test_other_directories_are_ignored(job: CheckpointDir) -> None:
 
 
 def test_training_starts_fresh_if_all_are_damaged(job: CheckpointDir) -> None:
-    flip(job.save(10) / "model.safetensors")
+    flip_last_bit(job.save(10) / "model.safetensors")
     result = search(job.volume, job.expected)
     assert result.verified is None
     assert result.skipped == ("step 10: model.safetensors does not match its digest",)

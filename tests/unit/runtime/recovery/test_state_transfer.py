@@ -22,7 +22,9 @@ from disttrain_runtime.recovery.state_transfer import (
     NO_STATE,
     TransferPlan,
     plan_state_transfer,
+    recv_missing_state,
     recv_state,
+    send_missing_state,
     send_state,
     split_into_chunks,
 )
@@ -113,6 +115,20 @@ def test_all_tensor_kinds_arrive_intact() -> None:
     for name, tensor in STATE["model"].items():  # type: ignore[union-attr]
         assert torch.equal(state["model"][name], tensor) and state["model"][name].dtype == tensor.dtype
     assert state["optimizer"]["betas"] == (0.9, 0.999) and state["optimizer"]["state"][0]["step"] == 3.0
+
+
+def test_equal_frozen_tensors_are_not_sent() -> None:
+    model = {"same": torch.ones(4), "other": torch.ones(4), "trained": torch.ones(4)}
+    own = {"same": torch.ones(4), "other": torch.zeros(4)}
+    sender, receiver = FakeGroup(), FakeGroup()
+    sender.receive, receiver.receive = receiver.receive, sender.receive  # type: ignore[method-assign]
+    frozen = {"model": {name: model[name] for name in own}}
+    thread = threading.Thread(target=send_missing_state, args=({"model": model}, frozen, sender, [1], lambda: None))
+    thread.start()
+    state = recv_missing_state({"model": own}, receiver, 0, lambda: None)  # type: ignore[arg-type]
+    thread.join(20)
+    assert state["model"]["same"] is own["same"]
+    assert all(torch.equal(state["model"][name], tensor) for name, tensor in model.items())
 
 
 def test_each_chunk_triggers_heartbeat_on_both_ends() -> None:

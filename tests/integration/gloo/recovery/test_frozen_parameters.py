@@ -1,0 +1,129 @@
+"""Jobs with frozen parameters store them once, and never continue with other ones."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from disttrain_contract.checkpoint_files import StoredCheckpoint
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from support.checkpoints import flip_last_bit
+from support.scenarios.jobs import (
+    STEPS,
+    assert_state_close,
+    kill_and_recover,
+    list_restores,
+    load_checkpoint,
+    load_state,
+    run_job,
+    start_paused,
+    with_parallelism,
+)
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+
+def make_config(folder: Path, shard: str | None = None) -> RunConfig:
+    config = RunConfig(
+        entrypoint="support.tasks.frozen:build",
+        args=(f"--marker={folder / 'changed'}",),
+        checkpoint=CheckpointConfig(every_steps=5, asynchronous=False),
+    )
+    return with_parallelism(config, shard=shard) if shard else config
+
+
+def get_step(folder: Path, step: int) -> Path:
+    return folder / "job" / "checkpoints" / f"step-{step:08d}"
+
+
+def train_until_step_10(folder: Path, config: RunConfig) -> dict[str, torch.Tensor]:
+    """Run the job, delete its final checkpoint and return that checkpoint's tensors."""
+    run_job(folder, "job", config, 2)
+    expected = load_state(folder, "job")
+    shutil.rmtree(get_step(folder, STEPS))
+    return expected
+
+
+def assert_equal(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> None:
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("shard", [None, "full"])
+def test_damaged_frozen_file_costs_no_checkpoint(tmp_path: Path, shard: str | None) -> None:
+    config = make_config(tmp_path, shard)
+    expected = train_until_step_10(tmp_path, config)
+    name = max(get_step(tmp_path, 10).glob("frozen-*")).name
+    assert (get_step(tmp_path, 5) / name).samefile(get_step(tmp_path, 10) / name)
+    flip_last_bit(get_step(tmp_path, 10) / name)
+
+    assert [step for step, _ in list_restores(run_job(tmp_path, "job", config, 2, incarnation=2))] == [10]
+    assert_equal(load_state(tmp_path, "job"), expected)
+    for step in (5, 10, STEPS):
+        checkpoint = StoredCheckpoint.open(get_step(tmp_path, step))
+        checkpoint.verify(checkpoint.files)
+
+
+@pytest.mark.more
+def test_finished_job_repairs_its_result(tmp_path: Path) -> None:
+    config = make_config(tmp_path)
+    run_job(tmp_path, "job", config, 2)
+    flip_last_bit(get_step(tmp_path, STEPS) / "frozen-model.safetensors")
+    run_job(tmp_path, "job", config, 2, incarnation=2)
+    checkpoint = StoredCheckpoint.open(get_step(tmp_path, STEPS))
+    checkpoint.verify(checkpoint.files)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("before", "after"), [(None, None), ("full", "full"), (None, "full"), ("full", None)])
+def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: str | None, after: str | None) -> None:
+    expected = train_until_step_10(tmp_path, make_config(tmp_path, before))
+    (tmp_path / "changed").touch()
+    ranks = run_job(tmp_path, "job", make_config(tmp_path, after), 2, incarnation=2)
+    assert list_restores(ranks) == [(10, "volume")]
+    (assert_equal if before == after else assert_state_close)(load_state(tmp_path, "job"), expected)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_replacement_continues_with_survivors_frozen_parameters(tmp_path: Path, is_changed: bool) -> None:
+    config = make_config(tmp_path)
+    run_job(tmp_path, "baseline", config, 2)
+    ranks, gate = start_paused(tmp_path, config, 2, 7)
+    if is_changed:
+        (tmp_path / "changed").touch()
+    kill_and_recover(ranks, gate, 0)
+    assert list_restores(ranks)[-1][1] == "survivor"
+    assert_equal(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
+    assert (get_step(tmp_path, 5) / "frozen-model.safetensors").samefile(
+        get_step(tmp_path, STEPS) / "frozen-model.safetensors"
+    )
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("shard", [None, "full"])
+def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> None:
+    pytest.importorskip("peft")
+    config = replace(
+        make_config(tmp_path, shard),
+        entrypoint="support.tasks.frozen:build_lora",
+        args=(),
+        checkpoint=CheckpointConfig(every_steps=1, asynchronous=False),
+    )
+    commits = run_job(tmp_path, "job", config, 2).reports.checkpoints
+    folder = get_step(tmp_path, commits[-1].step)
+    tensors = StoredCheckpoint.open(folder).list_tensors()
+    assert tensors["base_model.model.lm_head.weight"].tied_to == "base_model.model.transformer.wte.weight"
+    for name, tensor in tensors.items():
+        assert {file.startswith("frozen-") for file in tensor.files} == {"lora_" not in name}, name
+    frozen = list(folder.glob("frozen-*"))
+    assert all(path.stat().st_nlink == 3 for path in frozen)
+    assert commits[0].bytes - commits[-1].bytes >= sum(path.stat().st_size for path in frozen) - 100
+    assert load_checkpoint(tmp_path, "job", commits[-1].step)["model"].keys() == tensors.keys()

@@ -1,0 +1,216 @@
+"""Frozen parameters and static files are stored once, and tied parameters are not stored twice."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from disttrain_contract.checkpoint_files import StoredCheckpoint
+from disttrain_contract.messages import Checkpoint
+from disttrain_runtime.checkpoint import emergency
+from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.fence import FenceHolder
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape, RejectedError
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
+from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
+from disttrain_runtime.checkpoint.remote.store import Store
+from disttrain_runtime.checkpoint.restore import assemble, find_latest, verify
+from disttrain_runtime.checkpoint.saver import Saver
+from disttrain_runtime.checkpoint.sharing import FileWriter
+from disttrain_runtime.checkpoint.writer import write_checkpoint
+from disttrain_runtime.strategies.snapshot import StateSnapshot
+from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
+from support.remote_checkpoints import memory_store, new_volume
+
+pytestmark = pytest.mark.torch
+
+FROZEN, SIZE = "frozen-model.safetensors", 10_000
+FINGERPRINT = Fingerprint(
+    parameters=tuple(
+        ParameterShape(name, "float32", (SIZE if name in ("base", "head") else 4,))
+        for name in ("w", "base", "head", "average")
+    ),
+    optimizer="SGD",
+)
+EXPECTED = ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
+
+
+def make_model() -> dict[str, torch.Tensor]:
+    base = torch.arange(float(SIZE))
+    return {"w": torch.zeros(4), "base": base, "head": base.detach(), "average": torch.zeros(4)}
+
+
+def select_frozen(model: dict[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
+    return {"model": {name: tensor for name, tensor in model.items() if name != "w"}}
+
+
+@dataclass
+class Process:
+    """The model, the buffers and the writer of one rank."""
+
+    job: CheckpointDir
+    model: dict[str, torch.Tensor] = field(default_factory=make_model)
+    buffers: SnapshotBuffers = field(default_factory=SnapshotBuffers)
+    writer: FileWriter = field(default_factory=FileWriter)
+
+    @property
+    def constants(self) -> Constants:
+        return Constants(select_frozen(self.model), {"notes.txt": b"notes"})
+
+    def save(self, step: int) -> Path:
+        self.model["w"].fill_(step)
+        snapshot = self.buffers.capture({"model": self.model}, constants=self.constants).finish()
+        metadata = self.job.metadata(step, fingerprint=FINGERPRINT)
+        return write_checkpoint(self.job.volume, self.job.fence, snapshot, metadata, self.writer).path
+
+
+def load(path: Path) -> dict[str, list[float]]:
+    files = verify(path, int(path.name[5:]), EXPECTED).files
+    return {name: tensor.tolist() for name, tensor in assemble(files.items())["model"].items()}
+
+
+def test_shared_files_outlive_retention(job: CheckpointDir, saver_of: Callable[..., Saver]) -> None:
+    saver, process, sizes = saver_of(job, keep=1), Process(job), []
+    for step in (1, 2, 3):
+        saver.save({"model": process.model}, job.metadata(step, fingerprint=FINGERPRINT), constants=process.constants)
+        (event,) = saver.finish()
+        assert isinstance(event, Checkpoint)
+        sizes.append(event.bytes)
+    assert 4 * SIZE < sizes[0] < 8 * SIZE and max(sizes[1:]) < SIZE
+    assert job.volume.steps() == (3,)
+    assert load(job.volume.path(3)) == {name: tensor.tolist() for name, tensor in process.model.items()}
+    assert StoredCheckpoint.open(job.volume.path(3)).read_static_file("notes.txt") == b"notes"
+
+
+def test_new_process_links_only_equal_file(job: CheckpointDir) -> None:
+    first, second, other = Process(job).save(1), Process(job).save(2), Process(job)
+    other.model["base"][-1] = 0
+    third = other.save(3)
+    assert (first / FROZEN).samefile(second / FROZEN) and (first / "static-notes.txt").samefile(
+        third / "static-notes.txt"
+    )
+    assert (load(second)["head"][-1], load(third)["head"][-1]) == (SIZE - 1, 0)
+
+
+def test_tensor_that_changes_leaves_frozen_file(job: CheckpointDir) -> None:
+    process, paths = Process(job), []
+    for step in (1, 2, 3):
+        process.model["average"].data.add_(1)  # This does not advance the version counter.
+        paths.append(process.save(step))
+    assert [load(path)["average"][0] for path in paths] == [1, 2, 3]
+    assert (paths[1] / FROZEN).samefile(paths[2] / FROZEN)
+
+
+def test_each_checkpoint_has_copy_without_hard_links(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+
+    monkeypatch.setattr(os, "link", refuse)
+    process = Process(job)
+    assert load(process.save(1))["base"] == load(process.save(2))["base"] == process.model["base"].tolist()
+
+
+@pytest.mark.parametrize("damage", [flip_last_bit, Path.unlink, partial(os.truncate, length=9)])
+def test_next_save_repairs_damaged_file(job: CheckpointDir, damage: Callable[[Path], None]) -> None:
+    process = Process(job)
+    paths = [process.save(1), process.save(2)]
+    damage(paths[1] / FROZEN)
+    if (paths[1] / FROZEN).exists():
+        os.utime(paths[1] / FROZEN, ns=(0, 0))  # The clock of the file system may not have advanced since the save.
+    paths.append(process.save(3))
+    assert [load(path)["w"][0] for path in paths] == [1, 2, 3]
+
+
+def test_read_back_stops_links_to_silently_damaged_file(job: CheckpointDir) -> None:
+    Process(job).save(1)
+    os.utime(job.volume.path(1) / FROZEN, ns=(0, 0))
+    process = Process(job)
+    path = process.save(2)
+    flip_last_bit(path / FROZEN)
+    os.utime(path / FROZEN, ns=(0, 0))
+    with pytest.raises(RejectedError, match=FROZEN):
+        ReadBackVerifier().try_verify(path, 2)
+    assert load(process.save(3))["base"] == load(path)["base"]
+
+
+def test_only_equal_model_replaces_damaged_file(job: CheckpointDir) -> None:
+    flip_last_bit(Process(job).save(1) / FROZEN)
+    (job.volume.path(1) / "static-notes.txt").unlink()
+    model = make_model()
+    found = find_latest(job.volume, EXPECTED, partial(verify, frozen=select_frozen(model))).verified
+    assert found is not None and FROZEN not in found.files
+    model["base"][[1, 2]] = model["base"][[2, 1]]
+    result = find_latest(job.volume, EXPECTED, partial(verify, frozen=select_frozen(model)))
+    assert result.verified is None and result.skipped == (f"step 1: {FROZEN} does not match its digest",)
+
+
+def test_emergency_checkpoint_shares_files(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(emergency, "TAKEOVER_SECONDS", 0)
+    first, process = Process(job).save(1), Process(job)
+    metadata = job.metadata(2, fingerprint=FINGERPRINT)
+    emergency.save(job.volume.job_dir, job.fence.holder, {"model": process.model}, metadata, 1, process.constants)
+    assert (first / FROZEN).samefile(job.volume.path(2) / FROZEN)
+
+
+def test_snapshot_follows_ties() -> None:
+    snapshot, model = StateSnapshot(), make_model()
+    snapshot.save(model)
+    assert snapshot.view()["base"] is snapshot.view()["head"]
+    snapshot.save(model | {"head": -model["base"]})
+    assert (snapshot.view()["base"][1], snapshot.view()["head"][1]) == (1, -1)
+
+
+def record_uploads(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    paths: list[str] = []
+    write = store.write
+
+    def record(path: str, chunks: Any) -> None:
+        paths.append(path)
+        write(path, chunks)
+
+    monkeypatch.setattr(store, "write", record)
+    return paths
+
+
+def test_remote_keeps_one_copy_while_it_is_needed(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, process = memory_store(), Process(job)
+    remote, uploads = RemoteCheckpoints(store, job.fence), record_uploads(store, monkeypatch)
+    stored = []
+    for step in (1, 2, 3, 4, 5):
+        if step == 4:
+            process = Process(job)
+            process.model["base"][0] = -1
+        process.save(step)
+        remote.copy(job.volume, step, keep=2)
+        stored.append([store.exists(path) for path in uploads if path.endswith(FROZEN)])
+    assert stored == [[True], [True], [True], [True, True], [False, True]]
+    fresh = new_volume(job, FenceHolder("uid", 2))
+    assert RemoteCheckpoints(store, fresh.fence).fetch(fresh.volume, EXPECTED, ()).step == 5
+    assert load(fresh.volume.path(5)) == load(job.volume.path(5))
+
+
+def test_damaged_remote_file_is_replaced(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = memory_store()
+    uploads, original = record_uploads(store, monkeypatch), (Process(job).save(1) / FROZEN).read_bytes()
+    RemoteCheckpoints(store, job.fence).copy(job.volume, 1, keep=2)
+    (path,) = (path for path in uploads if path.endswith(FROZEN))
+    store.put(path, bytes(len(original)))
+
+    fresh = new_volume(job, FenceHolder("uid", 2))
+    RemoteCheckpoints(store, fresh.fence).fetch(fresh.volume, EXPECTED, ())
+    assert find_latest(fresh.volume, EXPECTED).verified is None
+    assert find_latest(fresh.volume, EXPECTED, partial(verify, frozen=select_frozen(make_model()))).verified
+    Process(fresh).save(2)
+    RemoteCheckpoints(store, fresh.fence).copy(fresh.volume, 2, keep=2)
+    assert b"".join(store.read(path)) == original
