@@ -7,8 +7,8 @@ optimizer or about how replicas synchronize. The plans are `Replicated`, `FSDP`,
 
 from __future__ import annotations
 
-import logging
 import gc
+import logging
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
