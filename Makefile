@@ -139,6 +139,10 @@ test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on th
 			tests/integration/gloo/recovery/test_reconfigure.py tests/integration/gloo/recovery/test_timeouts.py || exit 1; \
 	done
 
+.PHONY: model-matrix
+model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
+	@PYTHONPATH=tests $(PY) -c "from support.scenarios.hub_matrix import main; main()"
+
 .PHONY: accuracy
 accuracy: setup ## compare the accuracy of asynchronous strategies with five synchronous runs
 	@$(PY) -m pytest -q -m accuracy
@@ -184,6 +188,10 @@ install: cluster-up image-load ## install the operator into the cluster with Hel
 .PHONY: bench-setup
 bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older commit, and `make test` (over an hour)
 	@$(PY) -m benchmarks.first_run $(OPTIONS)
+
+.PHONY: bench-examples
+bench-examples: setup ## record the learning curves of the examples, as root (EXAMPLES=finetune_whisper for one)
+	@$(PY) -m benchmarks.examples $(EXAMPLES)
 
 .PHONY: bench-compare
 bench-compare: setup ## compare step time, final weights and recovery time with an older commit (BASELINE=647bbbd)
@@ -260,6 +268,10 @@ bench-task-throughput: setup ## compare the speed of a Task without faults with 
 .PHONY: bench-strategies
 bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
+
+.PHONY: bench-shard-memory
+bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand-written FSDP2 (needs 10 GB)
+	@$(PY) -m benchmarks.strategies.shard_memory $(OPTIONS)
 
 .PHONY: bench-storm
 bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)

@@ -26,6 +26,7 @@ BENCHMARKS = {
     "recoverable_step": "recovery.recoverable_step",
     "recoverable_step_split": "recovery.recoverable_step",
     "script_throughput": "scripts.throughput",
+    "shard_peak_memory": "strategies.shard_memory",
     "steps_under_faults": "scripts.faults",
     "storm": "recovery.storm",
     "task_throughput": "scripts.throughput",

@@ -6,6 +6,7 @@ the job would fail only after an epoch of training.
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from typing import Any
 
 from torch import Tensor, nn
@@ -24,6 +25,7 @@ class BatchNormCheck:
     def __init__(self, model: nn.Module) -> None:
         self._layers = [m for m in model.modules() if isinstance(m, _BatchNorm) and m.training]
         self._observed, self._has_scalar_channels = False, False
+        self.has_local_statistics = any(not isinstance(layer, nn.SyncBatchNorm) for layer in self._layers)
         self._hooks = [m.register_forward_pre_hook(self._observe) for m in self._layers]
 
     def _observe(self, norm: nn.Module, inputs: tuple[Any, ...]) -> None:
@@ -49,12 +51,13 @@ class BatchNormCheck:
         has_scalar_channels = (
             self._has_scalar_channels if self._observed else any(isinstance(m, nn.BatchNorm1d) for m in self._layers)
         )
-        smallest = len(task.train_data) % task.batch_size or task.batch_size
+        smallest = task.smallest_batch_size
         if not has_scalar_channels or smallest // max(1, replicas) // accumulate >= 2:
             return
         microbatches = f" and {accumulate} microbatches" if accumulate > 1 else ""
+        samples = f"{len(task.train_data)} samples" if isinstance(task.train_data, Sized) else "a stream"
         raise TaskError(
             f"Task: batch normalization needs 2 samples per replica, but the smallest batch has {smallest} for "
-            f"{replicas} replica{'' if replicas == 1 else 's'}{microbatches} ({len(task.train_data)} samples in "
+            f"{replicas} replica{'' if replicas == 1 else 's'}{microbatches} ({samples} in "
             f"batches of {task.batch_size}). Choose another batch_size."
         )

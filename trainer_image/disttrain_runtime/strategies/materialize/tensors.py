@@ -110,7 +110,7 @@ class ModuleSnapshot:
         for module, module_class, attributes, tables in self._states:
             object.__setattr__(module, "__class__", module_class)
             # The tables keep their identity, because the handle of a hook refers to its table.
-            for table, contents in [(vars(module), attributes), *tables]:
+            for table, contents in [(object.__getattribute__(module, "__dict__"), attributes), *tables]:
                 table.clear()
                 table.update(contents)
 

@@ -11,9 +11,7 @@ rank's parameters. `TensorSharder` shards the layers, also for the FSDP and pipe
 
 from __future__ import annotations
 
-import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
 from typing_extensions import override
 
 from disttrain_runtime.distributed.group import Group
@@ -57,7 +55,7 @@ class TensorParallel(ShardedPlan):
     def _shard_model(self, model: nn.Module) -> ModelShard:
         assert self.tensor_sharder is not None
         self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR))
-        _move_unsharded_layers(model, self.device)
+        self.materialize(model.modules())
         if self.config.activation_checkpointing:
             apply_activation_checkpointing(find_blocks(model))
         groups = {TENSOR: self._mesh.get_group(TENSOR)}
@@ -67,14 +65,3 @@ class TensorParallel(ShardedPlan):
     def finish_backward(self) -> None:
         if self.config.parallelism.sequence:
             reduce_partial_gradients(self.model.parameters(), self._mesh.get_group(TENSOR))
-
-
-def _move_unsharded_layers(model: nn.Module, device: torch.device) -> None:
-    """Move the layers that were not sharded to the device.
-
-    `model.to` would replace the sharded parameters and lose their gradient hooks, and moving the model before it is
-    sharded might exceed the device's memory.
-    """
-    for layer in model.modules():
-        if not any(isinstance(param, DTensor) for param in layer.parameters(recurse=False)):
-            layer._apply(lambda tensor: tensor.to(device), recurse=False)  # type: ignore[no-untyped-call]

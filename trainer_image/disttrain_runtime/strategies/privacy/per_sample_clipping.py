@@ -8,6 +8,7 @@ silently for some models, so this module checks that the per-sample gradients ar
 from __future__ import annotations
 
 import math
+import traceback
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,8 +18,9 @@ from opacus.optimizers import DPOptimizer
 from torch import Tensor, nn
 from typing_extensions import override
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
-from disttrain_runtime.errors import TaskError
+from disttrain_runtime.errors import TaskError, classify_failure
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
@@ -67,7 +69,15 @@ class PerSampleClipper:
         model = self._plan.model
         self._plan.save_buffers()
         _reset_hooks(model)
-        torch.autograd.backward(self._plan.compute_loss(batch))
+        try:
+            torch.autograd.backward(self._plan.compute_loss(batch))
+        except Exception as error:
+            if not _is_raised_in_opacus(error):
+                raise
+            raise TaskError(
+                f"Task: strategy.privacy cannot compute per-sample gradients for this model ({error!r}). Train only "
+                "standard layers, for example LoRA adapters, and freeze the others, or remove strategy.privacy."
+            ) from error
         _complete_sample_gradients(model, len(batch.share.indices))
         _check_sample_gradients_add_up(model)
         check_buffers_unchanged(model, self._plan.saved_buffers)
@@ -112,6 +122,12 @@ class _CheckpointedGradSampleModule(GradSampleModule):  # type: ignore[misc]
             super().capture_activations_hook(*args)
 
 
+def _is_raised_in_opacus(error: Exception) -> bool:
+    """Return whether an error comes from a hook of Opacus, and would come again, unlike a lack of memory."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
+    return classify_failure(error).failure_class is FailureClass.CODE and any(m.startswith("opacus") for m in modules)
+
+
 def _reset_hooks(model: nn.Module) -> None:
     """Drop what Opacus recorded in the previous pass.
 
@@ -139,7 +155,8 @@ def _complete_sample_gradients(model: nn.Module, samples: int) -> None:
             raise TaskError(
                 f"Task: strategy.privacy needs one row per sample along dimension 0 of each layer's input, but the "
                 f"layer of {name!r} saw {rows} rows for a batch of {samples}. Keep the samples separate in the model "
-                "and in collate, and expand shared inputs, such as positions, to one row per sample."
+                "and in collate, and expand shared inputs, such as positions, to one row per sample. For a model of "
+                "transformers, add position_ids to each sample, or freeze that layer."
             )
 
 

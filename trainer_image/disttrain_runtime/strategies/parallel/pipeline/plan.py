@@ -44,7 +44,6 @@ from disttrain_runtime.strategies.parallel.pipeline.boundaries import (
     copy_to_meta,
     get_shape_signature,
     infer_boundaries,
-    move_to_meta_,
 )
 from disttrain_runtime.strategies.parallel.pipeline.cost import measure_layer_costs
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
@@ -184,13 +183,11 @@ class Pipeline(ShardedPlan):
         self._meta_layers = self._meta_layers or copy_to_meta(self._source_layers)
         self._ranges = self._choose_ranges()
         self.chunks, self._schedules = {}, {}
-        position, layers = self._mesh.coordinate, [layer for _, layer in get_layer_chain(model)]
+        position = self._mesh.coordinate
         for index, (first, end) in enumerate(self._ranges):
             if self._get_stage(index) == position.stage:
                 self.chunks[index] = self._build_chunk(model, first, end)
-            else:
-                for layer in layers[first:end]:
-                    move_to_meta_(layer)
+                self.materialize(self.chunks[index].modules())
         sharded_axes = [*self._fsdp_axes[-1:], *([TENSOR] if self._options.tensor > 1 else [])]
         return self._make_shard(
             model,
@@ -204,7 +201,7 @@ class Pipeline(ShardedPlan):
     def _build_chunk(self, model: nn.Module, first: int, end: int) -> VirtualStage:
         """Move a range of the model's layers to the device, and apply the other kinds of parallelism to them."""
         chain = get_layer_chain(model)[first:end]
-        layers = [layer.to(self.device) for _, layer in chain]
+        layers = [layer for _, layer in chain]
         if self.tensor_sharder is not None:
             self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._layer_names[first:end])
         if self.config.activation_checkpointing:
@@ -365,7 +362,7 @@ def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int) -> None:
     """Reject batch normalization if a microbatch would be padded, because the padding would enter its statistics."""
     if not any(isinstance(module, _BatchNorm) for module in task.model.modules()):
         return
-    batch_sizes = {task.batch_size, len(task.train_data) % task.batch_size or task.batch_size}
+    batch_sizes = {task.batch_size, task.smallest_batch_size}
     ranges = (split_range(size, rank, dp_size) for size in batch_sizes for rank in range(dp_size))
     sizes = sorted({end - first for first, end in ranges})
     if any(size % num_microbatches or size < 2 * num_microbatches for size in sizes):
