@@ -15,11 +15,13 @@ from typing import Any
 
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
+    "checkpoint_run_time": "checkpoint.run_time",
     "edit_to_step": "startup.samples",
     "goodput": "recovery.trace",
     "hang": "recovery.hang",
     "lightning_recovery": "scripts.recovery",
     "local_start": "startup.samples",
+    "lora_checkpoint_bytes": "checkpoint.lora_bytes",
     "partition": "recovery.partition",
     "recoverable_step": "recovery.recoverable_step",
     "recoverable_step_split": "recovery.recoverable_step",
@@ -27,6 +29,7 @@ BENCHMARKS = {
     "shard_peak_memory": "strategies.shard_memory",
     "steps_under_faults": "scripts.faults",
     "storm": "recovery.storm",
+    "task_throughput": "scripts.throughput",
     "trainer_recovery": "scripts.recovery",
 }
 """Maps each result file to the module whose `build_report` presents it."""
