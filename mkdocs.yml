@@ -56,6 +56,7 @@ nav:
           - Your own loop: guides/training-context.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
+          - Large models: guides/large-models.md
           - Streams: guides/streams.md
       - Run:
           - Run a script: guides/run.md

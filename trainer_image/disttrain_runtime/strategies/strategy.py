@@ -30,14 +30,17 @@ from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
-from disttrain_runtime.checkpoint.lazy import read_tensors
+from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.state_transfer import gather_state
-from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
+from disttrain_runtime.strategies.extra_state import ExtraState, find_averaged_models
+from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
@@ -47,7 +50,6 @@ from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, Ste
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
-from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
 
@@ -74,6 +76,7 @@ class Strategy:
         sync: Keeps the replicas of the current shard in agreement.
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
+        extra_state: The task's further objects that are saved and recovered.
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
@@ -92,6 +95,7 @@ class Strategy:
         self.has_pending_update = self.is_update_interrupted = False
         self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
         """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
+        self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
         self._initial_loss_scale = self.precision.state_dict()
@@ -100,6 +104,27 @@ class Strategy:
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
+        named = self.task.extra_state
+        for name, value in {**find_averaged_models(self.optimizer, named, plan.model), **named}.items():
+            self.extra_state.register(name, value)
+        self._check_synchronizer()
+        if not self.is_sharded:
+            self.extra_state.follow_model()
+
+    def _check_synchronizer(self) -> None:
+        """Reject the parts of a task that the synchronization method cannot keep equal on all replicas."""
+        if self.sync.owns_update and isinstance(self.optimizer, CombinedOptimizer):
+            feature = "several optimizers"
+        elif self.sync.uses_snapshot and self.extra_state:
+            feature = "extra_state, such as an average of the weights"
+        elif self.sync.uses_snapshot and self.state.metric_schedules:
+            feature = "a schedule that is driven by a metric"
+        else:
+            return
+        raise TaskError(
+            f"Task: strategy.synchronization.method {self.config.synchronization.method} does not support {feature}, "
+            "because the ranks do not all make the same update in every step. Use allReduce"
+        )
 
     # ----- Properties -----
 
@@ -181,8 +206,10 @@ class Strategy:
             shard = self.plan.apply()
             self.plan.broadcast_initial_weights()
             self._activate(self._join_shard(shard))
+            self.plan.release_memory()
         else:
             self.plan.broadcast_initial_weights()
+        self.extra_state.reset(self.group)
         self._finished = 0
         with torch.no_grad():
             self.sync.reset()
@@ -237,7 +264,6 @@ class Strategy:
         self._detached = {}, {}
         self.optimizer.zero_grad(set_to_none=True)
         self.optimizer.state.clear()
-        release_free_memory()
 
     def _join_shard(self, shard: ModelShard) -> Synchronizer:
         sync = self._make_synchronizer(shard)
@@ -251,6 +277,7 @@ class Strategy:
         self.has_pending_update, self._stashed_params = False, []
         self.is_update_interrupted, self._detached = False, None
         self.precision.load_state_dict(self._initial_loss_scale)
+        self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
         if self.privacy is not None:
@@ -301,6 +328,7 @@ class Strategy:
         self.plan.finish_reduction()
         if privacy is not None:
             privacy.after_reduction(index)
+        self.hooks.after_backward(batch, loss)
         self.update(step)
         return loss
 
@@ -310,8 +338,8 @@ class Strategy:
         self._prepare_gradients()
         self.sync.before_optimizer_step(step, overflowed=self._overflowed)
         if self.sync.uses_snapshot:
-            self._step_optimizer()
             self._finished = step.finished
+            self._step_optimizer()
             self.sync.after_update(step)
             if not self.sync.is_sync_step(step.finished):
                 return
@@ -320,13 +348,13 @@ class Strategy:
             self.group.wait_for_device()
         self._finished = step.finished
         # Without lockstep, a peer that is ahead does not prove that this rank's GPU has received everything.
-        self.has_pending_update = self.lockstep
+        self.has_pending_update = self.lockstep and (self.sync.uses_snapshot or not self.state.needs_whole_matrices)
         self.hooks.before_update()
         self.commit_update()
 
     @torch.no_grad()
     def commit_update(self) -> None:
-        """Commit the current sync point. This needs no communication."""
+        """Commit the current sync point. This needs no communication if `has_pending_update` is set."""
         self.has_pending_update = False
         if self.sync.uses_snapshot:
             self.sync.commit()
@@ -389,8 +417,9 @@ class Strategy:
                 gradient.mul_(factor.to(gradient.dtype))
 
     def _step_optimizer(self) -> None:
-        """Advance the optimizer, the loss scale and the schedule. This needs no communication."""
-        self.hooks.enter(Phase.UPDATING)
+        """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
+        gathers = self.state.needs_whole_matrices
+        self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
         self.is_update_interrupted = self.is_sharded
         if self._uses_grad_scaler:
             params = self.model.parameters()
@@ -403,14 +432,24 @@ class Strategy:
                 vars(self.optimizer)["_opt_called"] = True
             elif not self._overflowed:
                 # The foreach kernels get DTensors and plain tensors in one list.
-                with implicit_replication(), self.plan.watch_task_code():
+                with (
+                    implicit_replication(),
+                    self.watch_task_code(),
+                    gather_whole_matrices() if gathers else nullcontext(),
+                ):
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
-        if self.state.schedule is not None:
-            with self.plan.watch_task_code():
-                self.state.schedule.step()
+        with self.watch_task_code():
+            for schedule in self.state.step_schedules:
+                schedule.step()
+            self.hooks.after_update(self._finished)
         self.is_update_interrupted = False
         self.plan.finish_step()
+
+    def watch_task_code(self) -> AbstractContextManager[None]:
+        """Return a context for hooks and callbacks, in which a use of what this rank lacks raises `TaskError`."""
+        # A copy of the model has meta tensors for the other stages too, so updating it from those is correct.
+        return explain_missing_values() if self.extra_state.has_copies else self.plan.watch_task_code()
 
     # ----- Evaluation and monitoring -----
 
@@ -591,21 +630,25 @@ class Strategy:
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
+        # Tensors that are read from the files here belong to nobody else, so they need not be copied again.
+        is_lazy = any(isinstance(value, LazyTensor) for value in state[MODEL].values())
         if isinstance(self.plan, ShardedPlan):
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
             self._discard_shard()
             self._activate(self._reshard())
+            self.plan.release_memory()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
+            state |= self.extra_state.from_checkpoint(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
             state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
             for entry in rank_local[:1]:
                 state |= entry[_SYNC_STATE]
         with torch.no_grad():
             self.sync.rollback()
-        self._load_shared_state(state)
+        self._load_shared_state(state, copy=not is_lazy)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
         self.load_rank_local_state(rank_local)
@@ -628,7 +671,9 @@ class Strategy:
     def _to_checkpoint(self) -> dict[str, Any]:
         excluded = self.sync.state_dict()
         state = {key: value for key, value in self._shared_state().items() if key not in excluded}
-        return self.state.to_checkpoint(state, self.sync.per_param_state())
+        return self.state.to_checkpoint(state, self.sync.per_param_state()) | self.extra_state.to_checkpoint(
+            self.state.shard
+        )
 
     # ----- Capturing and loading state -----
 
@@ -638,20 +683,21 @@ class Strategy:
         return state if self.privacy is None else {**state, **self.privacy.state_dict()}
 
     def _capture_shared_state(self) -> dict[str, Any]:
-        state = self.state.state_dict(self.sync.global_params)
+        state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
         if not self.sync.shares_optimizer_state:
             state.pop(SCALER_KEY, None)
             state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
         return {**state, **self.sync.per_param_state(), **self.sync.state_dict()}
 
     @torch.no_grad()
-    def _load_shared_state(self, state: Mapping[str, Any]) -> None:
+    def _load_shared_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
         if not self.sync.shares_optimizer_state:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers, self._stashed_params = {}, []
         self._finished = state.get(_STEPS, 0)
-        self.state.load_state_dict(state)
+        self.state.load_state_dict(state, copy=copy)
+        self.extra_state.load_state_dict(state)
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])

@@ -19,11 +19,12 @@ from torch.distributed.tensor import DTensor
 from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.optimizers import build_optimizer
+from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
+from disttrain_runtime.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric
 from disttrain_runtime.strategies.parallel.dtensor import (
     from_local_like,
-    get_local_offsets,
     get_local_slice,
+    select_local,
     to_local,
     to_local_value,
 )
@@ -40,6 +41,9 @@ class TrainState:
     def __init__(self, task: Task, shard: ModelShard, precision: Precision) -> None:
         self.shard, self.precision = shard, precision
         self.optimizer, self.schedule = build_optimizer(task, list(shard.model.parameters()))
+        self.metric_schedules = [schedule for schedule in list_schedules(self.schedule) if takes_metric(schedule)]
+        self.step_schedules = [schedule for schedule in list_schedules(self.schedule) if not takes_metric(schedule)]
+        self.needs_whole_matrices = needs_whole_matrices(self.optimizer)
         optimized = {id(param) for group in self.optimizer.param_groups for param in group["params"]}
         for param in shard.model.parameters():
             # Nothing would clear the gradient of such a parameter, and it would count towards the clipping norm.
@@ -55,8 +59,8 @@ class TrainState:
                 for name, value in entries
                 if isinstance(value, Tensor)
             ),
-            optimizer=_class_name(self.optimizer),
-            schedule=_class_name(self.schedule) if self.schedule is not None else "",
+            optimizer=", ".join(map(_class_name, list_optimizers(self.optimizer))),
+            schedule=", ".join(map(_class_name, list_schedules(self.schedule))),
         )
 
     def state_dict(self, params: Mapping[str, Tensor] | None = None) -> dict[str, Any]:
@@ -70,15 +74,15 @@ class TrainState:
             state[SCHEDULE] = self.schedule.state_dict()
         return state | self.precision.state_dict()
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load the local form of a state, and drop all gradients."""
+    def load_state_dict(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
+        """Load the local form of a state, and drop all gradients. Without `copy`, the optimizer keeps its tensors."""
         self.optimizer.zero_grad(set_to_none=True)
         if self.shard.is_sharded:
             for name, tensor in self.model_state_dict().items():
                 tensor.copy_(state[MODEL][name])
         else:
             unwrap_compiled(self.shard.model).load_state_dict(state[MODEL])
-        self.load_optimizer_state(state[OPTIMIZER])
+        self.load_optimizer_state(state[OPTIMIZER], copy=copy)
         if self.schedule is not None:
             self.schedule.load_state_dict(state[SCHEDULE])
         self.precision.load_state_dict(state)
@@ -108,12 +112,12 @@ class TrainState:
         }
         return {**state, "state": local}
 
-    def load_optimizer_state(self, state: Mapping[str, Any]) -> None:
+    def load_optimizer_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
         """Load what `optimizer_state_dict` returned. An unsharded optimizer may keep using the given tensors."""
         if self.shard.is_sharded:
             params = self._optimizer_params()
             entries = {
-                index: {name: from_local_like(value, params[index]) for name, value in entry.items()}
+                index: {name: from_local_like(value, params[index], copy=copy) for name, value in entry.items()}
                 for index, entry in state["state"].items()
             }
             state = {**state, "state": entries}
@@ -188,8 +192,7 @@ def _slice_like(full: Any, owner: Tensor, name: str) -> Any:
             f"Task: the optimizer state {name!r} has another shape than its parameter, so it cannot be sharded. Use an "
             "element-wise optimizer (SGD, Adam, AdamW), or remove strategy.parallelism.tensor and shard"
         )
-    bounds = zip(get_local_offsets(owner), to_local(owner).shape, strict=True)
-    return full[tuple(slice(offset, offset + size) for offset, size in bounds)]
+    return select_local(full, owner)
 
 
 def _has_dimensions(value: Any) -> bool:

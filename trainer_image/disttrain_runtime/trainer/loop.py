@@ -21,6 +21,7 @@ from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.export_plan import make_export_files
@@ -56,12 +57,20 @@ class TaskTrainer:
             self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
             task = add_derived_weight(task, run.strategy, device)
         self._task = task
-        hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
+        hooks = StrategyHooks(
+            enter=self._enter_phase,
+            before_update=self._before_update,
+            is_aborted=runtime.is_aborted,
+            after_backward=lambda batch, loss: self._callbacks.after_backward(batch, loss),
+            after_update=lambda step: self._callbacks.after_update(step),
+        )
         export_files = make_export_files(task) if runtime.config.job_dir is not None else {}
         self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
         check_metric(task, run.evaluation.metric)
+        steps_per_epoch = self._order.steps_per_epoch if isinstance(self._order, SampleOrder) else None
+        self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, steps_per_epoch)
         self._warm_up()
-        self.hooks = TaskHooks(task, self.strategy, self._order, runtime)
+        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks)
         state = StrategyState(self.strategy, self._order, is_elastic=run.elastic, static_files=export_files)
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 

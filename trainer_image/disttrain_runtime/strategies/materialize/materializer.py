@@ -34,7 +34,6 @@ from disttrain_runtime.strategies.materialize.tensors import (
     redirect,
 )
 from disttrain_runtime.strategies.parallel.dtensor import allocate_like, copy_from_full
-from disttrain_runtime.system.allocator import release_free_memory
 from disttrain_runtime.task import Task
 
 
@@ -146,7 +145,6 @@ class Materializer:
             if group.world_size > 1:
                 group.broadcast_tensors([rng_state])
             self._initialize(self._uninitialized, rng_state, group)
-        release_free_memory()
 
     def discard_built_values(self) -> None:
         """Free the values that the model was built with, because training continues from a later state."""

@@ -7,6 +7,7 @@ optimizer or about how replicas synchronize. The plans are `Replicated`, `FSDP`,
 
 from __future__ import annotations
 
+import gc
 import logging
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -35,11 +36,15 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_b
 from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
 from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.system.allocator import map_large_allocations, release_free_memory
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.trainer.data import Batch
 from disttrain_runtime.trainer.loss import compute_loss
 
 logger = logging.getLogger(__name__)
+
+_LARGE_MODEL_BYTES, _LARGE_ALLOCATION_BYTES = 128 << 20, 1 << 20
+"""Gathering and freeing the blocks of a large model fragments the heap until it is larger than a whole replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,6 +307,9 @@ class ShardedPlan(ParallelPlan):
         assert ctx.materializer is not None, "make_strategy provides one"
         self.materializer, self._guard = ctx.materializer, PartitionGuard(ctx.task.model)
         self.task = self._guard.wrap_functions(ctx.task)
+        self._is_large = sum(param.nbytes for param in ctx.task.model.parameters()) >= _LARGE_MODEL_BYTES
+        if self._is_large and ctx.device.type == "cpu":
+            map_large_allocations(_LARGE_ALLOCATION_BYTES)
 
     @property
     @abstractmethod
@@ -351,6 +359,12 @@ class ShardedPlan(ParallelPlan):
         self.shard.model.train()
         self._guard.mark_remote(self._find_remote_modules())
         return self.shard
+
+    def release_memory(self) -> None:
+        """Free what is left of the previous partition. For a small model that is not worth the time."""
+        if self._is_large:
+            gc.collect()
+            release_free_memory()
 
     @override
     def broadcast_initial_weights(self) -> None:
