@@ -1332,8 +1332,9 @@ spec:
                           split:
                             maxItems: 2047
                             type: array
-                            description: Name of the first layer of each stage except the first. The interleaved1f1b and zeroBubble
-                              schedules have two virtual stages per rank. By default, stages are balanced by measured time.
+                            description: Name of the first module of each stage except the first, such as model.layers.16.
+                              The interleaved1f1b and zeroBubble schedules have two virtual stages per rank. By default, stages
+                              are balanced by measured time.
                             items:
                               maxLength: 256
                               type: string
