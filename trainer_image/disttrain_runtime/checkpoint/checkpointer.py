@@ -19,7 +19,7 @@ from pathlib import Path
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint import emergency
-from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.buffers import Constants
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
 from disttrain_runtime.checkpoint.opening import (
@@ -30,13 +30,13 @@ from disttrain_runtime.checkpoint.opening import (
     inherit_volume,
     open_run,
     record_run,
+    repair,
     restore,
 )
 from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
 from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
-from disttrain_runtime.checkpoint.sharing import repair_shared_files
 from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.checkpoint.tensor_file import write_full_model
 from disttrain_runtime.checkpoint.volume import Volume
@@ -259,13 +259,8 @@ class Checkpointer:
         return Constants(self._state.frozen_tensors(), static_files)
 
     def _repair_shared_files(self) -> None:
-        """Replace this rank's damaged shared files in existing checkpoints, if its own have the original digests."""
-        constants = self._get_constants()
-        if self._config.job_dir is not None and (any(constants.frozen.values()) or constants.static_files):
-            buffers = SnapshotBuffers()
-            snapshot = buffers.capture(self._state.checkpoint_state(), constants=constants).finish()
-            repair_shared_files(Volume(self._config.job_dir), snapshot)
-            buffers.release()
+        if self._config.job_dir is not None:
+            repair(Volume(self._config.job_dir), self._state.checkpoint_state(), self._get_constants())
 
     def _save_shard(self, step: int) -> None:
         """Start writing this rank's shard. Rank zero commits later, in `commit_shards`."""

@@ -9,13 +9,19 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from disttrain_contract.checkpoint_files import FROZEN_PREFIX, name_frozen_file, parse_tensor_file_name
+from disttrain_contract.checkpoint_files import (
+    FROZEN_PREFIX,
+    name_digests_file,
+    name_frozen_file,
+    parse_tensor_file_name,
+)
 from disttrain_contract.messages import Restore
+from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.frozen import select_equal
 from disttrain_runtime.checkpoint.lazy import read_tensors
@@ -41,6 +47,7 @@ from disttrain_runtime.checkpoint.restore import (
     verify_lazily,
 )
 from disttrain_runtime.checkpoint.run_record import Action, RunRecord
+from disttrain_runtime.checkpoint.sharing import repair_shared_files
 from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import describe_os_error
@@ -221,6 +228,20 @@ def restore(
     message = Restore(step=header["step"], source=header["source"], digest=header["digest"], skipped=skipped)
     state = loader.load(header["step"], files, header["sizes"])
     return Restored(message, state, result.rejected, verified.manifest.job_uid if verified else None)
+
+
+def repair(volume: Volume, state: Mapping[str, Any], constants: Constants) -> None:
+    """Replace the damaged shared files of checkpoints by this rank's own, where those have the original contents."""
+    frozen = {}
+    for key, tensors in constants.frozen.items():
+        with suppress(OSError, ValueError, TypeError):  # The newest checkpoint says which of them the file has.
+            digests = sorted(volume.checkpoints.glob(f"step-*/{name_digests_file(key)}"))
+            for path in digests[-1:] if key in state else ():
+                frozen[key] = {name: tensors[name] for name in json.loads(path.read_bytes()) if name in tensors}
+    buffers = SnapshotBuffers()
+    capture = buffers.capture({key: state[key] for key in frozen}, constants=replace(constants, frozen=frozen))
+    repair_shared_files(volume, capture.finish())
+    buffers.release()
 
 
 def truncate_reasons(reasons: tuple[str, ...]) -> tuple[str, ...]:

@@ -94,14 +94,13 @@ class FileWriter:
 
 def repair_shared_files(volume: Volume, snapshot: Snapshot) -> None:
     """Replace the damaged shared files of checkpoints by those of `snapshot` that have the digest of the original."""
-    with suppress(OSError):
-        draft = volume.create_draft(0)
-        try:
-            for name, file in snapshot.files.items():
-                if is_shared_file(name):
-                    FileWriter().write(draft, name, file)
-        finally:
-            volume.try_discard(draft)
+    for name in filter(is_shared_file, snapshot.files):
+        with suppress(OSError):
+            draft = volume.create_draft(0)
+            try:
+                FileWriter().write(draft, name, snapshot.files[name])
+            finally:
+                volume.try_discard(draft)
 
 
 def distrust(path: Path) -> None:

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint
+from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint, is_shared_file
 from disttrain_runtime.checkpoint.durable import replace_file_from
 from disttrain_runtime.errors import TaskError
 
@@ -76,12 +76,17 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
 def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:
     """Join the model's shards in a checkpoint folder into its `model.safetensors`, one tensor at a time.
 
+    As in an unsharded checkpoint, the file lacks frozen parameters and the further names of tied ones.
+
     Raises:
         OSError: A file cannot be read or written.
         ValueError: The checkpoint is damaged.
     """
     stored = StoredCheckpoint.open(checkpoint)
-    if not (tensors := stored.list_tensors()):
+    tensors = {
+        n: t for n, t in stored.list_tensors().items() if not t.tied_to and not any(map(is_shared_file, t.files))
+    }
+    if not tensors:
         return
     layout = compute_layout(
         {name: torch.empty(t.shape, dtype=DTYPES_BY_NAME[t.dtype], device="meta") for name, t in tensors.items()}

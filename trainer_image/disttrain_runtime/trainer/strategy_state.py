@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
@@ -87,7 +88,7 @@ class StrategyState(TrainingState):
         """Load the position of a stream, and return the rest of the state."""
         if not isinstance(self._order, Stream):
             return state
-        self._order.load_state_dict(state[_STREAM])
+        self._order.load_state_dict(read_tensors(state[_STREAM]))
         return {key: value for key, value in state.items() if key != _STREAM}
 
     # The remaining members forward to the strategy.
