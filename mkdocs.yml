@@ -57,6 +57,7 @@ nav:
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
           - Large models: guides/large-models.md
+          - Training recipes: guides/recipes.md
           - Streams: guides/streams.md
       - Run:
           - Run a script: guides/run.md

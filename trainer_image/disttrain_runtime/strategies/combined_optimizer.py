@@ -125,6 +125,11 @@ class _CombinedState(MutableMapping[Tensor, Any]):
         del self._find_state(param)[param]
 
     @override
+    def clear(self) -> None:
+        for optimizer in self._optimizers:
+            optimizer.state.clear()
+
+    @override
     def __contains__(self, param: object) -> bool:
         return any(param in optimizer.state for optimizer in self._optimizers)
 

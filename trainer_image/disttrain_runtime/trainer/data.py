@@ -67,7 +67,8 @@ def training_batches(
 
 def load_example_batch(task: Task, count: int, device: torch.device) -> Batch:
     """Return a batch of at most `count` training samples, from the first to the last. It is the same on all ranks."""
-    count, last = min(count, task.batch_size, len(task.train_data)), len(task.train_data) - 1
+    # With a batch size of 1, the samples need not fit into one batch.
+    count, last = min(count if task.batch_size > 1 else 1, len(task.train_data)), len(task.train_data) - 1
     indices = tuple(last * index // max(1, count - 1) for index in range(count))
     dataset = BatchDataset(task.train_data, task, 0)
     return next(

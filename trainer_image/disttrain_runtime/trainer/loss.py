@@ -9,6 +9,7 @@ looks for the entry of the batch that predicts it. `compute_loss` checks the pre
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ from torch.nn import functional
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import OWN_LOOP_ADVICE, Task, call_model, zero_loss
+
+logger = logging.getLogger(__name__)
 
 IGNORE_INDEX = -100
 """The label that torch's losses skip by default."""
@@ -200,24 +203,29 @@ def derive_weight(task: Task, load: Callable[[int], Pair], device: torch.device)
         return convention
     try:
         means = _probe_loss(task, batch, device)
-    except Exception:  # The first step reports a real error, and `compute_loss` a missing weight.
+    except Exception as error:  # The first step reports a real error, and `compute_loss` a missing weight.
+        if convention is None:
+            logger.warning(
+                "A trial pass in evaluation mode raised %s. If the loss averages over padded tokens, set Task.weight.",
+                type(error).__name__,
+            )
         return convention
     labeled = [mean for mean in means if mean.has_labels]
+    is_padding_usual = convention is not None or task.collate is not None
     for mean in sorted(labeled, key=lambda mean: -mean.node._saved_target.numel()) or means:
         if (count := _match_count(mean, batch)) is None:
             continue
         # Weights cost a collective in each step, so they are used only if there is a sign that they may differ.
+        has_tokens = count.select(batch).dim() > 1
         if mean.has_labels:
-            if not mean.matches(mean.node._saved_target.numel()):
-                return count
             is_custom = count.padding != IGNORE_INDEX or count.class_weights is not None
-            expects_padding = is_custom or task.collate is not None or convention is not None
-            if (is_configured and is_custom) or (expects_padding and count.select(batch).dim() > 1):
+            skips_labels = not mean.matches(mean.node._saved_target.numel())
+            if skips_labels or (is_custom and (has_tokens or is_configured)) or (has_tokens and is_padding_usual):
                 return count
-        # A plain mean may have as many terms as a mask without padding has ones.
-        if _has_unequal_weights(count, batch) or (
-            mean.node.name() != "MeanBackward0" and _has_unequal_weights(count, load(_SURVEY_SAMPLES))
-        ):
+        # A plain mean may have as many terms as a mask without padding has ones, and a single label may be an index
+        # that only this batch would ignore.
+        is_certain = mean.node.name() != "MeanBackward0" and (has_tokens or count.padding < 0)
+        if _has_unequal_weights(count, batch) or (is_certain and _has_unequal_weights(count, load(_SURVEY_SAMPLES))):
             return count
     return None
 

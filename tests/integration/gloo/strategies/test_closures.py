@@ -101,7 +101,7 @@ class Recorder:
 def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each use
     """Build a task that uses its model through a closure in the way that `use` names."""
     model, recorder = make_model(), Recorder()
-    average, first = AveragedModel(model), model[0].weight
+    average, first = AveragedModel(model) if use == "averaged-model" else None, model[0].weight
     config, state = model[4].config, model.state_dict()
     means = [torch.zeros_like(p) for p in model.parameters()]
 
@@ -109,7 +109,7 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
         if use == "ema":
             for mean, parameter in zip(means, model.parameters(), strict=True):
                 mean.lerp_(parameter.detach(), 0.5)
-        elif use == "averaged-model":
+        elif average is not None:
             average.update_parameters(model)
         elif use == "state-dict":
             state["0.weight"].sum()
@@ -226,10 +226,10 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 @pytest.mark.more
 @pytest.mark.parametrize("name", ["full", "hybrid", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
-    working, refused = ["clamp", "aux-loss"], ["averaged-model", "penalty", "state-dict"]
+    working, refused = ["clamp", "aux-loss", "averaged-model"], ["penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
-        assert all(result.startswith("Task: a hook, loss") for result in results[len(working) :]), results
+        assert all(result.startswith("Task: a hook, callback, loss") for result in results[len(working) :]), results
 
 
 @pytest.mark.more
@@ -237,7 +237,7 @@ def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
     ("name", "use"),
     [
         *(("pipeline", use) for use in ("ema", "pre-hook", "penalty", "schedule", "metric", "remote-aux-loss")),
-        *(("server", use) for use in ("ema", "averaged-model", "pre-hook", "schedule")),
+        *(("server", use) for use in ("ema", "pre-hook", "schedule")),
         ("full", "metric"),
     ],
 )

@@ -87,12 +87,15 @@ def assert_matches(folder: Path, expected: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [("allReduce", "shard"), more("shard", "pipeline"), more("pipeline", "tensor"), more("tensor", "allReduce")]
+    ("first", "second"),
+    [("allReduce", "shard"), *more(("shard", "pipeline"), ("pipeline", "tensor"), ("tensor", "allReduce"))],
 )
 def test_recipe_resumes_under_another_strategy(tmp_path: Path, first: str, second: str) -> None:
     """The checkpoint of step 6 precedes the evaluation of that step, which the schedule must see once."""
     run_job(tmp_path, "job", with_args(replace(JOB, strategy=STRATEGIES[first]), "--steps=6"), 2, env=ONE_WORKER)
-    with Ranks(tmp_path / "logs", replace(JOB, strategy=STRATEGIES[second]), 2, job_dir=tmp_path / "job", env=ONE_WORKER) as ranks:
+    with Ranks(
+        tmp_path / "logs", replace(JOB, strategy=STRATEGIES[second]), 2, job_dir=tmp_path / "job", env=ONE_WORKER
+    ) as ranks:
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0) + ranks.output(1)
     assert_matches(tmp_path, train_reference())
     for output in map(ranks.output, range(2)):

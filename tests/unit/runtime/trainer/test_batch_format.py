@@ -101,7 +101,10 @@ def test_unused_tensor_causes_warning() -> None:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"train_data": make_dicts(a=A, b=B, labels=LABELS)}, r"keys a, b, labels, but Sequential.forward takes \(input\)"),
+        (
+            {"train_data": make_dicts(a=A, b=B, labels=LABELS)},
+            r"keys a, b, labels, but Sequential.forward takes \(input\)",
+        ),
         ({"train_data": list(zip(A, B, LABELS, strict=True))}, "2 inputs before its targets"),
         ({"loss": get_model_loss}, "loss is not set, and the model returned no loss"),
     ],

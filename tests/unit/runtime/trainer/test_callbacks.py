@@ -66,6 +66,8 @@ def test_each_optimizer_gets_its_own_schedule() -> None:
 
 
 def test_changed_extra_state_is_refused() -> None:
-    old, new = (make_strategy(StrategyConfig(), make_plain_task(extra_state={"a": nn.Linear(n, 1)}), CPU) for n in (1, 2))
+    old, new = (
+        make_strategy(StrategyConfig(), make_plain_task(extra_state={"a": nn.Linear(n, 1)}), CPU) for n in (1, 2)
+    )
     with pytest.raises(TaskError, match=r"extra_state\['a'\] does not fit the saved state"):
         new.load_state_dict(old.state_dict())

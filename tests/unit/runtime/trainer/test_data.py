@@ -71,7 +71,11 @@ def test_ranks_draw_different_noise() -> None:
 def test_batch_that_is_no_pair_is_refused() -> None:
     with pytest.raises(TaskError, match=r"must be a dict or a pair \(inputs, targets\), got Tensor"):
         next(
-            iter(training_batches(make_task(collate=lambda samples: torch.ones(1)), ORDER, make_slices(range(1), 0, 1), CPU))
+            iter(
+                training_batches(
+                    make_task(collate=lambda samples: torch.ones(1)), ORDER, make_slices(range(1), 0, 1), CPU
+                )
+            )
         )
 
 
