@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -22,6 +24,8 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
+from disttrain_contract.checkpoint_files import StoredCheckpoint
+from disttrain_runtime.checkpoint.restore import assemble
 from disttrain_runtime.checkpoint.structure import collect_tensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
@@ -193,6 +197,23 @@ class ExtraState:
             raise
         except (KeyError, RuntimeError) as error:
             raise _make_mismatch_error(name, " ".join(str(error).split())) from error
+
+
+def load_extra_state(checkpoint: str | os.PathLike[str]) -> dict[str, Any]:
+    """Return the state dict of each object of `Task.extra_state` by name, with whole tensors on the CPU.
+
+    It works for the checkpoints of every strategy, and reads the whole checkpoint into memory.
+
+    Args:
+        checkpoint: A folder such as `checkpoints/step-00000040`.
+
+    Raises:
+        ValueError: The checkpoint is damaged.
+    """
+    folder = Path(checkpoint)
+    stored = StoredCheckpoint.open(folder)
+    stored.verify(stored.files)
+    return dict(assemble((name, (folder / name).read_bytes()) for name in stored.files).get(EXTRA_STATE, {}))
 
 
 def find_averaged_models(optimizer: Optimizer, known: Mapping[str, Stateful], model: nn.Module) -> dict[str, nn.Module]:

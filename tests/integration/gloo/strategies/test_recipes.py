@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Parallelism, StrategyConfig
+from disttrain_runtime import load_extra_state
 from disttrain_runtime.trainer.sampler import SampleOrder
 from support.cases import more
 from support.harness.gloo_ranks import Ranks
@@ -80,7 +81,8 @@ def assert_matches(folder: Path, expected: dict[str, Any]) -> None:
     """Compare the final checkpoint with the reference. Muon computes in bf16, which amplifies rounding errors."""
     saved = load_checkpoint(folder, "job")
     torch.testing.assert_close(saved["model"], dict(expected["model"]), rtol=0, atol=1e-3)
-    torch.testing.assert_close(saved["extra_state"]["average"], dict(expected["average"]), rtol=0, atol=1e-3)
+    extra_state = load_extra_state(folder / "job" / "checkpoints" / f"step-{STEPS:08d}")
+    torch.testing.assert_close(extra_state["average"], dict(expected["average"]), rtol=0, atol=1e-3)
     groups, schedules = saved["optimizer"]["param_groups"], saved["schedule"]["schedules"]
     for group, schedule, values in zip(groups, schedules, expected["schedules"], strict=True):
         assert (schedule["last_epoch"], group["lr"], schedule["best"]) == pytest.approx(values, rel=1e-3)
