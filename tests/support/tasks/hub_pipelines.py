@@ -40,7 +40,7 @@ def _pad_samples(samples: list[Sample]) -> Sample:
 def build_checkpointed() -> Task:
     """Build a Llama with the activation checkpointing of transformers."""
     model: Any = make_model("llama")
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     return make_task("llama", model=model)
 
 

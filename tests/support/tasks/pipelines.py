@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +19,11 @@ def make_blocks(count: int = 4) -> nn.ModuleList:
     return nn.ModuleList(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(count))
 
 
+class Prediction(NamedTuple):
+    logits: Tensor
+    loss: Tensor
+
+
 class Decoder(nn.Module):
     """Uses parameters outside their layers, adds up its blocks' outputs in place, and computes its own loss."""
 
@@ -29,12 +34,12 @@ class Decoder(nn.Module):
         self.unused = nn.Linear(2, 2)
 
     @override
-    def forward(self, tokens: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(self, tokens: Tensor, targets: Tensor) -> Prediction:
         hidden = self.embedding(tokens.to(self.embedding.weight.device)) + self.positions
         for block in self.blocks:
             hidden = hidden.clone().add_(block(hidden))
         logits = functional.linear(hidden, self.embedding.weight)
-        return logits, functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
+        return Prediction(logits, functional.cross_entropy(logits.flatten(0, 1), targets.flatten()))
 
 
 class SkipNetwork(nn.Module):
