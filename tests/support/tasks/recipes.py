@@ -92,6 +92,18 @@ def build_hooked_average(steps: int) -> Task:
     return replace(task, optimizer=make_optimizer)
 
 
+def build_llama_average() -> Task:
+    """Build a Llama on the meta device with an average of its weights."""
+    from support.tasks.hub_models import make_llama, make_task
+
+    with torch.device("meta"):
+        model = make_llama()
+    average = AveragedModel(model)
+    return make_task(
+        "llama", model=model, extra_state={"average": average}, on_step=lambda _: average.update_parameters(model)
+    )
+
+
 class Adversaries(nn.Module):
     """A generator and a discriminator."""
 

@@ -8,6 +8,7 @@ looks for the entry of the batch that predicts it. `compute_loss` checks the pre
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import logging
 import math
@@ -88,6 +89,11 @@ class _Mean:
     node: Any
     has_labels: bool
     is_averaged: bool
+
+    @property
+    def ignore_index(self) -> int:
+        """The label that a mean with labels skips. torch reports it as an unsigned number."""
+        return ctypes.c_int64(self.node._saved_ignore_index).value
 
     def matches(self, terms: float) -> bool:
         return math.isclose(self.count, terms, rel_tol=self.tolerance)
@@ -325,7 +331,7 @@ def _match_count(mean: _Mean, batch: Pair) -> TokenCount | None:
     if not mean.has_labels:
         return next((count for count in matches if mean.count != len(count.select(batch))), None)
     # If every sample begins with padding, only the positions tell whether the labels were shifted.
-    counted = (mean.node._saved_target != mean.node._saved_ignore_index).flatten().cpu()
+    counted = (mean.node._saved_target != mean.ignore_index).flatten().cpu()
     aligned = (count for count in matches if any(torch.equal(mask, counted) for mask in _list_masks(count, batch)))
     return next(chain(aligned, matches), None)
 
@@ -336,7 +342,7 @@ def _list_counts(mean: _Mean, batch: Pair) -> Iterator[TokenCount]:
         if mean.has_labels and _is_integral(tensor):
             weights = mean.node._saved_weight
             weights = None if weights is None else weights.detach().cpu().double()
-            yield from (TokenCount(path, mean.node._saved_ignore_index, window, weights) for window in windows)
+            yield from (TokenCount(path, mean.ignore_index, window, weights) for window in windows)
         if tensor.dim() > 1 and _may_mark_padding(tensor):
             last_values = tensor[..., -1].flatten()[:_PROBE_SAMPLES].long().tolist()
             for padding in _list_padding_values(tensor, last_values):

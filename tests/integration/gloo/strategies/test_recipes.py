@@ -135,6 +135,18 @@ def test_average_in_optimizer_hook_continues(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
+@pytest.mark.timeout(240)
+def test_average_of_meta_model_does_not_depend_on_strategy(tmp_path: Path) -> None:
+    averages = {}
+    for name, strategy in STRATEGIES.items():
+        job = RunConfig(entrypoint="support.tasks.recipes:build_llama_average", strategy=strategy)
+        run_job(tmp_path, name, job, 2, env=ONE_WORKER)
+        averages[name] = load_extra_state(tmp_path / name / "checkpoints" / "step-00000006")["average"]
+        assert averages[name]["n_averaged"] == 6
+        torch.testing.assert_close(averages[name], averages["allReduce"], rtol=1e-3, atol=1e-5)
+
+
+@pytest.mark.more
 def test_gan_is_referred_to_training_context(tmp_path: Path) -> None:
     with Ranks(tmp_path, RunConfig(entrypoint="support.tasks.recipes:build_gan"), 1) as ranks:
         assert ranks.wait_for_exit() == [ExitCode.USER_ERROR]
