@@ -7,7 +7,7 @@ metadata:
 spec:
   image: docker.io/disttrain/trainer:dev
   entrypoint: finetune_gpt2.task:build    # examples/finetune_gpt2/task.py
-  args: [--steps, "30"]
+  args: [--steps, "20"]
   env: [{name: HF_HOME, value: /checkpoints/finetune-gpt2/huggingface}]
   workers: 2
   resources:

@@ -34,7 +34,7 @@ def is_correct(outputs: Any, labels: Tensor) -> Tensor:
     return outputs.logits[:, :-1].argmax(dim=2) == labels[:, 1:]
 
 
-def build(model: str = "distilbert/distilgpt2", steps: int = 30, batch_size: int = 8, lr: float = 2e-4) -> Task:
+def build(model: str = "distilbert/distilgpt2", steps: int = 20, batch_size: int = 8, lr: float = 2e-4) -> Task:
     """Build the task. Each parameter can be set in the job's `spec.args`, for example `--steps 200`.
 
     Args:

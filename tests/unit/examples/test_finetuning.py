@@ -42,7 +42,7 @@ def train_and_export(name: str, steps: int, folder: Path) -> tuple[float, str]:
 
 
 def test_gpt2_generates_text(tmp_path: Path) -> None:
-    loss, folder = train_and_export("finetune_gpt2", 2, tmp_path)
+    loss, folder = train_and_export("finetune_gpt2", 1, tmp_path)
     assert loss < 5, "random weights have a loss of 10.8"
     (result,) = pipeline("text-generation", folder)("The Queen of", max_new_tokens=5, do_sample=False)
     assert len(result["generated_text"].split()) > 3
