@@ -22,6 +22,12 @@ def build(name: str, **changes: Any) -> Task:
     return make_task(name, model=make_model(name, **changes), steps=4, **data)
 
 
+def build_pairs() -> Task:
+    """Build a Llama whose samples are pairs, and whose task takes the loss from the outputs."""
+    pairs = [(sample, sample["labels"]) for sample in make_samples("llama")]
+    return make_task("llama", train_data=pairs, loss=lambda outputs, _: outputs.loss)
+
+
 def build_resnet() -> Task:
     return make_task("resnet", steps=2)
 

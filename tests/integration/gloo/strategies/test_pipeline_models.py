@@ -91,6 +91,7 @@ def test_hub_models_match_plain_loop() -> None:
 
     trained = {
         "llama": case("llama", "model.layers.1", max_grad_norm=0.1),
+        "llama, pairs": PipelineCase(hub.build_pairs, make_config()),
         "llama, zero bubble": case("llama", schedule="zeroBubble"),
         "llama, more microbatches than samples": case("llama", microbatches=4, activation_checkpointing=True),
         "llama, changing shapes": PipelineCase(hub.build_unpadded, make_config()),
