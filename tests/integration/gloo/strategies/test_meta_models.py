@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
+from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 from support.cases import chosen
@@ -99,6 +100,7 @@ def train_hub_models(join_group: JoinGroup, folder: Path) -> dict[str, list[str]
     for name in hub_models.MODELS:
         reference, base = hub_models.make_task(name), hub_models.make_model("llama" if name == "lora" else name)
         files = folder / f"{name}-{torch.multiprocessing.current_process().pid}"
+        leave_group()  # In a group, only rank zero would write the files.
         base.save_pretrained(files, max_shard_size="40KB")  # type: ignore[operator]
         with torch.device("meta"):
             loaded, initialized = hub_models.make_model(name), hub_models.make_model(name)
@@ -208,7 +210,7 @@ def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: st
     """Return the highest resident and peak memory in model sizes at each pass, and the restored step."""
     config = RunConfig(
         entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, buddy_every_steps=0,
-        checkpoint=CheckpointConfig(every_steps=100, resume="Always"),
+        checkpoint=CheckpointConfig(every_steps=100 if saves else None, resume="Always"),
     )  # fmt: skip
     logs = folder / f"logs-{len(list(folder.iterdir()))}"
     with Ranks(logs, config, world, job_dir=folder / "job" if saves else None) as ranks:
@@ -231,7 +233,7 @@ def test_no_rank_holds_whole_model(tmp_path: Path) -> None:
     """A quarter each of the weights, the gradients and the copy for the checkpoint leaves room for one block."""
     for steps in (1, 2):
         memory, restored = measure_memory(
-            tmp_path, FULL, 4, "--layers=128", "--width=1024", f"--steps={steps}", saves=True
+            tmp_path, FULL, 4, "--layers=96", "--width=1024", f"--steps={steps}", saves=True
         )
         # The last pass is the final evaluation, which follows the save and the export.
         assert restored == steps - 1 and len(memory) == 2 and memory[-1, 1] < 1, memory
