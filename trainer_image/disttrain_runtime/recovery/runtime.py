@@ -24,7 +24,7 @@ from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group, abort_group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
-from disttrain_runtime.errors import PeerGoneError, RecoveryError, classify_failure
+from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure
 from disttrain_runtime.metrics.reporting import Reporter
 from disttrain_runtime.recovery.control import ControlChannel, is_control_socket
 from disttrain_runtime.recovery.heartbeat import Heartbeat
@@ -183,7 +183,9 @@ class RankRuntime:
         if not keep_group:
             with suppress(Exception):
                 leave_group()
-        if self._prints_failures:
+        if self._prints_failures and isinstance(error, TaskError) and error.__cause__ is None:
+            sys.stderr.write(f"TaskError: {error}\n")  # The frames would only show where the runtime checks.
+        elif self._prints_failures:
             sys.stderr.write(failure.traceback or f"{type(error).__name__}: {failure.message}\n")
         if self._aborted_sockets is not None:
             self._aborted_sockets.close_after_linger()

@@ -76,5 +76,5 @@ def test_static_graph_recovers_from_killed_rank(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, replace(config, strategy=static()), 3, 15, rank=1)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[-1] == (14, "survivor")
-    run_job(tmp_path, "baseline", config, 3)
+    run_job(tmp_path, "baseline", replace(config, strategy=static()), 3)
     assert_bitwise_equal(tmp_path, 24)

@@ -166,7 +166,8 @@ class ParallelPlan(metaclass=ABCMeta):
         """
         dp_size = group.world_size // self.config.parallelism.tensor
         self._batch_norm_check.validate(self.task, dp_size, self.config.accumulate)
-        if self._batch_norm_check.has_local_statistics and dp_size * self.config.accumulate > 1 and group.is_rank_zero:
+        is_split = dp_size > self.config.parallelism.stages or self.config.accumulate > 1
+        if self._batch_norm_check.has_local_statistics and is_split and group.is_rank_zero:
             logger.info("batch normalization uses the statistics of each replica and microbatch, not of a whole batch")
         self.group = group
 
