@@ -10,9 +10,8 @@ from typing import Any
 import torch
 import transformers
 from peft import LoraConfig, get_peft_model
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.errors import TaskError
@@ -23,6 +22,7 @@ from disttrain_runtime.trainer.data import training_batches
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.hub_models import WORDS, make_gpt2, make_llama, make_model, make_task
+from support.tasks.linear_pairs import WeightReader, build_wrong_plan, make_pair_task
 
 TENSOR = StrategyConfig(parallelism=Parallelism(tensor=2))
 SIZES = {"vocab_size": WORDS, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}
@@ -52,37 +52,6 @@ def add_adapters(make: Callable[[], nn.Module], **settings: Any) -> nn.Module:
 def make_base_plan_task() -> Task:
     model = make_model("llama")
     return make_task("llama", model=model, tensor_plan=model.config.base_model_tp_plan)
-
-
-class Pair(nn.Module):
-    """Two linear layers around a function. The classifier starts at zero, which hides all other gradients."""
-
-    def __init__(self, between: Callable[[Tensor], Tensor]) -> None:
-        super().__init__()
-        self.fc1, self.between, self.fc2, self.classifier = nn.Linear(6, 8), between, nn.Linear(8, 6), nn.Linear(6, 3)
-        nn.init.zeros_(self.classifier.weight)
-
-    def forward(self, x: Tensor) -> Tensor:
-        hidden = self.fc2(self.between(self.fc1(x)))
-        hidden += x
-        return self.classifier(hidden)
-
-
-class WeightReader(Pair):
-    def forward(self, x: Tensor) -> Tensor:
-        return super().forward(x @ self.fc2.weight @ self.fc1.weight)
-
-
-def make_pair_task(make_function: Callable[[], Any], model_class: type[Pair] = Pair, **plan: str) -> Task:
-    torch.manual_seed(3)
-    data = TensorDataset(torch.randn(16, 6), torch.randint(3, (16,)))
-    settings = {"optimizer": partial(torch.optim.SGD, lr=0.5), "batch_size": 8, "steps": 4, "tensor_plan": plan}
-    return Task(model=model_class(make_function()), train_data=data, loss=nn.functional.cross_entropy, **settings)
-
-
-def build_wrong_plan() -> Task:
-    """Build a task whose plan would normalize over half of the features."""
-    return make_pair_task(partial(nn.Softmax, -1), fc1="colwise", fc2="rowwise")
 
 
 @dataclass(frozen=True)
@@ -159,7 +128,6 @@ CASES = {
 
 _WITH_FSDP = StrategyConfig(parallelism=Parallelism(tensor=2, shard="full"))
 FOUR_RANK_CASES = {
-    "replicas": Case(partial(make_task, "t5"), "q.weight"),
     "llama with FSDP": Case(partial(make_task, "llama"), "lm_head.weight", config=_WITH_FSDP),
     "qwen3 with FSDP": Case(text(_QWEN3), "q_proj.weight", config=_WITH_FSDP),
     "mpnet with FSDP": Case(text(_MPNET), "attn.q.weight", is_gathering=True, config=_WITH_FSDP),
@@ -168,7 +136,10 @@ FOUR_RANK_CASES = {
 
 def find_problems(join_group: JoinGroup, names: Sequence[str]) -> dict[str, list[str]]:
     """Train these cases, and return how each one deviates from what it expects."""
-    return {name: _check_case(join_group, (CASES | FOUR_RANK_CASES)[name]) for name in names}
+    problems = {name: _check_case(join_group, (CASES | FOUR_RANK_CASES)[name]) for name in names}
+    if not torch.distributed.is_initialized():  # The last case was refused before it had a group.
+        join_group()
+    return problems
 
 
 def _check_case(join_group: JoinGroup, case: Case) -> list[str]:

@@ -10,6 +10,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from support.cases import more
@@ -46,6 +47,13 @@ def test_unsupported_sequence_input_fails_job(tmp_path: Path, builder: str, argu
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
         assert ExitCode.USER_ERROR in ranks.wait_for_exit()
     assert ranks.reports.all_failed_with(message)
+
+
+def test_wrong_plan_fails_job(tmp_path: Path) -> None:
+    config = with_parallelism(RunConfig(entrypoint="support.tasks.linear_pairs:build_wrong_plan"), tensor=2)
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
+    assert ranks.reports.all_failed_with("tensor_plan changes what the model computes")
 
 
 # The ranks of a tensor-parallel group each hold a copy of the unsharded parameters. These copies must stay identical.
