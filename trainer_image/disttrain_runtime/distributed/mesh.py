@@ -66,12 +66,13 @@ def get_coordinate(rank: int, world_size: int, num_stages: int, tp_size: int, dp
 
 
 def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
-    """Make a mesh compare unequal to the meshes that this process used under another rank, and return it.
+    """Make a mesh compare unequal to the meshes that this process used with other groups or ranks, and return it.
 
     DTensor caches the result of each operation together with the first equal mesh that it saw. A process whose rank
-    has changed would therefore use process groups that it has left. Torch includes `_thread_id` in the comparison.
+    or whose layout has changed would therefore use process groups that it has left. Torch includes
+    `_thread_id` in the comparison.
     """
-    mesh._thread_id, mesh._hash = dist.get_rank(), None
+    mesh._thread_id, mesh._hash = hash((dist.get_rank(), *mesh._dim_group_names)), None
     return mesh
 
 
