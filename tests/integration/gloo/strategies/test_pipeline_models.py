@@ -15,7 +15,6 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
-from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.strategy import Synchronization
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.jobs import (
@@ -148,12 +147,13 @@ def test_tied_embeddings_combine_with_other_parallelism() -> None:
 
 
 @pytest.mark.more
-def test_hub_model_recovers_bitwise_and_saves_tied_weight_once(tmp_path: Path) -> None:
-    job = replace(BUDDY_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), evaluation=EvaluationConfig())
+@pytest.mark.parametrize(("buddy_steps", "restore"), [(3, (6, "buddy")), (0, (5, "volume"))], ids=["buddy", "volume"])
+def test_tied_weights_recover_bitwise(tmp_path: Path, buddy_steps: int, restore: tuple[int, str]) -> None:
+    job = replace(BUDDY_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), buddy_every_steps=buddy_steps)
     config = with_pipeline(job, microbatches=2, split=("transformer.h.1",))
     ranks, gate = start_paused(tmp_path, config, 2, 7 * 2)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks)[1] == (6, "buddy")
+    assert list_restores(ranks)[1] == restore
     run_job(tmp_path, "baseline", config, 2)
     assert_bitwise_equal(tmp_path)
     tensors = StoredCheckpoint.open(tmp_path / "job" / "checkpoints" / "step-00000012").list_tensors()
