@@ -229,7 +229,7 @@ def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
     working, refused = ["clamp", "aux-loss", "averaged-model"], ["penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
-        assert all(result.startswith("Task: ") for result in results[len(working) :]), results
+        assert all(result.startswith("Task: a hook, callback, loss") for result in results[len(working) :]), results
 
 
 @pytest.mark.more

@@ -285,8 +285,9 @@ def _find_aliases(values: dict[ModelTensor, Tensor]) -> list[tuple[Tensor, Model
 
 def _refuse_alias(name: str) -> NoReturn:
     raise TaskError(
-        f"Task: a hook, loss, metric or schedule uses a view of the model's parameter {name!r} that was taken before "
-        "training, but the parameter has since got new memory. Keep the parameter itself, or clone() its initial values"
+        f"Task: a hook, callback, loss, metric or schedule uses a view of the model's parameter {name!r} that was "
+        "taken before training, but the parameter has since got new memory. Keep the parameter itself, or clone() its "
+        "initial values"
     )
 
 
