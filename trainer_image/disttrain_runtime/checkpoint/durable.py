@@ -6,13 +6,25 @@ success on the next call, so the caller must treat the data as lost.
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import hashlib
+import mmap
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 CHUNK = 4 * 1024 * 1024
 """Bytes per write and hash call. Both release the GIL, so a training thread can run in the meantime."""
+LARGE_BYTES = 16 * 1024 * 1024
+"""A memory mapping of this size is hashed in a second thread while it is written, and may bypass the page cache."""
+PAGE_BYTES = 4096
+"""The alignment that direct I/O needs for file offsets and sizes."""
+_DIRECT_CHUNK = 64 * 1024 * 1024
+"""A direct write waits for the disk, so it must be large enough to keep the disk's queue full."""
 
 
 def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o644) -> tuple[int, str]:
@@ -26,10 +38,14 @@ def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o64
     try:
         for part in parts:
             view = memoryview(part)
-            for start in range(0, len(view), CHUNK):
-                chunk = view[start : start + CHUNK]
-                digest.update(chunk)
-                _write_all(fd, chunk)
+            if len(view) >= LARGE_BYTES and isinstance(view.obj, mmap.mmap):
+                with _run_concurrently(partial(digest.update, view)):
+                    _write_all(fd, view[_write_direct(fd, view) if size % PAGE_BYTES == 0 else 0 :])
+            else:
+                for start in range(0, len(view), CHUNK):
+                    chunk = view[start : start + CHUNK]
+                    digest.update(chunk)
+                    _write_all(fd, chunk)
             size += len(view)
         os.fsync(fd)
     except BaseException:
@@ -62,6 +78,37 @@ def replace_file_from(path: Path, parts: Iterable[bytes | memoryview], mode: int
     sync_directory(path.parent)
 
 
+@contextmanager
+def _run_concurrently(work: Callable[[], None]) -> Iterator[None]:
+    """Run `work` in a thread during the block, or after it if no thread can be started."""
+    with ThreadPoolExecutor(1, "checkpoint-digest") as pool:
+        finish = work
+        with suppress(RuntimeError):
+            finish = pool.submit(work).result
+        yield
+        finish()
+
+
+def _write_direct(fd: int, view: memoryview) -> int:
+    """Write whole pages of a mapping past the page cache, and return how many bytes that was, which may be none.
+
+    Filling the cache costs about as much CPU time as the digest, for data that is rarely read again. Network file
+    systems, which have no block device, keep it because it hides their latency.
+    """
+    flags, written, end = fcntl.fcntl(fd, fcntl.F_GETFL), 0, len(view) - len(view) % PAGE_BYTES
+    if not os.major(os.fstat(fd).st_dev):
+        return 0
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT)
+        while written < end:
+            written += os.write(fd, view[written : min(end, written + _DIRECT_CHUNK)])
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EFAULT, errno.EOPNOTSUPP):  # These mean that it is not supported.
+            raise
+    fcntl.fcntl(fd, fcntl.F_SETFL, flags)
+    return written
+
+
 def _write_all(fd: int, chunk: memoryview) -> None:
     while chunk:
-        chunk = chunk[os.write(fd, chunk) :]
+        chunk = chunk[os.write(fd, chunk[:CHUNK]) :]

@@ -20,11 +20,11 @@ from safetensors.torch import load
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint, is_shared_file
-from disttrain_runtime.checkpoint.durable import replace_file_from
+from disttrain_runtime.checkpoint.durable import LARGE_BYTES, PAGE_BYTES, replace_file_from
 from disttrain_runtime.errors import TaskError
 
 ALIGNMENT = 8
-"""The data section starts at a multiple of this, so that the file can be memory-mapped."""
+"""The data section starts at a multiple of this, so that the file can be memory-mapped. Large files use pages."""
 
 DTYPES_BY_NAME: dict[str, torch.dtype] = {name: getattr(torch, dtype) for dtype, (name, _) in DTYPES.items()}
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES_BY_NAME.items()}
@@ -70,7 +70,7 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
         size = prod(tensor.shape) * tensor.element_size()
         entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
-    return FileLayout(_encode_header(entries), tuple(entries), end)
+    return FileLayout(_encode_header(entries, PAGE_BYTES if end >= LARGE_BYTES else ALIGNMENT), tuple(entries), end)
 
 
 def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:
@@ -113,11 +113,11 @@ def parse(data: bytes) -> dict[str, Tensor]:
     return tensors
 
 
-def _encode_header(entries: list[TensorEntry]) -> bytes:
+def _encode_header(entries: list[TensorEntry], alignment: int) -> bytes:
     fields = {
         s.name: {"dtype": DTYPE_NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
         for s in entries
     }
     text = json.dumps(fields, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % ALIGNMENT)
+    text += b" " * (-(8 + len(text)) % alignment)
     return struct.pack("<Q", len(text)) + text

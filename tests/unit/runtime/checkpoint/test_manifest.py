@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_contract.checkpoint_files import digest_manifest
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     FileEntry,
@@ -20,7 +21,6 @@ from disttrain_runtime.checkpoint.manifest import (
     ParameterShape,
     RejectedError,
     Sampling,
-    _digest,
     check,
     decode,
     encode,
@@ -50,7 +50,7 @@ EXPECTED = ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGER
 def forged(**changes: Any) -> bytes:
     """Return an altered manifest with a valid digest."""
     body = json.loads(json.dumps(asdict(MANIFEST))) | changes
-    return json.dumps(body | {"digest": _digest(body)}).encode()
+    return json.dumps(body | {"digest": digest_manifest(body)}).encode()
 
 
 def test_round_trip() -> None:
