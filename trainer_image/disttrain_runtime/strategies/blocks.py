@@ -81,7 +81,14 @@ def apply_activation_checkpointing(blocks: Sequence[nn.Module]) -> None:
     Cost".
     """
     for block in blocks:
-        block.forward = partial(_run_checkpointed, block.forward)
+        buffers = [
+            (module, name)
+            for module in block.modules()
+            for name, _ in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        ]
+        forward = partial(_call_with_buffers, block.forward, buffers) if buffers else block.forward
+        block.forward = partial(_run_checkpointed, forward)
 
 
 def is_recomputing() -> bool:
@@ -104,6 +111,22 @@ def _run_checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) ->
 
 def _call(forward: Callable[..., Any], kwargs: Mapping[str, Any], *args: Any) -> Any:
     return forward(*args, **kwargs)
+
+
+def _call_with_buffers(
+    forward: Callable[..., Any], buffers: Sequence[tuple[nn.Module, str]], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call a block. A recomputation gets copies of its buffers, so that running statistics count each batch once."""
+    if torch.compiler.is_compiling() or not is_recomputing():
+        return forward(*args, **kwargs)
+    originals = [(module, name, module.get_buffer(name)) for module, name in buffers]
+    try:
+        for module, name, value in originals:
+            module._buffers[name] = value.clone()
+        return forward(*args, **kwargs)
+    finally:
+        for module, name, value in originals:
+            module._buffers[name] = value
 
 
 def _call_with_cache(forward: Callable[..., Any], originals: list[Any], /, *args: Any, **kwargs: Any) -> Any:

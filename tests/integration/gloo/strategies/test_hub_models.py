@@ -44,7 +44,8 @@ def test_matrix_is_as_documented(tmp_path: Path) -> None:
 
 
 def test_activation_checkpointing_works_with_default_cache(tmp_path: Path) -> None:
-    cells = [(row, "all-reduce") for row in ROWS] + [("llama", column) for column in COLUMNS] + [("t5", "full shard")]
+    cells = [(row, "all-reduce") for row in ROWS] + [("llama", column) for column in COLUMNS]
+    cells += [("t5", "full shard"), ("resnet", "full shard"), ("resnet", "pipeline 2")]
     jobs: dict[object, Job] = {cell: list_cells()[cell] for cell in cells}
     jobs["prefix"] = Job("llama", StrategyConfig(), entrypoint=f"{VARIANTS}:build_with_prefix")
     for key, job in jobs.items():
@@ -66,6 +67,5 @@ def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
     for column in ("full shard", "tensor 2", "pipeline 2"):
         jobs[column] = replace(jobs["lora"], strategy=replace(COLUMNS[column], privacy=private.privacy))
     outcomes = run_jobs(jobs, tmp_path)
-    print(outcomes)
     assert not (failures := describe_failures(outcomes)), failures
     assert outcomes["lora"].kind == outcomes["positions"].kind == TRAINS

@@ -156,7 +156,7 @@ def _complete_sample_gradients(model: nn.Module, samples: int) -> None:
                 f"Task: strategy.privacy needs one row per sample along dimension 0 of each layer's input, but the "
                 f"layer of {name!r} saw {rows} rows for a batch of {samples}. Keep the samples separate in the model "
                 "and in collate, and expand shared inputs, such as positions, to one row per sample. For a model of "
-                "transformers, add position_ids to each sample, or freeze that layer."
+                "transformers, freeze that layer, or add position_ids to each sample if the model takes them."
             )
 
 

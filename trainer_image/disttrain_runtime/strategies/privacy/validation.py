@@ -31,8 +31,9 @@ def check_samples_independent(model: nn.Module) -> None:
                 "Task: strategy.privacy does not support embeddings with scale_grad_by_freq, which makes a sample's "
                 "gradient depend on the other samples. Remove scale_grad_by_freq."
             )
-        # Opacus rejects trainable batch normalization below, but skips layers without parameters.
-        if isinstance(layer, _BatchNorm) and not layer.track_running_stats:
+        # Opacus would explain this once per layer, and skips layers without trainable parameters.
+        is_trained = any(param.requires_grad for param in layer.parameters(recurse=False))
+        if isinstance(layer, _BatchNorm) and (is_trained or not layer.track_running_stats):
             raise TaskError(
                 "Task: strategy.privacy does not support batch normalization, which makes a sample's gradient depend "
                 "on the other samples. Use layer or group normalization."
