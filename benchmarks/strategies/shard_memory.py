@@ -48,7 +48,7 @@ def make_environment(arm: str, blocks: int, directory: Path) -> dict[str, str]:
         entrypoint=f"{_MODULE}:build",
         args=(f"--blocks={blocks}",),
         strategy=StrategyConfig(parallelism=Parallelism(shard="full")),
-        checkpoint=contract.CheckpointConfig(every_steps=2, keep=1),
+        checkpoint=contract.CheckpointConfig(every_steps=2 if arm == CHECKPOINTS else None, keep=1),
         buddy_every_steps=1 if arm == BUDDIES else 0,
     )
     volume = {contract.JOB_DIR: str(directory / "job")} if arm == CHECKPOINTS else {}

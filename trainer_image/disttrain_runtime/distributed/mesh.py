@@ -69,8 +69,8 @@ def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
     """Make a mesh compare unequal to the meshes that this process used with other groups or ranks, and return it.
 
     DTensor caches the result of each operation together with the first equal mesh that it saw. A process whose rank
-    or whose layout has changed would therefore use process groups that it has left. Torch includes
-    `_thread_id` in the comparison.
+    or whose layout has changed would therefore use process groups that it has left. Torch includes `_thread_id` in the
+    comparison.
     """
     mesh._thread_id, mesh._hash = hash((dist.get_rank(), *mesh._dim_group_names)), None
     return mesh

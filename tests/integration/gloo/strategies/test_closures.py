@@ -147,6 +147,7 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
     model[3].register_forward_hook(recorder.record)
     if use == "forward-hook":
         model[3].register_forward_hook(lambda module, inputs, output: output + model[2].bias.to(output.device))
+    vars(model)["list_averages"] = lambda: [*means, *(average.parameters() if average is not None else ())]
     data = TensorDataset(torch.randn(32, 8), torch.randint(4, (32,)))
     return Task(
         model=model,
@@ -218,7 +219,10 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
             continue
         state = trainer.strategy.full_state_dict().get("model")
         trainer.done()
-        differences = find_differences(state, *train_reference(build_task(use))) if state else []
+        reference = build_task(use)
+        trained = train_reference(reference)
+        differences = find_differences(state, *trained) if state else []
+        torch.testing.assert_close(*(vars(task.model)["list_averages"]() for task in (trainer.task, reference)))
         results.append(", ".join(differences))
     return results
 
@@ -226,10 +230,10 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 @pytest.mark.more
 @pytest.mark.parametrize("name", ["full", "hybrid", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
-    working, refused = ["clamp", "aux-loss", "averaged-model"], ["penalty", "state-dict"]
+    working, refused = ["clamp", "aux-loss", "ema", "averaged-model", "pre-hook"], ["penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
-        assert all(result.startswith("Task: a hook, callback, loss") for result in results[len(working) :]), results
+        assert all(result.startswith("Task: a hook") for result in results[len(working) :]), results
 
 
 @pytest.mark.more
