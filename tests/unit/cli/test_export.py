@@ -142,7 +142,9 @@ def test_plan_cannot_write_outside_the_destination(cli: Cli, job_dir: Path) -> N
 def test_trainer_lightning_and_other_scripts(cli: Cli, job_dir: Path) -> None:
     assert "saves its model itself" in cli("export", str(job_dir), "out").err
     model = {"config.json": b"{}", "model.safetensors": b"weights", "tokenizer.json": b"{}"}
-    state = dict.fromkeys(("optimizer.pt", "rng_state_1.pth", "trainer_state.json", "call.json"), b"state")
+    state = dict.fromkeys(
+        ("optimizer.pt", "rng_state_1.pth", "trainer_state.json", "call.json", "disttrain_state"), b"state"
+    )
     write_checkpoint(job_dir, 10, model | state, "Trainer")
     assert cli("export", "mnist", "out").code == 0
     assert read_files(Path("out")) == model

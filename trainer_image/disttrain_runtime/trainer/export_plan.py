@@ -171,7 +171,8 @@ def _list_base_names(base: nn.Module) -> dict[str, str]:
     names = {}
     for key in base.state_dict():
         *path, leaf = key.split(".")
-        module, original = base, []
+        module = base
+        original: list[str] = []
         for part in path:
             if not _is_peft_layer(module):
                 original.append(part)

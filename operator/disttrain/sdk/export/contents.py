@@ -16,7 +16,7 @@ from disttrain_contract.export import BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, Exp
 _CHUNK = 4 * 1024 * 1024
 _TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
 _TRAINER_STATE = re.compile(
-    r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain-"
+    r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain_state"
     r"|global_step|pytorch_model_fsdp|latest$|zero_to_fp32).*"
 )
 """What the Trainer, DeepSpeed, FSDP and the runtime save only in order to resume."""
