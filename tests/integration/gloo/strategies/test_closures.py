@@ -16,6 +16,7 @@ pytest.importorskip("torch")
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.nn.functional import cross_entropy
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import TensorDataset
@@ -218,11 +219,13 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
             results.append(str(error))
             continue
         state = trainer.strategy.full_state_dict().get("model")
+        averages = vars(trainer.task.model)["list_averages"]()
+        averages = [value.full_tensor() if isinstance(value, DTensor) else value for value in averages]
         trainer.done()
         reference = build_task(use)
         trained = train_reference(reference)
         differences = find_differences(state, *trained) if state else []
-        torch.testing.assert_close(*(vars(task.model)["list_averages"]() for task in (trainer.task, reference)))
+        torch.testing.assert_close(averages, vars(reference.model)["list_averages"]())
         results.append(", ".join(differences))
     return results
 
@@ -230,7 +233,7 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 @pytest.mark.more
 @pytest.mark.parametrize("name", ["full", "hybrid", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
-    working, refused = ["clamp", "aux-loss", "ema", "averaged-model", "pre-hook"], ["penalty", "state-dict"]
+    working, refused = ["clamp", "aux-loss", "averaged-model", "pre-hook"], ["ema", "penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
         assert all(result.startswith("Task: a hook") for result in results[len(working) :]), results

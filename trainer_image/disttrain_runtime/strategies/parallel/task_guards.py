@@ -9,6 +9,7 @@ these guards raise `TaskError`.
 from __future__ import annotations
 
 import re
+import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -110,6 +111,12 @@ def explain_missing_values() -> Iterator[None]:
     """Turn torch's errors about a shard or a tensor of another stage that is used like a whole one into `TaskError`."""
     try:
         yield
+    except AssertionError as error:
+        # DTensor asserts, without a message, that the target of an in-place operation is a DTensor too.
+        *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+        if not error.args and frame.f_globals.get("__name__") == "torch.distributed.tensor._dispatch":
+            _refuse("writes a sharded parameter into a whole tensor", error)
+        raise
     except (RuntimeError, NotImplementedError) as error:
         if _MISSING_VALUES.search(str(error)):
             _refuse(f"uses the model's parameters outside their own layer ({str(error).splitlines()[0][:160]})", error)
