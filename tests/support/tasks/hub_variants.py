@@ -1,12 +1,16 @@
-"""Tasks with hub models that skip layers, that read their key-value cache in training, or that suit privacy."""
+"""Tasks with hub models that skip layers, read their key-value cache in training, use a stream or suit privacy."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 import torch
 import transformers
+from torch.utils.data import IterableDataset
 
+from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.task import Task
 from support.tasks.hub_models import IGNORED, make_model, make_samples, make_task
 
@@ -33,6 +37,26 @@ def build_with_prefix(name: str) -> Task:
 
     prefix = PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
     return make_task(name, model=get_peft_model(make_model(name), prefix))
+
+
+class _OrderedStream(IterableDataset[Any]):
+    """Yields the samples in the order of the first epoch. Only the reference reads them by index."""
+
+    def __init__(self, samples: list[Any]) -> None:
+        self._samples = samples
+
+    def __len__(self) -> int:
+        return len(self._samples)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._samples[index]
+
+    def __iter__(self) -> Iterator[Any]:
+        return (self._samples[index] for index in permutation(0, 0, len(self)).tolist())
+
+
+def build_with_stream(name: str) -> Task:
+    return make_task(name, train_data=_OrderedStream(make_samples(name)), steps=None, epochs=1)
 
 
 def build_without_padding(name: str) -> Task:

@@ -424,7 +424,7 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("args", "has_volume", "message"),
     [
-        (JOB.args[:-1], True, "BatchNorm cannot support training with differential privacy"),
+        (JOB.args[:-1], True, "does not support batch normalization"),
         ((*JOB.args, "--running_mean=true"), True, "the buffer '0.mean' changes in training"),
         ((*JOB.args, "--batch-size=70"), True, "Choose a smaller batch_size"),
         (JOB.args, False, "needs a checkpoint volume"),

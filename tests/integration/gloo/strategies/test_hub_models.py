@@ -59,6 +59,11 @@ def test_layer_drop_works_under_all_reduce(tmp_path: Path) -> None:
     assert_all_match({"sgd": job, "adamw": replace(job, name="adamw"), "accumulated": accumulated}, tmp_path)
 
 
+def test_stream_of_padded_texts_works_under_every_plan(tmp_path: Path) -> None:
+    entrypoint = f"{VARIANTS}:build_with_stream"
+    assert_all_match({name: Job("llama", config, entrypoint=entrypoint) for name, config in COLUMNS.items()}, tmp_path)
+
+
 def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
     private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
     jobs = {row: Job(row, private, entrypoint=f"{VARIANTS}:build_without_padding") for row in ROWS}
