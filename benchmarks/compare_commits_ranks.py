@@ -1,7 +1,7 @@
 """Run training jobs for `compare_commits.py` with the runtime of one checkout.
 
-The checkout is chosen by PYTHONPATH. This file therefore uses only what every version offers: the `Task` class and the
-command lines of the worker and of the checkpoint exporter. It reads one JSON request per line from standard input and
+The checkout is chosen by PYTHONPATH. This file therefore uses only what every version offers: the `Task` class, the
+command line of the worker and a reader of checkpoints. It reads one JSON request per line from standard input and
 prints one JSON result per line. Ranks are forked from this process so that torch is imported only once.
 """
 
@@ -106,11 +106,23 @@ def fork_module(module: str, arguments: list[str], environment: dict[str, str], 
     os._exit(code)
 
 
+def read_weights(checkpoint: Path, log: Path) -> dict[str, bytes]:
+    """Return the bytes of each tensor of a checkpoint's model."""
+    try:
+        from disttrain_contract.checkpoint_files import StoredCheckpoint
+    except ImportError:  # Older commits have an exporter in the runtime instead.
+        model = log.with_name("model.safetensors")
+        os.waitpid(fork_module("disttrain_runtime.checkpoint.export", [str(checkpoint), str(model)], {}, log), 0)
+        return {name: tensor.numpy().tobytes() for name, tensor in load_file(model).items()}
+    stored = StoredCheckpoint.open(checkpoint)
+    return {name: bytes(stored.read_tensor(tensor)) for name, tensor in stored.list_tensors().items()}
+
+
 def train(strategy: dict[str, Any], world_size: int, folder: Path) -> dict[str, Any]:
     """Train once and return the mean `step_seconds` and the `digest` of the final weights, or an `error`."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    log, timestamps, model = folder / "log", folder / "timestamps", folder / "model.safetensors"
+    log, timestamps = folder / "log", folder / "timestamps"
     arguments = ["--entrypoint", f"{Path(__file__).stem}:build", "--strategy", json.dumps(strategy)]
     arguments += ["--checkpoints", str(folder / "job"), "--every-steps", "1000", "--", f"--timestamps={timestamps}"]
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(world_size)}
@@ -122,10 +134,9 @@ def train(strategy: dict[str, Any], world_size: int, folder: Path) -> dict[str, 
     if any([os.waitpid(pid, 0)[1] for pid in pids]):
         return {"error": log.read_text()[-3000:]}
     checkpoint = max((folder / "job" / "checkpoints").glob("step-*"))
-    os.waitpid(fork_module("disttrain_runtime.checkpoint.export", [str(checkpoint), str(model)], {}, log), 0)
     digest = hashlib.sha256()
-    for name, tensor in sorted(load_file(model).items()):
-        digest.update(name.encode() + tensor.numpy().tobytes())
+    for name, data in sorted(read_weights(checkpoint, log).items()):
+        digest.update(name.encode() + data)
     times = [float(line) for line in timestamps.read_text().split()][WARM_UP_STEPS - STEPS :]
     return {"step_seconds": (times[-1] - times[0]) / (len(times) - 1), "digest": digest.hexdigest()[:16]}
 

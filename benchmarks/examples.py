@@ -1,6 +1,6 @@
 """Measure the learning curve and network traffic of the examples.
 
-    python -m benchmarks.examples [digits language speech]
+    python -m benchmarks.examples [digits language speech finetune_gpt2 finetune_whisper]
 
 Run it as root from the repository root. It takes minutes and writes docs/examples/NAME.json and NAME.png. Each example
 runs under torchrun with the settings of its job.yaml, in a network namespace that has only a loopback interface. The
@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs" / "examples"
-NAMES = ("digits", "language", "speech")
+PRETRAINED = ("finetune_gpt2", "finetune_whisper")
+"""These download a model. Their traffic is measured but not predicted."""
+NAMES = ("digits", "language", "speech", *PRETRAINED)
 LINE = re.compile(r"^step (\d+)/(\d+)  (.*)$")
 NUMBER = re.compile(r"(?:^|  )(\w+) (-?[\d.]+(?:e[-+]?\d+)?)(?=  |$)")
 
@@ -77,14 +79,20 @@ def measure(name: str) -> dict[str, Any]:
     """Run one example to completion and return its results."""
     spec = yaml.safe_load((ROOT / "examples" / name / "job.yaml").read_text())["spec"]
     path = f"{ROOT}/trainer_image:{ROOT}/examples:{ROOT}/operator"
-    environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    sys.path.insert(0, str(ROOT / "examples"))
+    from disttrain_runtime.trainer.entrypoint import build_task
+
+    task = build_task(spec["entrypoint"], tuple(spec["args"]))  # This downloads what the ranks cannot.
+    parameters = sum(p.numel() for p in task.model.parameters())
+    formula = None if name in PRETRAINED else predict_traffic(spec, task, parameters)
+    del task
     load = os.getloadavg()[0]
     with subprocess.Popen(build_command(spec), env=environment, stdout=subprocess.PIPE, text=True) as process:
         lines = list(read_progress(process))
     if process.returncode:
         raise SystemExit(f"{name} exited with code {process.returncode}")
     first, last = lines[0], lines[-2]  # The ranks may have exited by the time the last line is read.
-    parameters, formula = predict_traffic(spec)
     sent = (last["bytes"] - first["bytes"]) / (last["step"] - first["step"])
     return {
         "workers": spec["workers"],
@@ -96,28 +104,26 @@ def measure(name: str) -> dict[str, Any]:
     }
 
 
-def predict_traffic(spec: dict[str, Any]) -> tuple[int, int]:
-    """Return the parameter count and the bytes per step over all ranks that docs/strategies predicts."""
-    sys.path.insert(0, str(ROOT / "examples"))
-    from disttrain_runtime.trainer.entrypoint import build_task
-
-    task = build_task(spec["entrypoint"], tuple(spec["args"]))
-    parameters = sum(p.numel() for p in task.model.parameters())
+def predict_traffic(spec: dict[str, Any], task: Task, parameters: int) -> int:
+    """Return the bytes per step over all ranks that docs/strategies predicts."""
     stages = strategy_config(spec.get("strategy", {})).parallelism.stages
     gradients = 2 * (spec["workers"] // stages - 1) * 4 * parameters
-    return parameters, gradients + (2 * (stages - 1) * get_activation_bytes(task) if stages > 1 else 0)
+    return gradients + (2 * (stages - 1) * get_activation_bytes(task) if stages > 1 else 0)
 
 
 def get_activation_bytes(task: Task) -> int:
     """Return the size in bytes of one batch's activations at the widest layer boundary."""
     import torch
 
-    from disttrain_runtime.strategies.blocks import get_layer_chain
-    from disttrain_runtime.strategies.parallel.pipeline.boundaries import copy_to_meta, infer_boundaries
+    from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
+    from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
+    from disttrain_runtime.strategies.precision import Precision
+    from disttrain_runtime.trainer.data import load_example_batch
 
-    layers = copy_to_meta([layer for _, layer in get_layer_chain(task.model)])
-    inputs = torch.stack([task.train_data[0][0]] * task.batch_size)
-    boundaries = infer_boundaries([[layer] for layer in layers], inputs)[:-1]
+    cpu = torch.device("cpu")
+    tracer = Tracer(task.model, find_layers(task.model), Precision("fp32", cpu))
+    trace = tracer.trace(load_example_batch(task, task.batch_size, cpu).inputs, training=True)
+    boundaries = [trace.describe(trace.find_crossing(position)) for position in range(1, len(trace.calls))]
     return max(sum(t.numel() * t.element_size() for t in tensors) for tensors in boundaries)
 
 
@@ -161,7 +167,7 @@ def main() -> None:
         plot(name, result)
         print(
             f"{name}: {result['parameters']:,} parameters, {result['bytesPerStep']:,} bytes a step over all ranks "
-            f"(formula {result['formulaBytesPerStep']:,}); step {last['step']:.0f} after {last['seconds']} s: "
+            f"(formula {result['formulaBytesPerStep']}); step {last['step']:.0f} after {last['seconds']} s: "
             + ", ".join(f"{key} {last[key]:.4g}" for key in ("loss", "evalLoss", "accuracy"))
         )
 

@@ -56,7 +56,8 @@ class Pipeline(ApiModel):
     split: list[Annotated[str, Field(max_length=256)]] | None = Field(
         None,
         max_length=2047,
-        description="Name of the first layer of each stage except the first. The interleaved1f1b and zeroBubble "
+        description="Name of the first module of each stage except the first, such as model.layers.16. "
+        "The interleaved1f1b and zeroBubble "
         "schedules have two virtual stages per rank. By default, stages are balanced by measured time.",
     )
 

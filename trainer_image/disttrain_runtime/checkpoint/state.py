@@ -14,6 +14,9 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 
+FrozenTensors = Mapping[str, Mapping[str, Tensor]]
+"""Tensors by the key of their entry, and then by their path in that entry, joined with dots."""
+
 
 class CheckpointableState(ABC):
     """State that can be saved at a sync point. Values are nested dicts, lists, scalars and tensors."""
@@ -42,6 +45,20 @@ class CheckpointableState(ABC):
         """Return the tensors in `keys_stable_until_update` that a forward pass may change nevertheless."""
         return ()
 
+    def frozen_tensors(self) -> FrozenTensors:
+        """Return this rank's parameters that are not trained, which are stored and sent only if they differ.
+
+        This is a hint. Their values are compared every time, so a tensor that changes nevertheless is still saved.
+        """
+        return {}
+
+    def static_files(self) -> Mapping[str, bytes]:
+        """Return files that rank zero stores with the checkpoints, once for all of them. A restore ignores them.
+
+        Their names consist of lowercase letters, digits, underscores and dots. They are constant within a process.
+        """
+        return {}
+
     @abstractmethod
     def fingerprint(self) -> Fingerprint:
         """Return the shapes and types that a checkpoint must match to be loaded."""
@@ -68,12 +85,11 @@ class CheckpointableState(ABC):
 
     @abstractmethod
     def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
-        """Load a checkpoint. Every rank is given the entries of all ranks."""
+        """Load a checkpoint. Every rank is given the entries of all ranks.
+
+        If `is_sharded`, tensors with dimensions are `LazyTensor` objects, of which a rank reads only what it holds.
+        """
 
     @abstractmethod
     def broadcast_initial_state(self) -> None:
         """Give all ranks the same initial state when there is no checkpoint. Collective."""
-
-    def full_state_dict(self) -> Mapping[str, Any]:
-        """Return the unsharded model under the key "model" on rank zero. Collective. Used only for sharded state."""
-        return self.state_dict()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
@@ -19,19 +19,15 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.durable import replace_file
+from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint, is_shared_file
+from disttrain_runtime.checkpoint.durable import LARGE_BYTES, PAGE_BYTES, replace_file_from
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.system.buffers import view_bytes
 
 ALIGNMENT = 8
-"""The data section starts at a multiple of this, so that the file can be memory-mapped."""
+"""The data section starts at a multiple of this, so that the file can be memory-mapped. Large files use pages."""
 
-DTYPE_NAMES = {
-    torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",
-    torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8", torch.bool: "BOOL",
-    torch.uint64: "U64", torch.uint32: "U32", torch.uint16: "U16", torch.uint8: "U8",
-    torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2",
-}  # fmt: skip
+DTYPES_BY_NAME: dict[str, torch.dtype] = {name: getattr(torch, dtype) for dtype, (name, _) in DTYPES.items()}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES_BY_NAME.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +70,38 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
         size = prod(tensor.shape) * tensor.element_size()
         entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
-    return FileLayout(_encode_header(entries), tuple(entries), end)
+    return FileLayout(_encode_header(entries, PAGE_BYTES if end >= LARGE_BYTES else ALIGNMENT), tuple(entries), end)
 
 
-def save(tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Write tensors to a safetensors file atomically, without a staging buffer. Raises OSError."""
-    layout = compute_layout(tensors)
-    bodies = (tensors[entry.name].detach().cpu().contiguous().view(-1) for entry in layout.entries if entry.bytes)
-    replace_file(path, layout.header, *(view_bytes(body) for body in bodies))
+def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:
+    """Join the model's shards in a checkpoint folder into its `model.safetensors`, one tensor at a time.
+
+    As in an unsharded checkpoint, the file lacks frozen parameters and the further names of tied ones.
+
+    Raises:
+        OSError: A file cannot be read or written.
+        ValueError: The checkpoint is damaged.
+    """
+    stored = StoredCheckpoint.open(checkpoint)
+    tensors = {
+        n: t for n, t in stored.list_tensors().items() if not t.tied_to and not any(map(is_shared_file, t.files))
+    }
+    if not tensors:
+        return
+    layout = compute_layout(
+        {name: torch.empty(t.shape, dtype=DTYPES_BY_NAME[t.dtype], device="meta") for name, t in tensors.items()}
+    )
+
+    def read_parts() -> Iterator[bytes | memoryview]:
+        yield layout.header
+        for entry in layout.entries:
+            for name in tensors[entry.name].files:
+                on_tensor()
+                stored.verify([name])
+            if entry.bytes:
+                yield memoryview(stored.read_tensor(tensors[entry.name]))
+
+    replace_file_from(checkpoint / f"{MODEL_KEY}{TENSORS_SUFFIX}", read_parts())
 
 
 def parse(data: bytes) -> dict[str, Tensor]:
@@ -93,11 +113,11 @@ def parse(data: bytes) -> dict[str, Tensor]:
     return tensors
 
 
-def _encode_header(entries: list[TensorEntry]) -> bytes:
+def _encode_header(entries: list[TensorEntry], alignment: int) -> bytes:
     fields = {
         s.name: {"dtype": DTYPE_NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
         for s in entries
     }
     text = json.dumps(fields, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % ALIGNMENT)
+    text += b" " * (-(8 + len(text)) % alignment)
     return struct.pack("<Q", len(text)) + text

@@ -26,9 +26,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from typing_extensions import override
 
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.structure import collect_tensors, flatten_state
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import ForeignCheckpointError, RecoveryError, TaskError, UsageError
@@ -58,7 +61,7 @@ from disttrain_runtime.recovery.state_transfer import broadcast_state
 logger = logging.getLogger(__name__)
 
 MODEL_KEY = "model"
-"""The entry that `disttrain_runtime.checkpoint.export` extracts from a checkpoint."""
+"""The entry that `disttrain export` extracts from a checkpoint."""
 POSITION_KEY = "data_position"
 _RANK_PREFIX = "rank_"
 _TABLE_KEY = f"{_RANK_PREFIX}table"
@@ -476,6 +479,14 @@ class ObjectState(TrainingState):
         return frozenset(self._optimizers)
 
     @override
+    def frozen_tensors(self) -> FrozenTensors:
+        frozen: dict[str, dict[str, Tensor]] = {}
+        for name, module in self._modules.items():
+            key, prefix = (f"{SHARD_KEY_PREFIX}{self._group.rank}", f"{name}.") if name in self._sharded else (name, "")
+            frozen.setdefault(key, {}).update(find_frozen_parameters(module, prefix))
+        return frozen
+
+    @override
     def replicated_tensors(self) -> Sequence[Tensor]:
         return [p for p in self._parameters if not dtensors.is_dtensor(p)] if self._sharded else self._parameters
 
@@ -525,9 +536,9 @@ class ObjectState(TrainingState):
                 obj.load_state_dict(dtensors.shard_optimizer_state(state[name], obj))
             elif name in self._sharded:
                 load_state(obj, dtensors.shard_state(state[name], obj.state_dict()))
-        self.load_state_dict(state)
+        self.load_state_dict({name: read_tensors(state[name]) for name in self._replicated.keys() - self._sharded})
         if self.has_rank_local_state:
-            self._rank_local.load_state_dict(state[f"{_RANK_PREFIX}{self._group.rank}"])
+            self._rank_local.load_state_dict(read_tensors(state[f"{_RANK_PREFIX}{self._group.rank}"]))
 
     @override
     def broadcast_initial_state(self) -> None:
@@ -538,13 +549,6 @@ class ObjectState(TrainingState):
         state = broadcast_state(self.state_dict(), self._group, src_rank)
         if self._group.rank != src_rank:
             self.load_state_dict(state)
-
-    @override
-    def full_state_dict(self) -> Mapping[str, Any]:
-        if MODEL_KEY not in self._modules:
-            return {}
-        model = self._modules[MODEL_KEY].state_dict()
-        return {MODEL_KEY: dtensors.gather_tensors(model, keep=self._group.is_rank_zero)}
 
     @override
     def fingerprint(self) -> Fingerprint:

@@ -1,12 +1,13 @@
 """Discovery of a model's layer structure, and activation checkpointing.
 
-Pipeline and sequence parallelism need the model as a chain of layers. FSDP and activation checkpointing need only its
-repeated blocks.
+Sequence parallelism needs the model as a chain of layers, and pipelines have less to do for one. FSDP and activation
+checkpointing need only its repeated blocks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -21,21 +22,33 @@ STAGES = "stages"
 
 
 def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
-    """Return the model's layers with their qualified names, in the order in which each feeds the next.
+    """Return the result of `find_chain` for sequence parallelism.
 
     Raises:
-        TaskError: The model is not a chain, two layers share a parameter, or a parameter belongs to no layer.
+        TaskError: The model is not a chain, or two layers share a parameter.
+    """
+    if (chain := find_chain(model)) is None:
+        raise TaskError(
+            f"Task: parallelism.sequence needs a chain of layers, but the model is a {type(model).__name__}. Make it "
+            f"an nn.Sequential, add a method {STAGES}() that lists its modules in execution order, or remove sequence."
+        )
+    _check_no_shared_parameters(chain)
+    return chain
+
+
+def find_chain(model: nn.Module) -> list[tuple[str, nn.Module]] | None:
+    """Return the model's layers with their qualified names if each feeds the next, and otherwise None.
+
+    Raises:
+        TaskError: The model's list of layers does not match its modules and parameters.
     """
     list_layers = getattr(model, STAGES, None)
-    if callable(list_layers):
+    if callable(list_layers) and not isinstance(list_layers, nn.Module):
         layers = list(list_layers())
-    elif isinstance(model, nn.Sequential):
+    elif isinstance(model, nn.Sequential) and type(model).forward is nn.Sequential.forward:
         layers = list(model)
     else:
-        raise TaskError(
-            f"Task: a pipeline needs a chain of layers, but the model is a {type(model).__name__}. Make it an "
-            f"nn.Sequential, or add a method {STAGES}() that returns its modules in execution order."
-        )
+        return None
     names = {module: name for name, module in model.named_modules()}
     missing = [type(layer).__name__ for layer in layers if layer not in names]
     if missing:
@@ -43,9 +56,13 @@ def get_layer_chain(model: nn.Module) -> list[tuple[str, nn.Module]]:
             f"Task: the model's {STAGES}() returns a {missing[0]} that is not one of its submodules. "
             "Assign the module to an attribute of the model."
         )
-    chain = [(names[layer], layer) for layer in layers]
-    _check_parameter_owners(model, chain)
-    return chain
+    owned = {id(parameter) for layer in layers for parameter in layer.parameters()}
+    for name, parameter in model.named_parameters():
+        if id(parameter) not in owned:
+            raise TaskError(
+                f"Task: parameter {name!r} belongs to none of the model's layers. Move it into one of them."
+            )
+    return [(names[layer], layer) for layer in layers]
 
 
 def find_blocks(model: nn.Module) -> list[nn.Module]:
@@ -64,7 +81,14 @@ def apply_activation_checkpointing(blocks: Sequence[nn.Module]) -> None:
     Cost".
     """
     for block in blocks:
-        block.forward = partial(_run_checkpointed, block.forward)
+        buffers = [
+            (module, name)
+            for module in block.modules()
+            for name, _ in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        ]
+        forward = partial(_call_with_buffers, block.forward, buffers) if buffers else block.forward
+        block.forward = partial(_run_checkpointed, forward)
 
 
 def is_recomputing() -> bool:
@@ -74,8 +98,13 @@ def is_recomputing() -> bool:
 
 def _run_checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     # Opacus uses functorch for layers that it has no formula for, and functorch does not support checkpointing.
-    if torch._C._are_functorch_transforms_active():
+    if torch._C._are_functorch_transforms_active() or not torch.is_grad_enabled():
         return forward(*args, **kwargs)
+    if any(map(_is_cache, (*args, *kwargs.values()))):
+        # The block appends to the cache, so its recomputation needs the cache as it is now. Passing none instead
+        # would change the result of models that read it in training, as with prefix tuning.
+        forward = partial(_call_with_cache, forward, [(args, kwargs)])
+        args, kwargs = _copy_caches(args, kwargs)
     # PyTorch saves the RNG state only of devices that it finds in positional arguments, so kwargs is passed as one.
     return checkpoint(_call, forward, kwargs, *args, use_reentrant=False)
 
@@ -84,21 +113,64 @@ def _call(forward: Callable[..., Any], kwargs: Mapping[str, Any], *args: Any) ->
     return forward(*args, **kwargs)
 
 
+def _call_with_buffers(
+    forward: Callable[..., Any], buffers: Sequence[tuple[nn.Module, str]], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call a block. A recomputation gets copies of its buffers, so that running statistics count each batch once."""
+    if torch.compiler.is_compiling() or not is_recomputing():
+        return forward(*args, **kwargs)
+    originals = [(module, name, module.get_buffer(name)) for module, name in buffers]
+    try:
+        for module, name, value in originals:
+            module._buffers[name] = value.clone()
+        return forward(*args, **kwargs)
+    finally:
+        for module, name, value in originals:
+            module._buffers[name] = value
+
+
+def _call_with_cache(forward: Callable[..., Any], originals: list[Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a block with the original arguments the first time, and afterwards with new copies of the given caches."""
+    args, kwargs = originals.pop() if originals else _copy_caches(args, kwargs)
+    return forward(*args, **kwargs)
+
+
+def _is_cache(value: object) -> bool:
+    """Return whether this is one of transformers' key-value caches, or a layer of one."""
+    bases = type(value).__mro__
+    return any("Cache" in base.__name__ and base.__module__.startswith("transformers.") for base in bases)
+
+
+def _copy_caches(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    return (
+        tuple(_copy_structure(value) if _is_cache(value) else value for value in args),
+        {name: _copy_structure(value) if _is_cache(value) else value for name, value in kwargs.items()},
+    )
+
+
+def _copy_structure(value: Any) -> Any:
+    """Copy a cache with its layers, lists and dicts. Tensors are shared, because a cache grows by replacing them."""
+    if type(value) is list:
+        return [_copy_structure(item) for item in value]
+    if type(value) is dict:
+        return {key: _copy_structure(item) for key, item in value.items()}
+    if not _is_cache(value):
+        return value
+    result = copy(value)
+    vars(result).update(_copy_structure(vars(value)))
+    return result
+
+
 def _is_inside(module: nn.Module, blocks: Sequence[nn.Module]) -> bool:
     return any(module is layer for block in blocks for layer in block.modules())
 
 
-def _check_parameter_owners(model: nn.Module, chain: Sequence[tuple[str, nn.Module]]) -> None:
+def _check_no_shared_parameters(chain: Sequence[tuple[str, nn.Module]]) -> None:
     owners: dict[int, int] = {}
     for index, (name, layer) in enumerate(chain):
         for parameter in layer.parameters():
             if (owner := owners.setdefault(id(parameter), index)) != index:
                 raise TaskError(
-                    f"Task: layers {chain[owner][0]!r} and {name!r} share a parameter, so a pipeline cannot put them "
-                    "on different stages. Combine them into one module, or untie them."
+                    f"Task: layers {chain[owner][0]!r} and {name!r} share a parameter, which parallelism.sequence "
+                    "does not support. Combine them into one module, or untie them."
                 )
-    for name, parameter in model.named_parameters():
-        if id(parameter) not in owners:
-            raise TaskError(
-                f"Task: parameter {name!r} belongs to none of the pipeline's layers. Move it into one of them."
-            )

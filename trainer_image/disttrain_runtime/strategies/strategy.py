@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, final
 
@@ -26,18 +26,25 @@ from torch import Tensor, nn
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.utils._pytree import tree_map_only
 
+from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
+from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
+from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
-from disttrain_runtime.checkpoint.snapshot import SHARD_KEY_PREFIX
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.state_transfer import gather_state
-from disttrain_runtime.strategies.optimizers import reapply_hyperparameters
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
+from disttrain_runtime.strategies.extra_state import ExtraState, find_averaged_models
+from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
+from disttrain_runtime.strategies.parallel.task_guards import explain_missing_values
 from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
 from disttrain_runtime.strategies.snapshot import StateSnapshot
@@ -69,9 +76,12 @@ class Strategy:
         sync: Keeps the replicas of the current shard in agreement.
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
+        extra_state: The task's further objects that are saved and recovered.
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
+        is_update_interrupted: Whether the optimizer step of a shard ended with an error, which leaves the shard
+            unusable. A hook that reads a sharded parameter may communicate, and so be interrupted by a peer's failure.
     """
 
     def __init__(
@@ -82,7 +92,10 @@ class Strategy:
         self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
         self.precision = plan.precision
         self.is_sharded = self.lockstep = plan.shard.is_sharded
-        self.has_pending_update = False
+        self.has_pending_update = self.is_update_interrupted = False
+        self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
+        """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
+        self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
         self._initial_loss_scale = self.precision.state_dict()
@@ -91,6 +104,27 @@ class Strategy:
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
+        named = self.task.extra_state
+        for name, value in {**find_averaged_models(self.optimizer, named, plan.model), **named}.items():
+            self.extra_state.register(name, value)
+        self._check_synchronizer()
+        if not self.is_sharded:
+            self.extra_state.follow_model()
+
+    def _check_synchronizer(self) -> None:
+        """Reject the parts of a task that the synchronization method cannot keep equal on all replicas."""
+        if self.sync.owns_update and isinstance(self.optimizer, CombinedOptimizer):
+            feature = "several optimizers"
+        elif self.sync.uses_snapshot and self.extra_state:
+            feature = "extra_state, such as an average of the weights"
+        elif self.sync.uses_snapshot and self.state.metric_schedules:
+            feature = "a schedule that is driven by a metric"
+        else:
+            return
+        raise TaskError(
+            f"Task: strategy.synchronization.method {self.config.synchronization.method} does not support {feature}, "
+            "because the ranks do not all make the same update in every step. Use allReduce"
+        )
 
     # ----- Properties -----
 
@@ -167,9 +201,15 @@ class Strategy:
 
     def broadcast_initial_state(self) -> None:
         """Start all ranks from rank zero's initial weights. Collective."""
-        self.plan.broadcast_initial_weights()
-        if self.is_sharded:
-            self._activate(self._reshard())
+        if isinstance(self.plan, ShardedPlan):
+            self._discard_shard()
+            shard = self.plan.apply()
+            self.plan.broadcast_initial_weights()
+            self._activate(self._join_shard(shard))
+            self.plan.release_memory()
+        else:
+            self.plan.broadcast_initial_weights()
+        self.extra_state.reset(self.group)
         self._finished = 0
         with torch.no_grad():
             self.sync.reset()
@@ -182,6 +222,7 @@ class Strategy:
             The step at which training must end, if that is before the task's last step.
         """
         self._finished = step
+        self.plan.verify()
         return None if self.privacy is None else self.privacy.begin(config, step)
 
     def reapply_hyperparameters(self, finished: int) -> None:
@@ -213,13 +254,19 @@ class Strategy:
         return self._synchronizer_class(ctx)
 
     def _reshard(self) -> Synchronizer:
-        """Shard a new copy of the model and return its synchronizer. Collective.
-
-        The previous state stays in use until `_activate`, so it survives if the group fails in between.
-        """
+        """Partition the model anew, and return its synchronizer. The caller must load a state into it. Collective."""
         assert isinstance(self.plan, ShardedPlan)
-        with self.plan.source_model_access():
-            sync = self._make_synchronizer(self.plan.apply())
+        self.plan.materializer.discard_built_values()
+        return self._join_shard(self.plan.apply())
+
+    def _discard_shard(self) -> None:
+        """Give up this rank's shard and free its optimizer state, before another state is loaded."""
+        self._detached = {}, {}
+        self.optimizer.zero_grad(set_to_none=True)
+        self.optimizer.state.clear()
+
+    def _join_shard(self, shard: ModelShard) -> Synchronizer:
+        sync = self._make_synchronizer(shard)
         sync.channel = self._channel
         sync.join(self.group)
         return sync
@@ -228,7 +275,9 @@ class Strategy:
         """Train with this synchronizer and its shard from now on."""
         self.sync, self.state = sync, sync.state
         self.has_pending_update, self._stashed_params = False, []
+        self.is_update_interrupted, self._detached = False, None
         self.precision.load_state_dict(self._initial_loss_scale)
+        self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
         if self.privacy is not None:
@@ -273,10 +322,13 @@ class Strategy:
             loss = privacy.forward_backward(batch)
         else:
             step, total = self._count_loss_terms(batch)
-            loss = self.plan.forward_backward(batch, total)
+            with explain_missing_values() if self.is_sharded else nullcontext():
+                loss = self.plan.forward_backward(batch, total)
         self.sync.reduce_gradients(step)
+        self.plan.finish_reduction()
         if privacy is not None:
             privacy.after_reduction(index)
+        self.hooks.after_backward(batch, loss)
         self.update(step)
         return loss
 
@@ -286,8 +338,8 @@ class Strategy:
         self._prepare_gradients()
         self.sync.before_optimizer_step(step, overflowed=self._overflowed)
         if self.sync.uses_snapshot:
-            self._step_optimizer()
             self._finished = step.finished
+            self._step_optimizer()
             self.sync.after_update(step)
             if not self.sync.is_sync_step(step.finished):
                 return
@@ -296,13 +348,13 @@ class Strategy:
             self.group.wait_for_device()
         self._finished = step.finished
         # Without lockstep, a peer that is ahead does not prove that this rank's GPU has received everything.
-        self.has_pending_update = self.lockstep
+        self.has_pending_update = self.lockstep and (self.sync.uses_snapshot or not self.state.needs_whole_matrices)
         self.hooks.before_update()
         self.commit_update()
 
     @torch.no_grad()
     def commit_update(self) -> None:
-        """Commit the current sync point. This needs no communication."""
+        """Commit the current sync point. This needs no communication if `has_pending_update` is set."""
         self.has_pending_update = False
         if self.sync.uses_snapshot:
             self.sync.commit()
@@ -321,6 +373,8 @@ class Strategy:
         A sharded strategy only discards what would affect `shard_state_dict`, because a load must follow anyway.
         """
         self.has_pending_update = False
+        if self._detached is not None:
+            return
         self.sync.rollback()
         self.plan.restore_buffers()
         self.optimizer.zero_grad(set_to_none=True)
@@ -363,8 +417,10 @@ class Strategy:
                 gradient.mul_(factor.to(gradient.dtype))
 
     def _step_optimizer(self) -> None:
-        """Advance the optimizer, the loss scale and the schedule. This needs no communication."""
-        self.hooks.enter(Phase.UPDATING)
+        """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
+        gathers = self.state.needs_whole_matrices
+        self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
+        self.is_update_interrupted = self.is_sharded
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -375,12 +431,25 @@ class Strategy:
                 # warning that no step was taken.
                 vars(self.optimizer)["_opt_called"] = True
             elif not self._overflowed:
-                with implicit_replication():  # The foreach kernels get DTensors and plain tensors in one list.
+                # The foreach kernels get DTensors and plain tensors in one list.
+                with (
+                    implicit_replication(),
+                    self.watch_task_code(),
+                    gather_whole_matrices() if gathers else nullcontext(),
+                ):
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
-        if self.state.schedule is not None:
-            self.state.schedule.step()
+        with self.watch_task_code():
+            for schedule in self.state.step_schedules:
+                schedule.step()
+            self.hooks.after_update(self._finished)
+        self.is_update_interrupted = False
         self.plan.finish_step()
+
+    def watch_task_code(self) -> AbstractContextManager[None]:
+        """Return a context for hooks and callbacks, in which a use of what this rank lacks raises `TaskError`."""
+        # A copy of the model has meta tensors for the other stages too, so updating it from those is correct.
+        return explain_missing_values() if self.extra_state.has_copies else self.plan.watch_task_code()
 
     # ----- Evaluation and monitoring -----
 
@@ -444,6 +513,8 @@ class Strategy:
 
     def rank_local_state(self) -> Mapping[str, Any]:
         """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[1]
         return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
 
     def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
@@ -475,6 +546,8 @@ class Strategy:
 
     def shard_state_dict(self) -> dict[str, Any]:
         """Return this rank's shard of the state at the last sync point. The tensors are not copies."""
+        if self._detached is not None:
+            return self._detached[0]
         state = self._shared_state()
         # The replacement of a rank in the only replica continues that replica. Otherwise a replica's own state must
         # not be duplicated into another one.
@@ -488,6 +561,9 @@ class Strategy:
         source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
         # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
         rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}
+        # If the group fails before `_activate`, this rank must still be able to offer the shard that it has now.
+        is_empty = self.state.shard.is_placeholder
+        self._detached = self._detached or ({} if is_empty else self.shard_state_dict(), self.rank_local_state())
         sync = self._reshard()
         usable = self._select_for_shard([rank_local], sync.shard)
         if sync.uses_snapshot and self.has_rank_local_state:
@@ -533,6 +609,11 @@ class Strategy:
         """Return the tensors under `keys_stable_until_update` that a forward pass may change nevertheless."""
         return list(self.state.model_state_dict().values()) if self.is_sharded else ()
 
+    def frozen_tensors(self) -> FrozenTensors:
+        """Return this rank's parameters that are not trained, by their key and path in `checkpoint_state`."""
+        key, prefix = (self._shard_key, f"{MODEL}.") if self.is_sharded else (MODEL, "")
+        return {key: find_frozen_parameters(unwrap_compiled(self.model), prefix)}
+
     def checkpoint_state(self) -> Mapping[str, Any]:
         """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key."""
         state: dict[str, Any] = {}
@@ -549,19 +630,25 @@ class Strategy:
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
+        # Tensors that are read from the files here belong to nobody else, so they need not be copied again.
+        is_lazy = any(isinstance(value, LazyTensor) for value in state[MODEL].values())
         if isinstance(self.plan, ShardedPlan):
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
+            self._discard_shard()
             self._activate(self._reshard())
+            self.plan.release_memory()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
+            state |= self.extra_state.from_checkpoint(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
-            for entry in self._select_for_shard(rank_local, self.state.shard)[:1]:
+            state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
+            for entry in rank_local[:1]:
                 state |= entry[_SYNC_STATE]
         with torch.no_grad():
             self.sync.rollback()
-        self._load_shared_state(state)
+        self._load_shared_state(state, copy=not is_lazy)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
         self.load_rank_local_state(rank_local)
@@ -584,7 +671,9 @@ class Strategy:
     def _to_checkpoint(self) -> dict[str, Any]:
         excluded = self.sync.state_dict()
         state = {key: value for key, value in self._shared_state().items() if key not in excluded}
-        return self.state.to_checkpoint(state, self.sync.per_param_state())
+        return self.state.to_checkpoint(state, self.sync.per_param_state()) | self.extra_state.to_checkpoint(
+            self.state.shard
+        )
 
     # ----- Capturing and loading state -----
 
@@ -594,20 +683,21 @@ class Strategy:
         return state if self.privacy is None else {**state, **self.privacy.state_dict()}
 
     def _capture_shared_state(self) -> dict[str, Any]:
-        state = self.state.state_dict(self.sync.global_params)
+        state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
         if not self.sync.shares_optimizer_state:
             state.pop(SCALER_KEY, None)
             state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
         return {**state, **self.sync.per_param_state(), **self.sync.state_dict()}
 
     @torch.no_grad()
-    def _load_shared_state(self, state: Mapping[str, Any]) -> None:
+    def _load_shared_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
         if not self.sync.shares_optimizer_state:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers, self._stashed_params = {}, []
         self._finished = state.get(_STEPS, 0)
-        self.state.load_state_dict(state)
+        self.state.load_state_dict(state, copy=copy)
+        self.extra_state.load_state_dict(state)
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])

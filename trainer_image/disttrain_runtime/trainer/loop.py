@@ -7,38 +7,71 @@ progress reports and graceful stops come from the context. `StrategyState` prese
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import cache
 
 import torch
+from torch import nn
 
 from disttrain_contract.stall import Phase
+from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, training_batches
+from disttrain_runtime.trainer.callbacks import TaskCallbacks
+from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
+from disttrain_runtime.trainer.export_plan import make_export_files
 from disttrain_runtime.trainer.hooks import TaskHooks
+from disttrain_runtime.trainer.loss import Pair, check_equal_weights, derive_weight
 from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.strategy_state import StrategyState
+from disttrain_runtime.trainer.stream import Stream
+
+_STREAM_EXAMPLES = 32
+"""How many samples of a stream are examined for padding."""
 
 
 class TaskTrainer:
     """Trains a task on one rank."""
 
-    def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
+    def __init__(
+        self,
+        task: Task,
+        runtime: RankRuntime,
+        device: torch.device,
+        rebuild_model: Callable[[], nn.Module] | None = None,
+    ) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
-        self._task, self._runtime, self._is_warm = task, runtime, False
-        self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
-        hooks = StrategyHooks(enter=self._enter_phase, before_update=self._before_update, is_aborted=runtime.is_aborted)
-        self.strategy = make_strategy(run.strategy, task, device, hooks)
+        self._runtime, self._is_warm = runtime, False
+        self._order: SampleOrder | Stream
+        if task.is_streaming:
+            self._order = Stream(task, run, self._enter_phase, runtime.is_aborted)
+            examples = replace(task, train_data=self._order.read_examples(min(task.batch_size, _STREAM_EXAMPLES)))
+            task = replace(task, weight=add_derived_weight(examples, run.strategy, device).weight)
+        else:
+            self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
+            task = add_derived_weight(task, run.strategy, device)
+        self._task = task
+        hooks = StrategyHooks(
+            enter=self._enter_phase,
+            before_update=self._before_update,
+            is_aborted=runtime.is_aborted,
+            after_backward=lambda batch, loss: self._callbacks.after_backward(batch, loss),
+            after_update=lambda step: self._callbacks.after_update(step),
+        )
+        export_files = make_export_files(task) if runtime.config.job_dir is not None else {}
+        self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
         check_metric(task, run.evaluation.metric)
+        steps_per_epoch = self._order.steps_per_epoch if isinstance(self._order, SampleOrder) else None
+        self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, steps_per_epoch)
         self._warm_up()
-        self.hooks = TaskHooks(task, self.strategy, self._order, runtime)
-        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic)
+        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks)
+        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic, static_files=export_files)
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 
     def run(self) -> None:
@@ -60,13 +93,19 @@ class TaskTrainer:
     def iterate_batches(self, first_step: int, end_step: int) -> Iterator[Batch]:
         """Yield this rank's batch for each step in the range."""
         strategy, order = self.strategy, self._order
+        if isinstance(order, Stream):
+            return order.iterate_batches(self._task, strategy, range(first_step, end_step))
         slices = (strategy.select_samples(order, step) for step in range(first_step, end_step))
         return training_batches(self._task, replace(order, seed=strategy.rng_seed(order.seed)), slices, strategy.device)
 
     def _warm_up(self) -> None:
-        strategy, order = self.strategy, self._order
-        samples = order.global_batch(0)[: strategy.warm_up_batch_size(order.batch_size)]
-        batches = training_batches(self._task, order, [slice_batch(samples, 0, 0, 1)], strategy.device)
+        task, strategy, order = self._task, self.strategy, self._order
+        count = min(task.batch_size, strategy.warm_up_batch_size(task.batch_size))
+        if isinstance(order, Stream):
+            task = replace(task, train_data=order.read_examples(count))
+            order = SampleOrder(seed=order.seed, samples=len(task.train_data), batch_size=count)
+        samples = order.global_batch(0)[:count]
+        batches = training_batches(task, order, [slice_batch(samples, 0, 0, 1)], strategy.device)
         with single_rank_group():
             strategy.warm_up(next(batches))
             dry_run_evaluation(self._task, strategy, self._runtime.config)
@@ -79,3 +118,23 @@ class TaskTrainer:
     def _before_update(self) -> None:
         if self._is_warm:
             self.context.engine.before_update()
+
+
+def add_derived_weight(task: Task, config: StrategyConfig, device: torch.device) -> Task:
+    """Return the task with a `weight` if its loss averages over tokens. Call this before `make_strategy`."""
+    if task.weight is not None:
+        return task
+    if not config.is_replicated or any(param.is_meta for param in task.model.parameters()):
+        device = torch.device("cpu")
+
+    @cache
+    def load(count: int) -> Pair:
+        batch = load_example_batch(task, count, device)
+        return batch.inputs, batch.targets
+
+    with torch.random.fork_rng(devices=[]):  # Loading a batch seeds the generator.
+        weight = derive_weight(task, load, device)
+        if weight is not None and config.privacy is not None:
+            check_equal_weights(weight, load)
+            return task
+    return task if weight is None else replace(task, weight=weight)

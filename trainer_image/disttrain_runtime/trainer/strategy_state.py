@@ -2,7 +2,7 @@
 
 The engine knows nothing about strategies, and a strategy knows nothing about the engine. Besides forwarding calls,
 the adapter adds what makes a step of a `Task` replayable: the sample order and the RNG seeds both follow from the step
-number, so neither has any state to save.
+number, so neither has any state to save. Only a stream adds its position.
 """
 
 from __future__ import annotations
@@ -13,21 +13,34 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
+from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.trainer.stream import Stream
+
+_STREAM = "stream"
 
 
 class StrategyState(TrainingState):
     """The model, optimizer and data position of a `Task`."""
 
-    def __init__(self, strategy: Strategy, order: SampleOrder, *, is_elastic: bool = False) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        order: SampleOrder | Stream,
+        *,
+        is_elastic: bool = False,
+        static_files: Mapping[str, bytes] | None = None,
+    ) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
+        self._static_files = static_files or {}
 
     @override
     def join(self, group: Group) -> None:
@@ -59,12 +72,26 @@ class StrategyState(TrainingState):
     def data_position(self, step: int) -> tuple[int, int]:
         return self._order.epoch(step), self._order.position(step)
 
+    @override
+    def static_files(self) -> Mapping[str, bytes]:
+        return self._static_files
+
     @property
     @override
     def shards(self) -> ShardedState | None:
         return self._strategy if self._strategy.is_sharded else None
 
-    # The remaining members only forward to the strategy.
+    def _add_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {**state, _STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else state
+
+    def _load_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Load the position of a stream, and return the rest of the state."""
+        if not isinstance(self._order, Stream):
+            return state
+        self._order.load_state_dict(read_tensors(state[_STREAM]))
+        return {key: value for key, value in state.items() if key != _STREAM}
+
+    # The remaining members forward to the strategy.
 
     @property
     @override
@@ -96,6 +123,10 @@ class StrategyState(TrainingState):
         return self._strategy.is_sync_step(completed_steps)
 
     @override
+    def can_roll_back(self) -> bool:
+        return not self._strategy.is_update_interrupted
+
+    @override
     def rollback(self) -> None:
         self._strategy.rollback()
 
@@ -112,29 +143,30 @@ class StrategyState(TrainingState):
         return self._strategy.forward_mutable_tensors()
 
     @override
+    def frozen_tensors(self) -> FrozenTensors:
+        return self._strategy.frozen_tensors()
+
+    @override
     def fingerprint(self) -> Fingerprint:
         return self._strategy.fingerprint()
 
     @override
     def state_dict(self) -> Mapping[str, Any]:
-        return self._strategy.state_dict()
+        return self._add_stream(self._strategy.state_dict())
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_state_dict(state)
+        self._strategy.load_state_dict(self._load_stream(state))
 
     @override
     def checkpoint_state(self) -> Mapping[str, Any]:
-        return self._strategy.checkpoint_state()
+        state = self._strategy.checkpoint_state()
+        return self._add_stream(state) if self._strategy.group.is_rank_zero else state
 
     @override
     def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_checkpoint_state(state)
+        self._strategy.load_checkpoint_state(self._load_stream(state))
 
     @override
     def broadcast_initial_state(self) -> None:
         self._strategy.broadcast_initial_state()
-
-    @override
-    def full_state_dict(self) -> Mapping[str, Any]:
-        return self._strategy.full_state_dict()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
@@ -26,16 +27,15 @@ def to_local_value(value: Any) -> Any:
     return to_local(value) if isinstance(value, Tensor) else value
 
 
-def from_local_like(value: Any, parameter: nn.Parameter) -> Any:
+def from_local_like(value: Any, parameter: nn.Parameter, *, copy: bool = True) -> Any:
     """Copy a local optimizer state value, and give it the device and placements of its parameter.
 
-    This is the inverse of `to_local_value`. It copies because an optimizer keeps the tensors that it loads.
+    This is the inverse of `to_local_value`. It copies by default because an optimizer keeps the tensors that it loads.
     """
     if not isinstance(value, Tensor):
         return value
-    local = value.to(
-        parameter.device if value.dim() else value.device, copy=True
-    )  # Adam's step count stays on the CPU.
+    device = parameter.device if value.dim() else value.device  # Adam's step count stays on the CPU.
+    local = value.to(device, copy=copy or value.untyped_storage().nbytes() > value.nbytes)
     if not isinstance(parameter, DTensor) or value.shape != to_local(parameter).shape:
         return local
     return DTensor.from_local(
@@ -72,6 +72,32 @@ def get_local_slice(tensor: DTensor) -> TensorSlice | None:
 def get_local_offsets(tensor: Tensor) -> tuple[int, ...]:
     """Return the offsets of this rank's shard in the full tensor. They are zero for a plain tensor."""
     return _get_bounds(tensor)[0] if isinstance(tensor, DTensor) else (0,) * tensor.dim()
+
+
+def allocate_like(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return an uninitialized tensor on `device` with the shape and the placements of another."""
+    local = torch.empty_like(to_local(tensor.detach()), device=device)
+    if not isinstance(tensor, DTensor):
+        return local
+    mesh, placements = tensor.device_mesh, tensor.placements
+    return DTensor.from_local(local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
+
+
+def select_local(full: Any, owner: Tensor) -> Tensor:
+    """Return the region of a full tensor that this rank holds of `owner`. It is a view unless `full` is lazy."""
+    bounds = zip(get_local_offsets(owner), to_local(owner.detach()).shape, strict=True)
+    region: Tensor = full[tuple(slice(offset, offset + size) for offset, size in bounds)]
+    return region
+
+
+def copy_from_full(owner: Tensor, full: Tensor) -> None:
+    """Overwrite this rank's part of a tensor with its region of the full values."""
+    to_local(owner.detach()).copy_(select_local(full, owner))
+
+
+def copy_to_full(full: Tensor, owner: Tensor) -> None:
+    """Write this rank's part of a tensor into its region of the full values."""
+    select_local(full, owner).copy_(to_local(owner.detach()))
 
 
 def _get_coordinate(tensor: DTensor) -> Sequence[int]:
