@@ -9,6 +9,7 @@ checkpoint is chosen, or the newer one with exactly its original state. Another 
 
 The two checkpoints share their frozen file, so damage to it hits both. A model with the same frozen parameters must
 restore nevertheless. Any other model may then find no checkpoint, but must never continue with its own parameters.
+That is counted as "none usable". The repair of a sharded model's files needs a process group, and is not tried here.
 """
 
 from __future__ import annotations
@@ -305,7 +306,7 @@ def hostile_manifest(rng: random.Random, files: Files, _: Files) -> None:
             lambda: body.update(files=rng.choice([[], None, {}, "files", [[]], [{}]])),
             lambda: body.update(step=rng.choice([number, OLD, NEW + 1])),
             lambda: body.update(job=rng.choice(["another", None, 5, "JOB"])),
-            lambda: body.update(format=rng.choice([0, 2, None, "1"])),
+            lambda: body.update(format=rng.choice([0, 3, None, "1"])),
             lambda: body.update(incarnation=rng.choice([-1, None, "1", 1.5])),
             lambda: body["fingerprint"].update(parameters=rng.choice([[], None, [{}], "w"])),
             lambda: body["fingerprint"]["parameters"][0].update(shape=rng.choice([[65], None, "64", [64, 1]])),
@@ -358,7 +359,7 @@ def _replace_with_valid_digest(files: Files, name: str, data: bytes) -> None:
 
 
 def classify_restore(job: CorruptibleVolume) -> str:
-    """Find and load a checkpoint, and return "rejected", "unchanged" or a description of the failure."""
+    """Find and load a checkpoint, and return "rejected", "none usable", "unchanged" or a description of the failure."""
     kind, value = job.kind, job.kind.own_frozen_value
     own = {} if value is None else {"model": dict.fromkeys(FROZEN_NAMES, torch.full((64,), value))}
     loader: Loader = (
@@ -368,7 +369,7 @@ def classify_restore(job: CorruptibleVolume) -> str:
     try:
         found = find_latest(job.volume, expected, loader.verify).verified
         if found is None:
-            return "rejected" if job.is_older_damaged and value != 1.0 else "no checkpoint was found"
+            return "none usable" if job.is_older_damaged and value != 1.0 else "no checkpoint was found"
         sizes = {entry.name: entry.bytes for entry in found.manifest.files}
         state = read_tensors(loader.load(found.manifest.step, found.files.items(), sizes))
     except Exception as error:
@@ -415,12 +416,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         candidate = {kind: run(Path(folder) / kind, options.count // len(KINDS), options.seed, kind) for kind in KINDS}
     elapsed, invalid = time.monotonic() - start, 0
-    print(f"{'checkpoint':<14}{'damage':<18}{'tried':>8}{'rejected':>10}{'unchanged':>11}{'accepted':>10}")
+    print(f"{'checkpoint':<14}{'damage':<18}   tried  rejected  none usable  unchanged  accepted")
     for kind, outcomes in candidate.items():
         for name, counts in outcomes.items():
-            accepted = counts.total() - counts["rejected"] - counts["unchanged"]
+            accepted = counts.total() - counts["rejected"] - counts["none usable"] - counts["unchanged"]
             invalid += accepted
-            columns = f"{counts.total():>8}{counts['rejected']:>10}{counts['unchanged']:>11}{accepted:>10}"
+            columns = f"{counts.total():>8}{counts['rejected']:>10}{counts['none usable']:>13}"
+            columns += f"{counts['unchanged']:>11}{accepted:>10}"
             print(f"{kind:<14}{name:<18}{columns}")
     print(f"{options.count} trials in {elapsed:.0f} s: {invalid} accepted or mishandled")
     RESULTS.mkdir(exist_ok=True)

@@ -25,11 +25,15 @@ from benchmarks.scripts.results import TargetResult, create_work_directory, publ
 from benchmarks.scripts.throughput import estimate_ratio
 
 Sample = dict[str, Any]
-OURS, DCP = "disttrain", "DCP, process"
-ARMS = {OURS: "ours", DCP: "process", "DCP, thread": "thread", "disttrain, no saves": "ours", "plain, no saves": "none"}
+OURS = "disttrain"
+ARMS = {
+    OURS: "ours",
+    "DCP, process": "process",
+    "DCP, thread": "thread",
+    "disttrain, no saves": "ours",
+    "plain, no saves": "none",
+}
 MEGABYTES, CHECKPOINTS, EVERY_STEPS, PAIRS = 400, 20, 8, 3
-INTERVAL_PAIRS = 10
-"""With this many pairs, the target counts as met if the 95 % interval reaches it."""
 
 
 def build_command(arm: str, folder: Path, options: argparse.Namespace) -> list[str]:
@@ -76,7 +80,7 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
     return TargetResult(
         value=ratio,
         target="<= 1.0",
-        met=ratio <= 1 or (len(ours) >= INTERVAL_PAIRS and low <= 1),
+        met=ratio <= 1,
         ours=f"{statistics.median(ours):.1f} s",
         baseline=f"{statistics.median(baseline):.1f} s ({rival})",
         n=len(ours),
@@ -101,9 +105,9 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=MEGABYTES)
     parser.add_argument("--checkpoints", type=int, default=CHECKPOINTS)
     parser.add_argument("--every-steps", type=int, default=EVERY_STEPS)
-    parser.add_argument("--also", nargs="+", default=[], choices=list(ARMS)[2:], help="further systems in each pair")
+    parser.add_argument("--also", nargs="+", default=[], choices=list(ARMS)[3:], help="further systems in each pair")
     options = parser.parse_args()
-    arms, samples = [OURS, DCP, *options.also], []
+    arms, samples = [*list(ARMS)[:3], *options.also], []
     with create_work_directory() as directory:
         for pair in range(options.pairs):
             for arm in arms[::-1] if pair % 2 else arms:

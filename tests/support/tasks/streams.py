@@ -66,6 +66,18 @@ class Inexact(Stateful):
             self.offset += 1
 
 
+class ShuffledPart(Stateful):
+    """Shuffles all numbers with the global generator when a pass begins, and then takes its part of them."""
+
+    def __init__(self, samples: int, index: int, parts: int) -> None:
+        super().__init__(())
+        self.samples, self.selection = samples, slice(index, None, parts)
+
+    def __iter__(self) -> Iterator[Sample]:
+        self.numbers = random.sample(range(self.samples), self.samples)[self.selection]
+        yield from super().__iter__()
+
+
 class Unseeded(IterableDataset[Sample]):
     def __iter__(self) -> Iterator[Sample]:
         generator = random.Random()
@@ -98,6 +110,7 @@ def build(
         "empty": Plain(()),
         "by-rank": Plain(range(int(os.environ.get("RANK", "0")), samples, 2)),
         "parts": lambda index, parts: Stateful(list_part(samples, index, parts)),
+        "shuffled-parts": partial(ShuffledPart, samples),
         "same-parts": lambda index, parts: Plain(range(samples)),
     }
 
@@ -115,6 +128,18 @@ def build(
         batch_size=BATCH_SIZE,
         steps=steps,
         num_loader_workers=loaders,
+    )
+
+
+def build_with_short_part() -> Task:
+    """Build a task with batch normalization whose first part ends after two of ten steps."""
+    return Task(
+        model=nn.Sequential(nn.BatchNorm2d(1), nn.Flatten(), nn.Linear(4, 2)),
+        train_data=lambda index, parts: [(torch.full((1, 2, 2), n + index / 2), 0) for n in range(20 if index else 4)],
+        loss=nn.functional.cross_entropy,
+        optimizer=partial(torch.optim.SGD, lr=0.1),
+        batch_size=4,
+        steps=10,
     )
 
 

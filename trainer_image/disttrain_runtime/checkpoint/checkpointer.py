@@ -122,6 +122,12 @@ class Checkpointer:
                 self._repair_shared_files()
                 self._group.barrier()
                 restored = self._open_and_restore()
+        if restored.state is None and restored.is_repairable:  # A start at step 0 would delete those checkpoints.
+            raise StorageError(
+                "training was not started, because the checkpoints share a damaged file of frozen parameters, and "
+                f"the model's own cannot replace it ({'; '.join(restored.message.skipped)}). Resume with the original "
+                "frozen weights and number of shards, or set spec.checkpoint.resume to Never to start at step 0"
+            )
         if restored.state is not None:
             self._state.load_checkpoint_state(restored.state)
             self._restored_step = restored.message.step

@@ -15,7 +15,8 @@ from typing import Any
 from disttrain_contract.checkpoint_files import digest_manifest
 from disttrain_contract.paths import MANIFEST
 
-FORMAT = 1
+FORMAT = 2
+"""Format 1, which has no shared files and no references between tied tensors, is read as well."""
 MAX_BYTES = 16 * 1024 * 1024
 """The largest accepted manifest. A model with 100,000 tensors needs about 8 MB."""
 _FILE_NAME = re.compile(r"(frozen-|digests-)?[a-z][a-z0-9_]*\.(safetensors|json)|static-[a-z0-9_.]+")
@@ -142,8 +143,8 @@ def decode(data: bytes) -> tuple[Manifest, str]:
         digest = body.pop("digest", None)
         if digest != digest_manifest(body):
             raise RejectedError("its manifest does not match its own digest")
-        if body.get("format") != FORMAT:
-            raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads format {FORMAT}")
+        if body.get("format") not in (1, FORMAT):
+            raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads 1 to {FORMAT}")
         manifest = _build_manifest(body)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RejectedError(f"its manifest cannot be read ({type(error).__name__}: {str(error)[:200]})") from error

@@ -22,9 +22,11 @@ from torch import nn
 from disttrain_contract.combinations import validation_errors
 from disttrain_contract.strategy import METHODS, SAMPLE, StrategyConfig
 from disttrain_runtime.errors import EntrypointError, TaskError
+from disttrain_runtime.strategies.extra_state import discard_copied_values
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.materialize.materializer import Materializer, needs_values
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan, PlanContext
+from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.strategies.privacy import make_privacy
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.sync.synchronizer import Synchronizer
@@ -66,6 +68,8 @@ def make_strategy(
             "other samples in its batch, and no noise covers that. Remove weight and any class weights of the loss, "
             "and let the loss be the mean of the samples' own losses"
         )
+    if task.pretrained is not None:
+        discard_copied_values(task.extra_state.values(), unwrap_compiled(task.model))
     materializer = None
     if not config.is_replicated or needs_values(task):
         materializer = Materializer(task, rebuild_model)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -214,6 +214,15 @@ def load_extra_state(checkpoint: str | os.PathLike[str]) -> dict[str, Any]:
     stored = StoredCheckpoint.open(folder)
     stored.verify(stored.files)
     return dict(assemble((name, (folder / name).read_bytes()) for name in stored.files).get(EXTRA_STATE, {}))
+
+
+def discard_copied_values(objects: Iterable[object], model: nn.Module) -> None:
+    """Move the copies of a model within these objects to the meta device, so that they get the values it loads."""
+    own = set(model.modules())
+    for root in objects:
+        for module in root.modules() if isinstance(root, nn.Module) else ():
+            if module not in own and _is_copy(module, model):
+                _replace_tensors(module, _get_tensors(module), torch.device("meta"))
 
 
 def find_averaged_models(optimizer: Optimizer, known: Mapping[str, Stateful], model: nn.Module) -> dict[str, nn.Module]:

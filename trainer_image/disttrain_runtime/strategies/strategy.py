@@ -324,6 +324,10 @@ class Strategy:
             step, total = self._count_loss_terms(batch)
             with explain_missing_values() if self.is_sharded else nullcontext():
                 loss = self.plan.forward_backward(batch, total)
+            if not batch.share.num_samples and self.task.is_streaming:
+                # A part of a stream that has ended repeats one sample, which would take over the running statistics.
+                with torch.no_grad():
+                    self.plan.restore_buffers()
         self.sync.reduce_gradients(step)
         self.plan.finish_reduction()
         if privacy is not None:

@@ -132,8 +132,17 @@ class TaskCallbacks:
     def _call(self, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]) -> None:
         # With tensor parallelism, the foreach kernels of an average get DTensors and plain tensors in one list.
         has_copies = self._strategy.extra_state.has_copies
+        parameters = list(self._strategy.model.parameters())
+        flags = [parameter.requires_grad for parameter in parameters]
         with implicit_replication() if has_copies else nullcontext(), self._strategy.watch_task_code():
             callback(TaskEvent(step=step, metrics=dict(metrics), is_rank_zero=self._strategy.group.is_rank_zero))
+        if callback is not self._task.on_end and flags != [parameter.requires_grad for parameter in parameters]:
+            raise TaskError(
+                f"Task: a callback has changed requires_grad after step {step}, but which parameters are trained must "
+                "not change, because replicas would not average their gradients and a recovery would undo it. Put "
+                "those parameters into a group of the optimizer whose schedule gives it a learning rate of 0 while it "
+                "should be frozen"
+            )
 
 
 def _select_metric(schedule: object, evaluation: EvaluationConfig) -> str:

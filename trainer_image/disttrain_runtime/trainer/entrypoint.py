@@ -10,8 +10,9 @@ import importlib
 import inspect
 import io
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import redirect_stderr, redirect_stdout
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -19,24 +20,43 @@ import docstring_parser  # noqa: F401 - jsonargparse imports it lazily, and the 
 import jsonargparse
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.errors import EntrypointError, classify_failure
+from disttrain_runtime.errors import EntrypointError, TaskError, classify_failure
 from disttrain_runtime.system.wording import choose_wording
 from disttrain_runtime.task import Task
 
 Builder = Callable[..., Task]
+_LOAD_INTO_META = "copying from a non-meta parameter in the checkpoint to a meta parameter"
 
 
 def build_task(entrypoint: str, arguments: Sequence[str]) -> Task:
     """Import the entrypoint, call it with the parsed arguments and return its task."""
     builder = load_builder(entrypoint)
     keywords = parse_arguments(entrypoint, builder, arguments)
-    task = builder(**keywords)
+    with _refuse_load_into_meta_tensors():
+        task = builder(**keywords)
     if not isinstance(task, Task):
         raise EntrypointError(
             f"entrypoint {entrypoint!r} returned {type(task).__name__}, not a Task; "
             "end it with `return Task(model=…, train_data=…, …)` (from disttrain_runtime.task import Task)"
         )
     return task
+
+
+@contextmanager
+def _refuse_load_into_meta_tensors() -> Iterator[None]:
+    """Raise `TaskError` where torch only warns, because the job would train from random weights instead."""
+    warnings.filterwarnings("error", f".*{_LOAD_INTO_META}", UserWarning)
+    try:
+        yield
+    except UserWarning as warning:
+        if _LOAD_INTO_META not in str(warning):
+            raise
+        raise TaskError(
+            "Task: the entrypoint loads weights or an adapter into a model on the meta device, which discards them. "
+            "Pass the model's safetensors files as Task.pretrained, or build the model on the CPU"
+        ) from warning
+    finally:  # `catch_warnings` would also undo the filters that the entrypoint has set.
+        warnings.filterwarnings("default", f".*{_LOAD_INTO_META}", UserWarning)
 
 
 def load_builder(entrypoint: str) -> Builder:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
+from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.task import Task
 
 logger = logging.getLogger(__name__)
@@ -43,7 +44,7 @@ def make_export_plan(task: Task) -> ExportPlan:
     What cannot be described becomes a warning, because the checkpoints still have all weights.
     """
     try:
-        plan = _plan_model(task.model)
+        plan = _plan_model(unwrap_compiled(task.model))
         _apply_initial_values(plan, task)
     except Exception as error:  # The model's class and its libraries may raise anything.
         problem = f"the model cannot be exported for from_pretrained ({type(error).__name__}: {error})"

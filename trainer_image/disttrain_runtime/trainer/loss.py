@@ -202,7 +202,8 @@ def derive_weight(task: Task, load: Callable[[int], Pair], device: torch.device)
     """
     batch = load(_PROBE_SAMPLES)
     is_configured = isinstance(task.loss, partial) or getattr(task.loss, "ignore_index", IGNORE_INDEX) != IGNORE_INDEX
-    if not is_configured and not any(_may_mark_padding(tensor) for _, tensor in _find_tensors(batch)):
+    is_probed = is_configured or _may_hide_class_weights(task.loss, batch[1])
+    if not is_probed and not any(_may_mark_padding(tensor) for _, tensor in _find_tensors(batch)):
         return None
     convention = _get_transformers_convention(task.model, batch[0])
     if convention is not None and sum(p.numel() for p in task.model.parameters()) > _MAX_PROBED_PARAMETERS:
@@ -224,9 +225,9 @@ def derive_weight(task: Task, load: Callable[[int], Pair], device: torch.device)
         # Weights cost a collective in each step, so they are used only if there is a sign that they may differ.
         has_tokens = count.select(batch).dim() > 1
         if mean.has_labels:
-            is_custom = count.padding != IGNORE_INDEX or count.class_weights is not None
-            skips_labels = not mean.matches(mean.node._saved_target.numel())
-            if skips_labels or (is_custom and (has_tokens or is_configured)) or (has_tokens and is_padding_usual):
+            is_custom = count.padding != IGNORE_INDEX
+            is_uneven = count.class_weights is not None or not mean.matches(mean.node._saved_target.numel())
+            if is_uneven or (is_custom and (has_tokens or is_configured)) or (has_tokens and is_padding_usual):
                 return count
         # A plain mean may have as many terms as a mask without padding has ones, and a single label may be an index
         # that only this batch would ignore.
@@ -249,6 +250,12 @@ def check_equal_weights(count: TokenCount, load: Callable[[int], Pair]) -> None:
 def _has_unequal_weights(count: TokenCount, batch: Pair) -> bool:
     weights = count(batch)
     return len(weights.reshape(len(weights), -1).sum(1).unique()) > 1
+
+
+def _may_hide_class_weights(loss: object, targets: Any) -> bool:
+    """Return whether the loss is the task's own function of class labels."""
+    is_own = inspect.isfunction(loss) and loss.__module__ not in (functional.__name__, Task.__module__)
+    return is_own and isinstance(targets, Tensor) and _is_integral(targets)
 
 
 def _may_mark_padding(tensor: Tensor) -> bool:

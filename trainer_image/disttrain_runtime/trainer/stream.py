@@ -53,7 +53,8 @@ class StreamPosition:
         epoch: The pass over the stream, counted from 0.
         batch: The number of steps since that pass began.
         digests: For each part, the digest of its samples in this step.
-        states: For each part, its state as JSON, or an empty string.
+        states: For each part, its state as JSON before the previous step, or an empty string. The first sample after
+            `load_state_dict` gets other random numbers than it did originally, so it must be one that is discarded.
     """
 
     step: int
@@ -218,8 +219,10 @@ class Stream:
             remaining = range(start.step, steps.stop)
             readings = load_items(dataset, remaining, min(1, task.num_loader_workers), strategy.device)
             for step, reading in zip(remaining, readings, strict=True):
-                if step < steps.start and self._is_aborted():
-                    raise PeerGoneError("the group was aborted while the stream was being skipped")
+                if step < steps.start:
+                    if self._is_aborted():
+                        raise PeerGoneError("the group was aborted while the stream was being skipped")
+                    self._enter(Phase.STARTING)  # A rank that makes progress is not hung, however far it has to go.
                 if is_split and step > steps.start:
                     self._enter(Phase.SYNCHRONIZING)
                 total = sum(self._gather_parts(strategy, reading.size)) if is_split else reading.size
@@ -296,20 +299,25 @@ class _StreamDataset(Dataset[Any]):
         self._count = 0 if start.digests and start.digests[self._part] == NO_SAMPLES else end - first
         self._batches = BatchDataset([], task, seed)
         self._reader: StreamReader | None = None
+        self._next_state = start.states[self._part] if start.states else ""
+        """The state for the position of the step that is read next."""
 
     @override
     def __getitem__(self, step: int) -> _Reading:
+        state = self._next_state
         if self._reader is None:
-            start = self._start
-            state = start.states[self._part] if start.states else ""
-            self._reader = self._source.open(self._part, self._parts, start.epoch, start.batch, state)
-        is_trained = step >= self._first_step
-        is_marked = step in self._marked or (is_trained and step % POSITION_EVERY_STEPS == 0)
-        state = self._reader.encode_state() if is_marked else ""
+            batch = self._start.batch - bool(state)
+            self._reader = self._source.open(self._part, self._parts, self._start.epoch, batch, state)
+            if state:
+                self._reader.read(self._count)
+        self._next_state = self._reader.encode_state() if self._is_marked(step + 1) else ""
         samples = self._reader.read(self._count)
-        digest = digest_samples(samples) if is_marked else None
-        has_batch = is_trained and (samples or self._source.is_split)
+        digest = digest_samples(samples) if self._is_marked(step) else None
+        has_batch = step >= self._first_step and (samples or self._source.is_split)
         return _Reading(len(samples), digest, state, self._collate(step, samples) if has_batch else None)
+
+    def _is_marked(self, step: int) -> bool:
+        return step in self._marked or (step >= self._first_step and step % POSITION_EVERY_STEPS == 0)
 
     def _collate(self, step: int, samples: list[Any]) -> LoadedBatch:
         indices = tuple(range(len(samples)))

@@ -80,10 +80,15 @@ class StreamReader:
         """Return the samples of the next step. There are fewer than `count` only at the end of the stream."""
         if self._has_ended:  # Some iterators would start again.
             return []
-        reseed(self._seed, RngStream.STREAM, self._batch, self._part)
+        samples: list[Any] = []
         if self._iterator is None:
+            # A stream may shuffle its files before the first sample. All parts must get the same order, also when
+            # they continue from a state.
+            reseed(self._seed, RngStream.BUILD, 0, 0)
             self._iterator = _iterate(self._stream)
-        samples = list(islice(self._iterator, count))
+            samples += islice(self._iterator, min(1, count))
+        reseed(self._seed, RngStream.STREAM, self._batch, self._part)
+        samples += islice(self._iterator, count - len(samples))
         self._batch, self._has_ended = self._batch + 1, len(samples) < count
         return samples
 

@@ -15,6 +15,7 @@ import torch
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from support.checkpoints import flip_last_bit
+from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (
     STEPS,
     assert_state_close,
@@ -127,3 +128,16 @@ def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> N
     assert all(path.stat().st_nlink == 3 for path in frozen)
     assert commits[0].bytes - commits[-1].bytes >= sum(path.stat().st_size for path in frozen) - 100
     assert load_checkpoint(tmp_path, "job", commits[-1].step)["model"].keys() == tensors.keys()
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("shard", [None, "full"])
+def test_irreparable_frozen_file_prevents_fresh_start(tmp_path: Path, shard: str | None) -> None:
+    config = make_config(tmp_path, shard)
+    train_until_step_10(tmp_path, config)
+    flip_last_bit(max(get_step(tmp_path, 10).glob("frozen-*")))
+    (tmp_path / "changed").touch()
+    with Ranks(tmp_path / "refused", config, 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
+        assert 0 not in ranks.wait_for_exit()
+    assert "share a damaged file of frozen parameters" in ranks.output(0)
+    assert sorted((tmp_path / "job" / "checkpoints").glob("step-*")) == [get_step(tmp_path, 5), get_step(tmp_path, 10)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import zip_longest
@@ -75,7 +76,7 @@ def list_offsets(ranks: Ranks, rank: int) -> list[int]:
 def test_replacement_continues_from_survivors_state(tmp_path: Path) -> None:
     ranks = run_with_failure(tmp_path, make_job("stateful"), sample=22 * BATCH_SIZE, victim=0)
     assert list_restores(ranks)[-1] == (22, "survivor")
-    assert list_offsets(ranks, 0)[-1] == list_offsets(ranks, 1)[-1] == 16 * BATCH_SIZE
+    assert list_offsets(ranks, 0)[-1] == list_offsets(ranks, 1)[-1] == 15 * BATCH_SIZE
     assert_trained_on(tmp_path, cut(range(200)))
 
 
@@ -168,3 +169,21 @@ GOSSIP = Synchronization(method="gossip")
 )
 def test_unsuitable_stream_is_refused(tmp_path: Path, job: RunConfig, message: str, world: int) -> None:
     assert_refused(tmp_path, job, message, world)
+
+
+@pytest.mark.more
+def test_shuffled_parts_see_each_sample_once(tmp_path: Path) -> None:
+    job = make_job("shuffled-parts", f"--samples={STEPS * BATCH_SIZE}")
+    run_job(tmp_path, "job", job, 2)
+    expected = load_weights(tmp_path)
+    assert expected[0].count_nonzero() == STEPS * BATCH_SIZE
+    shutil.rmtree(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}")
+    ranks = run_job(tmp_path, "job", job, 2, incarnation=2)
+    assert list_restores(ranks) == [(20, "volume")] and "read from its start" not in ranks.output(0)
+    assert torch.equal(load_weights(tmp_path), expected)
+
+
+@pytest.mark.more
+def test_ended_part_keeps_running_statistics(tmp_path: Path) -> None:
+    run_job(tmp_path, "job", RunConfig(entrypoint="support.tasks.streams:build_with_short_part"), 2)
+    assert load_checkpoint(tmp_path, "job", 10)["model"]["0.num_batches_tracked"] == 2

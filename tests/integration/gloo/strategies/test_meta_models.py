@@ -18,12 +18,16 @@ pytest.importorskip("torch")
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy
 from typing_extensions import override
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import leave_group
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies.parallel.fsdp import apply_fsdp
 from disttrain_runtime.task import Task
 from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks
@@ -219,6 +223,20 @@ def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: st
     return torch.tensor([[list(map(float, pair)) for pair in row] for row in rows]).amax(0), ranks.reports.restores[
         0
     ].step
+
+
+@pytest.mark.more
+def test_accumulation_keeps_gradients_sharded(tmp_path: Path) -> None:
+    once, twice = (measure_memory(tmp_path, replace(FULL, accumulate=count), 2)[0][-1, 1] for count in (1, 2))
+    assert twice < once + 0.25, (once, twice)
+
+
+@pytest.mark.more
+def test_mixed_trained_dtypes_are_refused() -> None:
+    model = nn.Linear(2, 2)
+    model.bias.data = model.bias.data.bfloat16()
+    with single_rank_group(), pytest.raises(TaskError, match="one has torch.bfloat16 and torch.float32"):
+        apply_fsdp(model, init_device_mesh("cpu", (1,)), MixedPrecisionPolicy(), reshard_after_forward=True, cast=None)
 
 
 @pytest.mark.more

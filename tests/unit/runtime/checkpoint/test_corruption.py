@@ -17,6 +17,6 @@ pytestmark = pytest.mark.torch
 @pytest.mark.parametrize("kind", KINDS)
 def test_damaged_checkpoints_are_never_accepted(tmp_path: Path, kind: str) -> None:
     outcomes = run(tmp_path / "job", count=600, seed=20, kind=kind)
-    assert {what for counts in outcomes.values() for what in counts} == {"rejected", "unchanged"}
-    assert all(outcomes[name]["rejected"] for name in KINDS[kind].corruptions if name != "files added")
+    assert {what for counts in outcomes.values() for what in counts} - {"none usable"} == {"rejected", "unchanged"}
+    assert all(set(outcomes[name]) != {"unchanged"} for name in KINDS[kind].corruptions if name != "files added")
     assert set(outcomes["files added"]) == {"unchanged"}

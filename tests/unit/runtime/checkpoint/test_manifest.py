@@ -101,7 +101,7 @@ def test_changed_byte_is_detected(index: int, flip: int) -> None:
         ({"epoch": 1e300}, "cannot be read"),
         ({"surprise": 1}, "cannot be read"),
         ({"fingerprint": None}, "cannot be read"),
-        ({"format": 2}, "format 2, but this runtime reads format 1"),
+        ({"format": 3}, "format 3, but this runtime reads 1 to 2"),
     ],
 )
 def test_forged_manifest_is_rejected(changes: dict[str, Any], why: str) -> None:

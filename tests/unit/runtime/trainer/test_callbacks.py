@@ -71,3 +71,11 @@ def test_changed_extra_state_is_refused() -> None:
     )
     with pytest.raises(TaskError, match=r"extra_state\['a'\] does not fit the saved state"):
         new.load_state_dict(old.state_dict())
+
+
+def test_unfreezing_in_callback_is_refused() -> None:
+    task = make_plain_task(on_step=lambda _: bias.requires_grad_(True))
+    bias = list(task.model.parameters())[-1].requires_grad_(False)
+    callbacks = TaskCallbacks(task, make_strategy(StrategyConfig(), task, CPU), EvaluationConfig(), 4)
+    with pytest.raises(TaskError, match="changed requires_grad after step 1"):
+        callbacks.after_update(1)

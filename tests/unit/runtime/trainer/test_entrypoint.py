@@ -101,3 +101,29 @@ def test_builder_exception_is_code_error() -> None:
 def test_invalid_task_is_task_error() -> None:
     with pytest.raises(TaskError, match="batch_size must be a whole number of at least 1, got 0"):
         build_task("support.tasks.basic:build", ["--batch_size=0"])
+
+
+def test_load_into_meta_model_is_refused(module: Path) -> None:
+    module.write_text(
+        "from torch.nn import Linear\n"
+        "def build():\n"
+        "    Linear(1, 1, device='meta').load_state_dict(Linear(1, 1).state_dict())\n"
+    )
+    with pytest.raises(TaskError, match="loads weights or an adapter into a model on the meta device"):
+        build_task(f"{module.stem}:build", [])
+
+
+@pytest.mark.more
+def test_saved_adapter_on_meta_model_is_refused(module: Path) -> None:
+    pytest.importorskip("peft")
+    module.write_text(
+        "import peft, torch\n"
+        "from support.tasks.hub_models import make_model\n"
+        "def build(folder: str):\n"
+        "    make_model('lora').save_pretrained(folder)\n"
+        "    with torch.device('meta'):\n"
+        "        base = make_model('llama')\n"
+        "    peft.PeftModel.from_pretrained(base, folder, is_trainable=True)\n"
+    )
+    with pytest.raises(TaskError, match="on the meta device, which discards them"):
+        build_task(f"{module.stem}:build", [f"--folder={module.parent / 'adapter'}"])

@@ -160,3 +160,9 @@ def test_computed_adapter_falls_back_to_the_state_dict(tmp_path: Path) -> None:
     result = train_and_export(model, tmp_path)
     assert "load_state_dict" in result.warnings[0]
     assert load_file(result.path / "model.safetensors").keys() == model.state_dict().keys()
+
+
+@pytest.mark.parametrize("name", ["llama", "lora"])
+def test_compiled_model_has_same_plan(name: str) -> None:
+    compiled = make_task(name, model=torch.compile(make_model(name)))
+    assert make_export_files(compiled) == make_export_files(make_task(name))

@@ -80,6 +80,7 @@ TASKS: dict[str, Callable[[], Task]] = {
     "masked": lambda: make_token_task(lambda o, t: (o.square().sum(-1) * (t != 11)).sum() / (t != 11).sum(), 11),
     "selected": lambda: make_token_task(lambda o, t: cross_entropy(o[t != 0], t[t != 0]), 0),
     "samples": lambda: make_token_task(average_samples),
+    "function": lambda: make_plain_task(loss=lambda o, t: cross_entropy(o, t, weight=torch.arange(1.0, 5.0))),
     "partial": lambda: make_plain_task(loss=partial(cross_entropy, weight=torch.arange(1.0, 5.0))),
 }
 

@@ -15,6 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
@@ -64,20 +65,27 @@ def match_pretrained(
     renamed = stored if inner is None else _rename_keys(stored, inner, {n for each in names.values() for n in each})
     matches: dict[ModelTensor, PretrainedTensor] = {}
     for tensor in (tensor for tensor in tensors if tensor.is_persistent):
-        candidates = [*map(stored.get, tensor.names), *map(renamed.get, names[tensor])]
-        if (found := next(filter(None, candidates), None)) is None:
+        candidates = (
+            stored.get(own) or renamed.get(name) for own, name in zip(tensor.names, names[tensor], strict=True)
+        )
+        sources = {name: source for name, source in zip(tensor.names, candidates, strict=True) if source is not None}
+        if not sources:
             continue
+        found = next(iter(sources.values()))
         if found.shape != tuple(tensor.template.shape):
+            if _is_in_head(tensor, names[tensor], prefix, inner):  # A classifier for other labels.
+                continue
             raise TaskError(
                 f"Task: pretrained: {found.key!r} has the shape {list(found.shape)} in {found.file}, but "
                 f"{list(tensor.template.shape)} in the model. Build the model from the configuration of these files"
             )
+        _check_tied_values(sources)
         matches[tensor] = found
     unused = sorted(stored.keys() - {found.key for found in matches.values()})
     missing = [t for t in tensors if t.is_persistent and t.template.is_floating_point() and t not in matches]
     adapters = tuple(str(module.prefix) for module in model.modules() if is_peft_tuner(module))
     missing = [tensor for tensor in missing if not any(adapter in tensor.names[0] for adapter in adapters)]
-    required = [] if has_initializer else [t for t in missing if not _is_in_head(names[t], inner)]
+    required = [] if has_initializer else [t for t in missing if not _is_in_head(t, names[t], prefix, inner)]
     if required or not matches:
         raise TaskError(
             f"Task: pretrained: {location} lacks {_summarize([t.names[0] for t in required or missing])}"
@@ -86,10 +94,23 @@ def match_pretrained(
             "set initializer as well"
         )
     if missing:
-        logger.warning("%s lacks %s, which start untrained", location, _summarize([t.names[0] for t in missing]))
+        untrained = _summarize([tensor.names[0] for tensor in missing])
+        logger.warning("%s has no fitting values for %s, which start untrained", location, untrained)
     if unused:
         logger.warning("the model does not use %s of %s", _summarize(unused), location)
     return matches
+
+
+def _check_tied_values(sources: Mapping[str, PretrainedTensor]) -> None:
+    """Refuse a tied tensor for whose names the files have different values, as those of Flan-T5 do."""
+    (first, found), *others = sources.items()
+    for name, other in others:
+        if other != found and not torch.equal(other.read(), found.read()):
+            raise TaskError(
+                f"Task: pretrained: the model ties {name!r} to {first!r}, but the files have different values for "
+                "them. Untie them after building the model, as from_pretrained would: "
+                f"model.{name} = torch.nn.Parameter(torch.empty_like(model.{name}))"
+            )
 
 
 def _list_stored_tensors(location: Path) -> dict[str, PretrainedTensor]:
@@ -168,9 +189,9 @@ def _list_new_names(keys: Collection[str], model: Any, names: Collection[str]) -
             yield key, match[1], pattern is not None and match[0] == new_key
 
 
-def _is_in_head(names: Sequence[str], model: Any) -> bool:
+def _is_in_head(tensor: ModelTensor, names: Sequence[str], prefix: str, model: Any) -> bool:
     """Return whether a tensor is in the task-specific head of a transformers model, which is often trained anew."""
-    if model is None or model.base_model is model:
+    if model is None or model.base_model is model or not tensor.names[0].startswith(prefix):
         return False
     return not any(name.startswith(f"{model.base_model_prefix}.") for name in names)
 

@@ -17,7 +17,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -143,9 +143,9 @@ class FSDP(ShardedPlan):
 
     @override
     def no_sync(self) -> AbstractContextManager[None]:
-        """Return a context in which every rank accumulates full, unsharded gradients."""
+        """Return a context in which every rank accumulates full, unsharded gradients, unless those are large."""
         assert isinstance(self.model, FSDPModule)
-        return _without_gradient_sync(self.model)
+        return nullcontext() if self._is_large else _without_gradient_sync(self.model)
 
 
 def fsdp_spans_all_ranks(ctx: PlanContext) -> bool:
@@ -176,7 +176,7 @@ def apply_fsdp(
         cast: Converts gradients before they are sent.
 
     Raises:
-        TaskError: The model has a scalar parameter.
+        TaskError: The model has a scalar parameter, or a block trains parameters of different dtypes.
     """
     if scalar := next((name for name, param in model.named_parameters() if not param.dim()), None):
         raise TaskError(
@@ -184,13 +184,27 @@ def apply_fsdp(
             "the shape (1,), or remove strategy.parallelism.shard"
         )
     reduce_scatter = AllToAllReduceScatter(cast) if cast is not None or mesh.device_type == "cpu" else None
+    assigned: set[nn.Module] = set()
     for block in (*_find_independent_blocks(model), model):
+        _check_uniform_dtype(module for module in block.modules() if module not in assigned)
+        assigned.update(block.modules())
         block_policy = replace(policy, output_dtype=output_dtype) if block is model else policy
         sharded = fully_shard(block, mesh=mesh, reshard_after_forward=reshard_after_forward, mp_policy=block_policy)
         # Otherwise a rank that skipped a parameter would send another parameter's gradient in its place.
         sharded.set_reduce_scatter_unused_params(True, recurse=False)
         if reduce_scatter is not None:
             sharded.set_custom_reduce_scatter(reduce_scatter)
+
+
+def _check_uniform_dtype(modules: Iterable[nn.Module]) -> None:
+    """Raise `TaskError` if the trained parameters of modules that are sharded together differ in their dtype."""
+    dtypes = {p.dtype for module in modules for p in module.parameters(recurse=False) if p.requires_grad}
+    if len(dtypes) > 1:
+        raise TaskError(
+            "Task: strategy.parallelism.shard needs one dtype for the trained parameters of a block, but one has "
+            f"{' and '.join(sorted(map(str, dtypes)))}. Convert all trained parameters to float32, and use "
+            "strategy.precision for 16-bit arithmetic"
+        )
 
 
 def make_precision_policy(model: nn.Module, dtype: torch.dtype | None) -> MixedPrecisionPolicy:

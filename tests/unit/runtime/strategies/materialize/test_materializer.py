@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -148,3 +149,37 @@ def test_unusable_files_are_refused(tmp_path: Path, weights: dict[str, Tensor]) 
     for name, message in (messages | {".": "has no safetensors file"}).items():
         with pytest.raises(TaskError, match=message):
             materialize(make_model(), pretrained=tmp_path / name)
+
+
+@pytest.mark.parametrize("device", ["meta", "cpu"])
+def test_average_starts_from_pretrained_weights(tmp_path: Path, weights: dict[str, Tensor], device: str) -> None:
+    save_file(weights, tmp_path / "model.safetensors")
+    model = make_model(device)
+    average = deepcopy(model)
+    materialize(model, pretrained=tmp_path, extra_state={"average": average})
+    assert_close(dict(average.state_dict()), weights, rtol=0, atol=0)
+
+
+def test_tie_between_different_values_is_refused(tmp_path: Path, weights: dict[str, Tensor]) -> None:
+    model = make_model()
+    model[3].weight = model[0].weight
+    save_file(weights, tmp_path / "different")
+    with pytest.raises(TaskError, match="ties '3.weight' to '0.weight', but the files have different values"):
+        materialize(model, pretrained=tmp_path / "different")
+    save_file(weights | {"3.weight": weights["0.weight"].clone()}, tmp_path / "equal")
+    materialize(model, pretrained=tmp_path / "equal")
+    assert model[3].weight is model[0].weight
+
+
+@pytest.mark.more
+def test_only_head_of_hub_model_may_start_untrained(tmp_path: Path) -> None:
+    make_hub_model = pytest.importorskip("support.tasks.hub_models").make_model
+    saved = make_hub_model("vit")
+    saved.save_pretrained(tmp_path)
+    with torch.device("meta"):
+        model = make_hub_model("vit", num_labels=saved.num_labels + 1)
+        pair = nn.ModuleDict({"student": make_hub_model("vit"), "teacher": make_hub_model("vit")})
+    materialize(model, pretrained=tmp_path)
+    assert_close(model.vit.state_dict(), saved.vit.state_dict(), rtol=0, atol=0)
+    with pytest.raises(TaskError, match="lacks 'teacher.vit"):
+        materialize(pair, pretrained=tmp_path)
