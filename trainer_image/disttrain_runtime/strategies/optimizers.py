@@ -106,7 +106,7 @@ def gather_whole_matrices() -> Iterator[None]:
 def _create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:
     """Call the task's factory, and combine its optimizers if there are several."""
     created = task.optimizer(parameters)
-    optimizers = list(created) if isinstance(created, (list, tuple)) else [created]
+    optimizers: list[Any] = list(created) if isinstance(created, (list, tuple)) else [created]
     if not optimizers or not all(hasattr(optimizer, "param_groups") for optimizer in optimizers):
         raise TaskError(
             f"Task: optimizer must return an optimizer or a list of optimizers, but returned {type(created).__name__}"

@@ -249,7 +249,7 @@ def check_equal_weights(count: TokenCount, load: Callable[[int], Pair]) -> None:
 
 def _has_unequal_weights(count: TokenCount, batch: Pair) -> bool:
     weights = count(batch)
-    return len(weights.reshape(len(weights), -1).sum(1).unique()) > 1
+    return len(set(weights.reshape(len(weights), -1).sum(1).tolist())) > 1
 
 
 def _may_hide_class_weights(loss: object, targets: Any) -> bool:

@@ -240,7 +240,7 @@ class Stream:
     def _gather_parts(self, strategy: Strategy, value: int) -> list[int]:
         """Return one value per part, after checking that the ranks which read the same part agree. Collective."""
         rows = strategy.group.all_gather_ints([strategy.dp_info.dp_rank if self._source.is_split else 0, value])
-        values = dict(map(tuple, rows))
+        values = {row[0]: row[1] for row in rows}
         if any(values[part] != other for part, other in rows):
             raise TaskError(
                 "Task: train_data yields different samples on different ranks, but each rank must read the same stream "

@@ -125,7 +125,8 @@ class Materializer:
                 tensor.install(buffer.to(device))
         for module in modules:
             if isinstance(module, FSDPModule):
-                module._apply(lambda tensor: tensor, recurse=False)  # This makes FSDP adopt the new parameters.
+                # This makes FSDP adopt the new parameters.
+                module._apply(lambda tensor: tensor, recurse=False)  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
     def load_initial_values(self, group: Group) -> None:

@@ -80,7 +80,7 @@ class PartitionGuard:
         for name, module in self._model.named_modules():
             if module in modules and not isinstance(module, torch.jit.ScriptModule):
                 vars(module)[_GUARD] = self, f"{name}." if name else ""
-                module.__class__ = _make_remote_class(type(module))
+                module.__class__ = _make_remote_class(type(module))  # type: ignore[arg-type]
 
     @contextmanager
     def watch_task_code(self) -> Iterator[None]:

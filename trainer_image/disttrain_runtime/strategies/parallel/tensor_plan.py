@@ -164,7 +164,8 @@ def is_within(name: str, modules: Sequence[str]) -> bool:
 
 
 def _match_task_plan(model: nn.Module, patterns: Mapping[str, object]) -> dict[str, str]:
-    layers, styles = _list_layers(model), {}
+    layers = _list_layers(model)
+    styles: dict[str, str] = {}
     for pattern, value in patterns.items():
         if (style := _parse_style(value)) is None:
             raise TaskError(
@@ -185,7 +186,8 @@ def _match_task_plan(model: nn.Module, patterns: Mapping[str, object]) -> dict[s
 
 def _match_model_plan(model: nn.Module) -> tuple[dict[str, str], bool]:
     """Return the styles that transformers models define for themselves, and whether any is not supported."""
-    layers, styles, is_incomplete = _list_layers(model), {}, False
+    layers, is_incomplete = _list_layers(model), False
+    styles: dict[str, str] = {}
     owners: list[str] = []
     for name, module in model.named_modules():
         # peft forwards attributes to the model that it wraps, whose names have another prefix.

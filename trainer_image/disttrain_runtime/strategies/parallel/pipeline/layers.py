@@ -118,12 +118,12 @@ def _intercept_calls(layers: Mapping[str, nn.Module], handler: CallHandler) -> I
             return layer(*args, **kwargs) if was_inside_layer else handler(name, layer, args, kwargs)
         finally:
             is_inside_layer = was_inside_layer
-            _set_class(layer, _make_intercepted_class(classes[name]))
+            _set_class(layer, _make_intercepted_class(classes[name]))  # type: ignore[arg-type]
 
     try:
         for name, layer in layers.items():
             vars(layer)[_HANDLER] = partial(call, name)
-            _set_class(layer, _make_intercepted_class(classes[name]))
+            _set_class(layer, _make_intercepted_class(classes[name]))  # type: ignore[arg-type]
         yield
     finally:
         for name, layer in layers.items():

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.dlpack import from_dlpack
 
 from disttrain_runtime.errors import TaskError
 
@@ -48,7 +49,7 @@ def make_stand_in(structure: nn.Module, device: torch.device, *, training: bool)
         values = pools[param.dtype][: param.numel()].view(param.shape)
         if param.dim() == 1 and name.endswith("weight"):  # A small scale in each norm would make activations vanish.
             return values + 1
-        return torch.from_dlpack(values)  # The trace tells tensors apart by their storage objects.
+        return from_dlpack(values)  # The trace tells tensors apart by their storage objects.
 
     def make_buffer(buffer: Tensor) -> Tensor:
         if buffer.is_meta:

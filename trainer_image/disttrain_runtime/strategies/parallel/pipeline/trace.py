@@ -196,7 +196,7 @@ class _SourceTracker(TorchDispatchMode):
     def __init__(self, draw: float) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.has_drawn, self._draw = False, draw
-        self._sources = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._sources: Any = WeakIdKeyDictionary()
         self._read: set[Source] = set()
         """The sources of values that have become Python numbers. Everything after that may depend on them."""
 
