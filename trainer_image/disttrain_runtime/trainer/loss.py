@@ -202,7 +202,7 @@ def derive_weight(task: Task, load: Callable[[int], Pair], device: torch.device)
     """
     batch = load(_PROBE_SAMPLES)
     is_configured = isinstance(task.loss, partial) or getattr(task.loss, "ignore_index", IGNORE_INDEX) != IGNORE_INDEX
-    is_probed = is_configured or _may_hide_class_weights(task.loss, batch[1])
+    is_probed = is_configured or _may_use_class_weights(task.loss)
     if not is_probed and not any(_may_mark_padding(tensor) for _, tensor in _find_tensors(batch)):
         return None
     convention = _get_transformers_convention(task.model, batch[0])
@@ -252,10 +252,16 @@ def _has_unequal_weights(count: TokenCount, batch: Pair) -> bool:
     return len(set(weights.reshape(len(weights), -1).sum(1).tolist())) > 1
 
 
-def _may_hide_class_weights(loss: object, targets: Any) -> bool:
-    """Return whether the loss is the task's own function of class labels."""
-    is_own = inspect.isfunction(loss) and loss.__module__ not in (functional.__name__, Task.__module__)
-    return is_own and isinstance(targets, Tensor) and _is_integral(targets)
+def _may_use_class_weights(loss: object) -> bool:
+    """Return whether the loss is a function that passes `weight=`, or refers to a loss that may have class weights."""
+    if not inspect.isfunction(loss) or loss.__module__ == functional.__name__:
+        return False
+    variables = inspect.getclosurevars(loss)
+    values = (*variables.nonlocals.values(), *variables.globals.values())
+    keywords = (constant for constant in loss.__code__.co_consts if isinstance(constant, tuple))
+    return any("weight" in names for names in keywords) or any(
+        isinstance(value, (nn.CrossEntropyLoss, nn.NLLLoss)) and value.weight is not None for value in values
+    )
 
 
 def _may_mark_padding(tensor: Tensor) -> bool:
@@ -318,9 +324,10 @@ def _probe_loss(task: Task, batch: Pair, device: torch.device) -> list[_Mean]:
     def drop_activation(tensor: Tensor) -> Tensor:  # No backward pass follows.
         return tensor.new_empty(0) if tensor.is_floating_point() and tensor.dim() > 1 else tensor.detach()
 
-    modes = [(module, module.training) for module in model.modules()]
+    attributes = [(module, dict(vars(module))) for module in model.modules()]
+    buffers = [(buffer, buffer.clone()) for buffer in model.buffers() if not buffer.is_meta]
     try:
-        for module, _ in modes:
+        for module, _ in attributes:
             module.training = False  # `eval()` may do more, such as merging an adapter into the weights.
         with (
             torch.compiler.set_stance("force_eager"),
@@ -328,8 +335,12 @@ def _probe_loss(task: Task, batch: Pair, device: torch.device) -> list[_Mean]:
         ):
             return list(_find_means(task.loss(call_model(forward, batch[0]), batch[1])))
     finally:
-        for module, mode in modes:
-            module.training = mode
+        for module, values in attributes:  # The pass may have stored activations, or counted itself.
+            vars(module).clear()
+            vars(module).update(values)
+        for buffer, saved in buffers:
+            if buffer.shape == saved.shape and not torch.equal(buffer, saved):  # An expanded one cannot be written.
+                buffer.data.copy_(saved)
 
 
 def _match_count(mean: _Mean, batch: Pair) -> TokenCount | None:

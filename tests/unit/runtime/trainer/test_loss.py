@@ -69,6 +69,7 @@ def assert_split_is_exact(task: Task) -> None:
         torch.testing.assert_close(compute_gradients(derived, parts), expected)
 
 
+WEIGHTED = nn.CrossEntropyLoss(torch.arange(1.0, 5.0))
 TASKS: dict[str, Callable[[], Task]] = {
     "ignored": lambda: make_token_task(average_tokens),
     "zero": lambda: make_token_task(lambda o, t: average_tokens(o, t, ignore_index=0), 0),
@@ -81,6 +82,7 @@ TASKS: dict[str, Callable[[], Task]] = {
     "selected": lambda: make_token_task(lambda o, t: cross_entropy(o[t != 0], t[t != 0]), 0),
     "samples": lambda: make_token_task(average_samples),
     "function": lambda: make_plain_task(loss=lambda o, t: cross_entropy(o, t, weight=torch.arange(1.0, 5.0))),
+    "criterion": lambda: make_plain_task(loss=lambda o, t: 2 * WEIGHTED(o, t)),
     "partial": lambda: make_plain_task(loss=partial(cross_entropy, weight=torch.arange(1.0, 5.0))),
 }
 
@@ -94,6 +96,20 @@ def test_task_without_padding_gets_no_weight() -> None:
     """A weight costs a collective in each step."""
     for task in (make_plain_task(), make_token_task(average_tokens, padding=1)):
         assert add_derived_weight(task, StrategyConfig(), CPU).weight is None
+
+
+def test_probe_leaves_model_unchanged() -> None:
+    task = make_token_task(average_tokens)
+    model: Any = task.model
+    model.register_buffer("passes", torch.zeros(()))
+
+    def record(module: Any, inputs: Any, output: Tensor) -> None:
+        module.passes += 1
+        module.output = output
+
+    model.register_forward_hook(record)
+    assert add_derived_weight(task, StrategyConfig(), CPU).weight is not None
+    assert model.passes == 0 and not hasattr(model, "output")
 
 
 def test_meta_model_is_probed_without_values() -> None:

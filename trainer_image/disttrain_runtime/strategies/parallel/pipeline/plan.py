@@ -250,7 +250,9 @@ class Pipeline(ShardedPlan):
         names = {index: list(dict.fromkeys(self._layer_names[slice(*self._ranges[index])])) for index in indices}
         all_names = list(dict.fromkeys(name for index in indices for name in names[index]))
         if self.tensor_sharder is not None:
-            self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._add_prefix(all_names))
+            # With sequence parallelism, each chunk must gather the positions before it sends them on.
+            for within in names.values() if self._options.sequence else [all_names]:
+                self.tensor_sharder.shard(model, self._mesh.submesh(TENSOR), within=self._add_prefix(within))
         if self.config.activation_checkpointing:
             # A layer without parameters saves little, and may change the input that the recomputation needs.
             layers = map(root.get_submodule, all_names)

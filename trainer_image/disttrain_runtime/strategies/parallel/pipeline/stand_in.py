@@ -8,12 +8,15 @@ of one buffer of random numbers.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 from torch.utils.dlpack import from_dlpack
+from typing_extensions import override
 
 from disttrain_runtime.errors import TaskError
 
@@ -71,4 +74,17 @@ def _copy_model(
     replacements = {id(buffer): make_buffer(buffer) for buffer in model.buffers()}
     for name, param in model.named_parameters():
         replacements[id(param)] = nn.Parameter(make_parameter(name, param), param.requires_grad)
-    return copy.deepcopy(model, replacements)
+    with _DetachWhenCopied():
+        return copy.deepcopy(model, replacements)
+
+
+class _DetachWhenCopied(TorchFunctionMode):
+    """Lets `deepcopy` pass activations that a hook or a module has kept from an earlier forward pass."""
+
+    @override
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func is Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach()
+        return func(*args, **(kwargs or {}))

@@ -80,3 +80,9 @@ def test_other_layers_for_another_batch_are_refused() -> None:
     with pytest.raises(TaskError, match="same layers in the same order .* at 'blocks.2'"):
         SegmentRunner(model, tracer.layers, CPU).run(segment, -inputs, (), key=0)
     assert type(model.blocks[0]) is nn.Sequential
+
+
+def test_model_that_keeps_activations_is_traced() -> None:
+    model = nn.Sequential(*make_blocks(2))
+    vars(model)["last_output"] = model(torch.ones(1, WIDTH))
+    assert len(make_tracer(model).trace(torch.ones(1, WIDTH), training=True).calls) == 2
