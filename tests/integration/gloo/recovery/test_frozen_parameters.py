@@ -135,7 +135,8 @@ def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> N
 def test_irreparable_frozen_file_prevents_fresh_start(tmp_path: Path, shard: str | None) -> None:
     config = make_config(tmp_path, shard)
     train_until_step_10(tmp_path, config)
-    flip_last_bit(max(get_step(tmp_path, 10).glob("frozen-*")))
+    for file in get_step(tmp_path, 10).glob("frozen-*"):
+        flip_last_bit(file)
     (tmp_path / "changed").touch()
     with Ranks(tmp_path / "refused", config, 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert 0 not in ranks.wait_for_exit()

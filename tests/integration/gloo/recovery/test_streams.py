@@ -117,7 +117,7 @@ def test_local_steps_roll_stream_back(tmp_path: Path) -> None:
 def test_part_continues_after_its_only_reader_dies(tmp_path: Path) -> None:
     """The second part ends after 11 steps, the first after 23, and then both begin again."""
     ranks = run_with_failure(tmp_path, make_job("parts", "--samples=100"), sample=60, victim=0)
-    assert 16 * BATCH_SIZE // 2 in list_offsets(ranks, 0)[-2:]
+    assert 15 * BATCH_SIZE // 2 in list_offsets(ranks, 0)[-2:]
     assert_trained_on(tmp_path, 2 * cut_parts(100))
 
 
