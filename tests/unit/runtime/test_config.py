@@ -11,6 +11,7 @@ import pytest
 from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import Privacy, StrategyConfig
+from disttrain_runtime.checkpoint.run_record import Action, RunRecord, choose_action
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig, from_command_line, from_env
 from disttrain_runtime.errors import EntrypointError
 
@@ -111,3 +112,25 @@ def test_invalid_config_is_refused(changes: dict[str, object], message: str) -> 
     }
     with pytest.raises(EntrypointError, match=message):
         WorkerConfig(**(valid | changes))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("image", "args", "action"),
+    [
+        ("", "--lr 1 --steps 10", Action.USE),
+        ("", "--lr 1 --steps=10", Action.USE),
+        ("", "--lr 1 --steps 5", Action.REFUSE),
+        ("", "--lr 2 --steps 10", Action.REFUSE),
+        ("trainer", "--lr 1 --steps 10", Action.REFUSE),
+    ],
+)
+def test_only_run_by_hand_continues_with_more_steps(image: str, args: str, action: Action) -> None:
+    old, new = (
+        RunRecord(job_uid="", entrypoint="task:build", image=image, args=tuple(words.split()))
+        for words in ("--lr 1 --steps 6", args)
+    )
+    assert choose_action("IfUnchanged", old, new, has_checkpoints=True) is action
+
+
+def test_run_by_hand_makes_no_buddy_copies() -> None:
+    assert from_command_line(["--entrypoint", "task:build"], {}).run.buddy_every_steps == 0
