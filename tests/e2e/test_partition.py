@@ -32,11 +32,13 @@ OBSERVATION_SECONDS = 10.0
 @pytest.fixture
 def node_network(system: Cluster) -> Iterator[NodeNet]:
     """Return the network of a node that does not run the leading operator, and heal it afterwards."""
-    leader = system.get("lease", "disttrain")
-    assert leader is not None
-    holder = leader["spec"]["holderIdentity"]
-    pods = {p["metadata"]["name"]: p["spec"]["nodeName"] for p in system.list("pods")}
-    leader_node = next(node for pod, node in pods.items() if holder.startswith(pod))
+
+    def find_leader_node() -> str | None:  # An earlier test may just have upgraded the chart.
+        holder = (system.get("lease", "disttrain") or {"spec": {}})["spec"].get("holderIdentity") or ""
+        pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
+        return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
+
+    leader_node = system.until("an operator holds the lease", find_leader_node)
     names = local.node_names(current_paths())
     if len(names) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")

@@ -75,7 +75,7 @@ async def test_large_suspended_jobs_use_bounded_memory(harness: OperatorHarness)
     harness.start_operator()
     operator = await harness.wait_for_leader()
     empty = psutil.Process(operator.process.pid).memory_info().rss
-    template = {"metadata": {"annotations": {f"example.com/{n}": f"v{n}" for n in range(9000)}}}
+    template = {"spec": {"nodeSelector": {f"example.com/{n}": f"v{n}" for n in range(9000)}}}
     for number in range(jobs):
         await submit(harness, f"large-{number}", suspend=True, template=template)
     await harness.driver.until(lambda: operator.count('jobs{state="Suspended"}') == jobs)
@@ -91,4 +91,4 @@ async def test_large_suspended_jobs_use_bounded_memory(harness: OperatorHarness)
         "patch", "dtj", "large-0", "-n", NEIGHBOR, "--type=merge", "-p", '{"spec":{"suspend":false}}'
     )
     pod = await harness.driver.until(lambda: harness.driver.api.get(PODS, NEIGHBOR, "large-0-0"))
-    assert template["metadata"]["annotations"].items() <= pod["metadata"]["annotations"].items()
+    assert template["spec"]["nodeSelector"].items() <= pod["spec"]["nodeSelector"].items()
