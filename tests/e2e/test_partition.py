@@ -38,7 +38,7 @@ def node_network(system: Cluster) -> Iterator[NodeNet]:
         pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
         return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
 
-    leader_node = system.until("an operator holds the lease", find_leader_node)
+    leader_node = system.until("an operator holds the lease", find_leader_node, timeout=60)
     names = local.node_names(current_paths())
     if len(names) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")

@@ -151,7 +151,7 @@ def _suspension_rule(name: str, without: str | None) -> Schema:
         "rule": f"{exception}oldSelf.suspend || ({_is_unchanged(name)})",
         "message": f"spec.{name} can be changed only while the job is suspended"
         f"{f' or has spec.{without}' if without else ''}. Set spec.suspend to true, change the field, and resume the "
-        "job.",
+        "job. If it has finished, delete it and create it again.",
         "fieldPath": f".{name}",
     }
 
@@ -173,7 +173,7 @@ def _suspension_observed_rule() -> Schema:
         "oldSelf.status.incarnation == 0 || (has(oldSelf.status.state) && oldSelf.status.state in "
         f"['Suspending', 'Suspended']) || ({' && '.join(unchanged)})",
         "message": "the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` "
-        "shows one of them.",
+        "shows one of them. If the job has finished, delete it and create it again.",
     }
 
 

@@ -105,7 +105,10 @@ class CheckpointSpec(ApiModel):
     )
     volume: CheckpointVolume = Field(description="The volume that holds checkpoints and logs.")
     every_steps: int | None = Field(
-        None, ge=1, description="Steps between checkpoints. By default, a checkpoint is saved every 60 seconds."
+        None,
+        ge=1,
+        description="Steps between checkpoints. A save is postponed while the previous one is being written. "
+        "By default, a checkpoint is saved every 60 seconds.",
     )
     every_seconds: int | None = Field(
         None,

@@ -44,8 +44,7 @@ def suspend(
 ) -> int:
     """Suspend a job after saving a checkpoint."""
     client = session.client(kubeconfig, context, namespace)
-    job = client.suspend(name)
-    if job.finished:
+    if (job := client.get(name)).finished or (job := client.suspend(name)).finished:
         session.err().print(f"job {name} has already {job.state.lower()}, so there is nothing to suspend")
         return CliExitCode.REFUSED
     if wait:

@@ -15,6 +15,8 @@ from disttrain.sdk.escape import escape_control_chars
 from disttrain.sdk.job import GPU_SUFFIX, Event, Job
 from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain_contract import names
+from disttrain_contract.names import INIT_CONTAINER
+from disttrain_operator.core.refusal import INVALID_POD, classify_refusal
 from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.template import build_user_pod_spec, fill_short_fields
@@ -66,6 +68,10 @@ _SCHEDULER_ADVICE = (
     ("cannot allocate all claims", "no node has a free device of the requested kind; see kubectl get resourceslices"),
 )
 _REFUSAL_ADVICE = (
+    (
+        r"spec\.containers\[\d+\]\.image: Required",
+        "a container of spec.template has no image; name it trainer if it runs the training, or give it an image",
+    ),
     (
         r"(maximum|minimum) \S+ usage per|limit to request ratio",
         "a LimitRange of the namespace does not allow this size; choose one within its bounds (kubectl describe "
@@ -137,6 +143,8 @@ def explain_pending(
         advice = [_explain_unbound_claim(spec, job_name)]
     elif missing := _explain_missing_object(message):
         advice = [missing]
+    elif reason == "PodRefused" and classify_refusal(message) == INVALID_POD:
+        advice = ["waiting will not help; suspend the job, correct the field that the message names, and resume it"]
     elif reason in ("PodRefused", "ClaimRefused"):
         advice = [explain_refusal(message)]
     elif reason == "SchedulingGated":
@@ -156,9 +164,13 @@ def explain_refusal(message: str) -> str:
         return _explain_quota(match[1], *(_parse_amounts(text) for text in match.groups()[1:]))
     if match := _QUOTA_NEEDS.search(message):
         required = " and ".join(dict.fromkeys(re.findall(r"\b(?:(?:limits|requests)\.)?(?:cpu|memory)\b", match[2])))
+        containers = [name for names in re.findall(r"for: ([\w,-]+)", match[2]) for name in names.split(",")]
+        others = ", ".join(dict.fromkeys(name for name in containers if name not in (INIT_CONTAINER, "trainer")))
+        places = ["in spec.resources"] if "trainer" in containers or not others else []
+        places += [f"for {others} in spec.template"] if others else []
         return (
-            f"ResourceQuota {match[1]} admits only pods that set {required}; set them in spec.resources, or ask an "
-            "administrator for a LimitRange with defaults"
+            f"ResourceQuota {match[1]} admits only pods that set {required}; set them {' and '.join(places)}, or ask "
+            "an administrator for a LimitRange with defaults"
         )
     return next((advice for pattern, advice in _REFUSAL_ADVICE if re.search(pattern, message)), "")
 

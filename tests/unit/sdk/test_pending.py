@@ -78,6 +78,8 @@ def quota(resource: str, requested: str, used: str, limit: str) -> str:
             "failed quota: team: must specify limits.memory for: runtime,trainer; requests.cpu for: runtime,trainer",
             "only pods that set limits.memory and requests.cpu;",
         ),
+        ("PodRefused", "failed quota: team: must specify requests.cpu for: fetch", "them for fetch in spec.template,"),
+        ("PodRefused", 'Pod in version "v1" cannot be handled as a Pod: unknown field "spec.x"', "suspend the job"),
         ("PodRefused", "maximum memory usage per Container is 1Gi, but limit is 2Gi", "LimitRange"),
         ("PodRefused", 'error looking up service account ml/x: serviceaccount "x" not found', "serviceAccountName"),
         ("CreateContainerConfigError", 'pod mnist-0: secret "hf" not found', "Secret hf does not exist"),

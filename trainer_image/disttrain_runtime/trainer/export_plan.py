@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
@@ -26,7 +27,7 @@ from disttrain_runtime.task import Task
 logger = logging.getLogger(__name__)
 
 _MODELING = "transformers.modeling_utils"
-_GENERATION_CONFIG = "generation_config.json"
+_GENERATION_CONFIG, _ADAPTER_CONFIG = "generation_config.json", "adapter_config.json"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
 """The children under which peft's layers keep the module that they replace."""
@@ -61,9 +62,9 @@ def make_export_plan(task: Task) -> ExportPlan:
 
 def _apply_initial_values(plan: ExportPlan, task: Task) -> None:
     """Account for a model that was built from a configuration, and gets its values from the runtime."""
+    if task.pretrained is not None or any(p.is_meta for p in task.model.parameters()):
+        _remove_wrong_base_names(plan, task.pretrained)
     if task.pretrained is None:
-        if BASE_FOLDER + MODEL_WEIGHTS in plan.weights and any(p.is_meta for p in task.model.parameters()):
-            plan.needs_base = True  # Its weights are random, whatever name its configuration has.
         return
     # from_pretrained would have read this file. Whisper cannot generate without the settings in it.
     if (file := Path(task.pretrained, _GENERATION_CONFIG)).is_file():
@@ -71,6 +72,23 @@ def _apply_initial_values(plan: ExportPlan, task: Task) -> None:
             own = json.loads(plan.files[path])
             if own.pop("_from_model_config", False):
                 plan.files[path] = json.dumps(own | json.loads(file.read_bytes()), indent=2).encode()
+
+
+def _remove_wrong_base_names(plan: ExportPlan, pretrained: str | os.PathLike[str] | None) -> None:
+    """Export the base model instead of naming one that supplied only the configuration, and not the weights."""
+    for path in [path for path in plan.files if path.endswith(_ADAPTER_CONFIG)]:
+        config = json.loads(plan.files[path])
+        if not _is_same_source(config.get("base_model_name_or_path"), pretrained):
+            plan.files[path] = json.dumps(config | {"base_model_name_or_path": None}, indent=2).encode()
+            plan.needs_base = True
+
+
+def _is_same_source(name: str | None, pretrained: str | os.PathLike[str] | None) -> bool:
+    """Return whether a folder or a hub ID stands for these files, which may be in the hub's cache."""
+    if not name or pretrained is None:
+        return False
+    folder = Path(pretrained).parent if Path(pretrained).name == MODEL_WEIGHTS else Path(pretrained)
+    return Path(name).resolve() == folder.resolve() or f"models--{name.replace('/', '--')}" in folder.parts
 
 
 def _plan_model(model: nn.Module) -> ExportPlan:
@@ -137,7 +155,7 @@ def _plan_adapters(model: Any) -> ExportPlan:
         folder = "" if adapter == adapters[0] else f"{adapter}/"
         names = changing | _list_adapter_names(model, adapter, has_embeddings=is_resized)
         plan.weights[folder + ADAPTER_WEIGHTS] = {("" if is_wrapped else _PEFT_PREFIX) + k: v for k, v in names.items()}
-        plan.files[f"{folder}adapter_config.json"] = _encode_adapter_config(model.peft_config[adapter], base, origin)
+        plan.files[folder + _ADAPTER_CONFIG] = _encode_adapter_config(model.peft_config[adapter], base, origin)
 
     if _is_instance(base, _MODELING, "PreTrainedModel"):
         if getattr(base, "hf_quantizer", None) is not None:

@@ -247,7 +247,7 @@ spec:
                 ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'', ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE'']))'
             - rule: oldSelf.suspend || (has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image))
               message: spec.image can be changed only while the job is suspended. Set spec.suspend to true, change the field,
-                and resume the job.
+                and resume the job. If it has finished, delete it and create it again.
               fieldPath: .image
             - rule: has(self.runtimeRef) == has(oldSelf.runtimeRef) && (!has(self.runtimeRef) || self.runtimeRef == oldSelf.runtimeRef)
               message: spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
@@ -294,12 +294,12 @@ spec:
             - rule: has(self.elastic) || oldSelf.suspend || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers)
                 || self.workers == oldSelf.workers))
               message: spec.workers can be changed only while the job is suspended or has spec.elastic. Set spec.suspend to
-                true, change the field, and resume the job.
+                true, change the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .workers
             - rule: oldSelf.suspend || (has(self.processesPerWorker) == has(oldSelf.processesPerWorker) && (!has(self.processesPerWorker)
                 || self.processesPerWorker == oldSelf.processesPerWorker))
               message: spec.processesPerWorker can be changed only while the job is suspended. Set spec.suspend to true, change
-                the field, and resume the job.
+                the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .processesPerWorker
             - rule: has(self.seed) == has(oldSelf.seed) && (!has(self.seed) || self.seed == oldSelf.seed)
               message: spec.seed cannot be changed after creation. Delete the job and apply it again; its checkpoints are
@@ -308,51 +308,51 @@ spec:
             - rule: oldSelf.suspend || (has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources
                 == oldSelf.resources))
               message: spec.resources can be changed only while the job is suspended. Set spec.suspend to true, change the
-                field, and resume the job.
+                field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .resources
             - rule: oldSelf.suspend || (has(self.sharedMemory) == has(oldSelf.sharedMemory) && (!has(self.sharedMemory) ||
                 self.sharedMemory == oldSelf.sharedMemory))
               message: spec.sharedMemory can be changed only while the job is suspended. Set spec.suspend to true, change
-                the field, and resume the job.
+                the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .sharedMemory
             - rule: oldSelf.suspend || (has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes ==
                 oldSelf.volumes))
               message: spec.volumes can be changed only while the job is suspended. Set spec.suspend to true, change the field,
-                and resume the job.
+                and resume the job. If it has finished, delete it and create it again.
               fieldPath: .volumes
             - rule: oldSelf.suspend || (has(self.volumeMounts) == has(oldSelf.volumeMounts) && (!has(self.volumeMounts) ||
                 self.volumeMounts == oldSelf.volumeMounts))
               message: spec.volumeMounts can be changed only while the job is suspended. Set spec.suspend to true, change
-                the field, and resume the job.
+                the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .volumeMounts
             - rule: oldSelf.suspend || (has(self.envFrom) == has(oldSelf.envFrom) && (!has(self.envFrom) || self.envFrom ==
                 oldSelf.envFrom))
               message: spec.envFrom can be changed only while the job is suspended. Set spec.suspend to true, change the field,
-                and resume the job.
+                and resume the job. If it has finished, delete it and create it again.
               fieldPath: .envFrom
             - rule: oldSelf.suspend || (has(self.env) == has(oldSelf.env) && (!has(self.env) || self.env == oldSelf.env))
               message: spec.env can be changed only while the job is suspended. Set spec.suspend to true, change the field,
-                and resume the job.
+                and resume the job. If it has finished, delete it and create it again.
               fieldPath: .env
             - rule: oldSelf.suspend || (has(self.nodeSelector) == has(oldSelf.nodeSelector) && (!has(self.nodeSelector) ||
                 self.nodeSelector == oldSelf.nodeSelector))
               message: spec.nodeSelector can be changed only while the job is suspended. Set spec.suspend to true, change
-                the field, and resume the job.
+                the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .nodeSelector
             - rule: oldSelf.suspend || (has(self.tolerations) == has(oldSelf.tolerations) && (!has(self.tolerations) || self.tolerations
                 == oldSelf.tolerations))
               message: spec.tolerations can be changed only while the job is suspended. Set spec.suspend to true, change the
-                field, and resume the job.
+                field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .tolerations
             - rule: oldSelf.suspend || (has(self.priorityClassName) == has(oldSelf.priorityClassName) && (!has(self.priorityClassName)
                 || self.priorityClassName == oldSelf.priorityClassName))
               message: spec.priorityClassName can be changed only while the job is suspended. Set spec.suspend to true, change
-                the field, and resume the job.
+                the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .priorityClassName
             - rule: oldSelf.suspend || (has(self.template) == has(oldSelf.template) && (!has(self.template) || self.template
                 == oldSelf.template))
               message: spec.template can be changed only while the job is suspended. Set spec.suspend to true, change the
-                field, and resume the job.
+                field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .template
             - rule: has(self.strategy) == has(oldSelf.strategy) && (!has(self.strategy) || self.strategy == oldSelf.strategy)
               message: spec.strategy cannot be changed after creation. Delete the job and apply it again; its checkpoints
@@ -378,7 +378,7 @@ spec:
             - rule: oldSelf.suspend || (has(self.queueName) == has(oldSelf.queueName) && (!has(self.queueName) || self.queueName
                 == oldSelf.queueName))
               message: spec.queueName can be changed only while the job is suspended. Set spec.suspend to true, change the
-                field, and resume the job.
+                field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .queueName
             - rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
               message: spec.managedBy cannot be changed after creation. Delete the job and apply it again; its checkpoints
@@ -1588,7 +1588,8 @@ spec:
                   everySteps:
                     minimum: 1
                     type: integer
-                    description: Steps between checkpoints. By default, a checkpoint is saved every 60 seconds.
+                    description: Steps between checkpoints. A save is postponed while the previous one is being written. By
+                      default, a checkpoint is saved every 60 seconds.
                   everySeconds:
                     minimum: 1
                     type: integer
@@ -2557,4 +2558,4 @@ spec:
             || self.spec.template == oldSelf.spec.template)) && (has(self.spec.queueName) == has(oldSelf.spec.queueName) &&
             (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
           message: the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` shows one
-            of them.
+            of them. If the job has finished, delete it and create it again.

@@ -26,7 +26,11 @@ def for_job(
     blocked = pending.explain_job(job, list_nodes) or _explain_latest_event(job, events)
     command = f"{prog} {{}} {job.name}{session.in_namespace(job)}".format
     if job.failed and (failed := job.condition("Failed")) and failed.reason in (INVALID_POD, POD_NOT_ALLOWED):
-        fix = pending.explain_refusal(failed.message) or "correct what the message names; disttrain explain checks it"
+        fix = pending.explain_refusal(failed.message) or "correct what the message names" + (
+            "; disttrain explain checks it" if failed.reason == INVALID_POD else ", or ask an administrator to allow it"
+        )
+        if failed.reason == INVALID_POD and (runtime := job.spec.get("runtimeRef")):
+            fix += f". If the field is not in your job, it comes from the runtime {runtime['name']}"
         return [pending.add_namespace(fix, job.namespace), f"then {command('delete')} --wait, and start it again"]
     if job.failed and "archive" in (job.spec.get("source") or {}):
         return [*_script_advice(job), *_failed_run_suggestions(job, command)]

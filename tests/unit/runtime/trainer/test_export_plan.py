@@ -166,3 +166,14 @@ def test_computed_adapter_falls_back_to_the_state_dict(tmp_path: Path) -> None:
 def test_compiled_model_has_same_plan(name: str) -> None:
     compiled = make_task(name, model=torch.compile(make_model(name)))
     assert make_export_files(compiled) == make_export_files(make_task(name))
+
+
+@pytest.mark.parametrize(("weights", "is_named"), [("config", True), ("other", False), (None, False)])
+def test_adapter_names_only_base_with_same_weights(tmp_path: Path, weights: str | None, *, is_named: bool) -> None:
+    make_model("llama").config.save_pretrained(tmp_path / "config")
+    with torch.device("meta"):
+        config = transformers.AutoConfig.from_pretrained(str(tmp_path / "config"))
+        model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_config(config), peft.LoraConfig(**LORA))
+    plan = make_export_plan(make_task("llama", model=model, pretrained=weights and tmp_path / weights))
+    name = json.loads(plan.files["adapter_config.json"])["base_model_name_or_path"]
+    assert (name, plan.needs_base) == ((str(tmp_path / "config"), False) if is_named else (None, True))

@@ -10,6 +10,7 @@ Buffers are small and some are in no checkpoint, so every rank keeps the initial
 from __future__ import annotations
 
 import gc
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -35,6 +36,8 @@ from disttrain_runtime.strategies.materialize.tensors import (
 )
 from disttrain_runtime.strategies.parallel.dtensor import allocate_like, copy_from_full
 from disttrain_runtime.task import Task
+
+logger = logging.getLogger(__name__)
 
 
 class Materializer:
@@ -67,6 +70,12 @@ class Materializer:
         unspecified = [tensor for tensor in self._tensors if tensor.is_parameter and tensor not in self._pretrained]
         self._built = [tensor for tensor in unspecified if not tensor.original.is_meta]
         self._uninitialized = {tensor for tensor in unspecified if tensor.original.is_meta}
+        frozen = [t.names[0] for t in unspecified if t in self._uninitialized and not t.original.requires_grad]
+        if frozen and task.pretrained is None and task.initializer is None:
+            logger.warning(
+                "%d frozen parameters, such as %r, are initialized instead of loaded, and will never be trained. If "
+                "the model is meant to be pretrained, set Task.pretrained.", len(frozen), frozen[0],
+            )  # fmt: skip
         self._built_values: dict[ModelTensor, Tensor] = {}
         self._buffers: dict[ModelTensor, tuple[Tensor, Tensor]] = {}
         """The object and the initial values of each buffer."""

@@ -183,3 +183,10 @@ def test_only_head_of_hub_model_may_start_untrained(tmp_path: Path) -> None:
     assert_close(model.vit.state_dict(), saved.vit.state_dict(), rtol=0, atol=0)
     with pytest.raises(TaskError, match="lacks 'teacher.vit"):
         materialize(pair, pretrained=tmp_path)
+
+
+def test_frozen_parameter_without_source_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    model = make_model()
+    model[0].requires_grad_(False)
+    materialize(model)
+    assert "'0.weight', are initialized instead of loaded" in caplog.text
