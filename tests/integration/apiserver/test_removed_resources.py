@@ -77,7 +77,7 @@ async def test_missing_lease_permission_stops_operator_but_not_training(harness:
 async def test_second_crd_version_does_not_affect_running_job(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")
-    (crd,) = yaml.safe_load_all("---".join(file.read_text() for file in CRD.glob("*.yaml")))
+    crd = yaml.safe_load((CRD / "disttrain.dev_disttrainjobs.yaml").read_text())
     newer = copy.deepcopy(crd)
     version = copy.deepcopy(newer["spec"]["versions"][0]) | {"name": "v1beta1", "storage": False}
     newer["spec"]["versions"].append(version)
