@@ -276,7 +276,7 @@ def test_public_names() -> None:
 
     assert sorted(disttrain.sdk.__all__) == [
         "BadInput", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError", "Downloaded",
-        "Event", "EventOccurred", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted", "JobFailed", "JobFiles",
+        "Event", "EventOccurred", "Exported", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted", "JobFailed", "JobFiles",
         "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile", "Node", "NotAllowed", "NotFound", "Refused",
         "StartedRun", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "VolumeError", "Worker",
     ]  # fmt: skip
