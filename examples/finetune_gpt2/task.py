@@ -17,7 +17,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from disttrain_runtime.task import Task
 
-TEXT_FILE = Path(__file__).parents[1] / "text" / "alice.txt"
+TEXT_FILE = Path(__file__).resolve().parents[1] / "text" / "alice.txt"
 SEQUENCE_LENGTH = 64
 EVALUATION_SEQUENCES = 16
 

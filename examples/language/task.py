@@ -16,7 +16,7 @@ from torch.utils.data import Dataset
 
 from disttrain_runtime.task import Task
 
-TEXT_FILE = Path(__file__).parents[1] / "text" / "alice.txt"
+TEXT_FILE = Path(__file__).resolve().parents[1] / "text" / "alice.txt"
 CONTEXT_LENGTH = 64
 WARMUP_STEPS = 20  # The first gradients of a transformer are large, so the learning rate starts low.
 
