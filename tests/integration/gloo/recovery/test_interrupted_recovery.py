@@ -82,9 +82,9 @@ def test_checkpoint_is_used_when_only_source_dies(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
     with pause_in_transfer(tmp_path, WORLD) as (ranks, gate, _):
+        ranks.kill(1)
         # gloo may lose a send whose write fails (design record 0018), and only an agent would replace the blocked rank.
         time.sleep(0.5)
-        ranks.kill(1)
         gate.open()
         ranks.wait_for_abort(0, 2)
         ranks.reconfigure(incarnation=3)
