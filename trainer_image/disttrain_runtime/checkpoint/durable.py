@@ -92,7 +92,7 @@ def _run_concurrently(work: Callable[[], None]) -> Iterator[None]:
 def _write_direct(fd: int, view: memoryview) -> int:
     """Write whole pages of a mapping past the page cache, and return how many bytes that was, which may be none.
 
-    Filling the cache costs about as much CPU time as the digest, for data that is rarely read again. Network file
+    Filling the cache would cost another copy of data that is rarely read again. Network file
     systems, which have no block device, keep it because it hides their latency.
     """
     flags, written, end = fcntl.fcntl(fd, fcntl.F_GETFL), 0, len(view) - len(view) % PAGE_BYTES
