@@ -118,7 +118,7 @@ def get_activation_bytes(task: Task) -> int:
     from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
     from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
     from disttrain_runtime.strategies.precision import Precision
-    from disttrain_runtime.trainer.data import load_example_batch
+    from disttrain_runtime.task.data import load_example_batch
 
     cpu = torch.device("cpu")
     tracer = Tracer(task.model, find_layers(task.model), Precision("fp32", cpu))

@@ -48,11 +48,11 @@ from disttrain_runtime.checkpoint.manifest import (
 from disttrain_runtime.checkpoint.opening import BroadcastLoader, LazyLoader, Loader
 from disttrain_runtime.checkpoint.restore import find_latest
 from disttrain_runtime.checkpoint.sharded import make_draft_name
-from disttrain_runtime.checkpoint.slices import TensorSlice
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
 from disttrain_runtime.distributed.group import SoloGroup
+from disttrain_runtime.serialization.structure import TensorSlice
 
 Files = dict[str, bytes]
 RESULTS = Path(__file__).parents[1] / "results"

@@ -121,7 +121,7 @@ def start_rank(variant: str, rank: int, port: int, folder: Path, megabytes: int,
     }  # fmt: skip
     fds: list[int] = []
     if variant == "able":
-        from disttrain_runtime.recovery.heartbeat import PAGE
+        from disttrain_runtime.rank.heartbeat import PAGE
 
         page = folder / f"heartbeat-{rank}"
         page.write_bytes(bytes(PAGE))

@@ -31,9 +31,9 @@ from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import training_batches
+from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.evaluate import evaluate
-from disttrain_runtime.trainer.sampler import SampleOrder
 
 RANKS = 4
 TARGET = 0.95

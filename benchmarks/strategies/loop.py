@@ -16,11 +16,11 @@ from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.rng import RngStream, reseed
-from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 from disttrain_runtime.trainer.loop import TaskTrainer
 from disttrain_runtime.worker import make_deterministic
 

@@ -67,7 +67,7 @@ class CheckpointDir:
         import torch
 
         from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
-        from disttrain_runtime.checkpoint.slices import TensorSlice
+        from disttrain_runtime.serialization.structure import TensorSlice
 
         draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
         for shard in (0, 1):
@@ -91,7 +91,7 @@ def write_half(
     """Write the shard of rank 0 or 1 for step 20, with half of the weights, and return the result."""
     import torch
 
-    from disttrain_runtime.checkpoint.slices import TensorSlice
+    from disttrain_runtime.serialization.structure import TensorSlice
 
     half = TensorSlice(torch.full((32,), 20.0 + rank), (32 * rank,), (64,))
     saver.save({f"part_{rank}": {"model": {"w": half}}}, job.metadata(20), sharded=ShardedTarget(draft_name, rank))

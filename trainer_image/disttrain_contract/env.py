@@ -189,6 +189,8 @@ class RunConfig:
     """The pod's termination grace period. Ranks get slightly less time to save a checkpoint and exit."""
     in_process_recovery: bool = True
     """Whether surviving ranks may keep their process. Each rank reports whether it is able to."""
+    require_exact: bool = False
+    """Whether the job fails if a recovery leaves state unrestored."""
     spares: bool = True
     """Whether the agent starts processes in advance to replace ranks that recover in process."""
     instrumentation: str = InstrumentationLevel.FULL

@@ -34,6 +34,8 @@ class FailureClass(StrEnum):
     """An external service did not respond, such as a data store or an experiment tracker. Does not imply a bug."""
     RECOVERY = "RecoveryFailed"
     """An in-process recovery could not be completed. All ranks restart, and it does not count as another failure."""
+    INEXACT = "InexactRecovery"
+    """A recovery could not restore state without which the job must not continue. Never retried."""
     NODE = "Node"
     """The node was lost, or the pod was evicted or preempted."""
     POD = "PodLost"
@@ -52,7 +54,7 @@ class FailureClass(StrEnum):
 
 NEVER_RETRIED = frozenset({
     FailureClass.ENTRYPOINT, FailureClass.UNUSABLE_IMAGE, FailureClass.PATH_NOT_WRITABLE, FailureClass.SOURCE,
-    FailureClass.PACKAGES,
+    FailureClass.PACKAGES, FailureClass.INEXACT,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD})

@@ -194,6 +194,23 @@ class Restore:
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryReport:
+    """What all ranks have verified after a restore.
+
+    Rank zero sends it when every rank has made a new step or has found none left to make, and again at the end.
+    """
+
+    step: int
+    """The step that was restored."""
+    checked: tuple[str, ...] = ()
+    """What equals the state before the failure on every rank, such as "optimizer state"."""
+    not_restored: tuple[str, ...] = ()
+    """What differs from an undisturbed run."""
+    unchecked: tuple[str, ...] = ()
+    """What could not be compared."""
+
+
 class RecoveryMode(StrEnum):
     """What happens to the surviving ranks when another rank fails."""
 
@@ -311,6 +328,7 @@ class Report:
     checkpoint_problem: CheckpointProblem | None = None
     remote_copy: RemoteCopy | None = None
     restore: Restore | None = None
+    recovery: RecoveryReport | None = None
     failure: Failure | None = None
     stall: Stall | None = None
     """Set if all ranks of the pod have stalled. It describes the rank that is furthest behind.
@@ -407,6 +425,7 @@ class RankEvent(StrEnum):
     CHECKPOINT_PROBLEM = "checkpointProblem"
     REMOTE_COPY = "remoteCopy"
     RESTORE = "restore"
+    RECOVERY = "recovery"
     INSTRUMENTATION = "instrumentation"
     NON_FINITE = "nonFinite"
     FAILURE = "failure"
@@ -422,6 +441,7 @@ RankBody = (
     | CheckpointProblem
     | RemoteCopy
     | Restore
+    | RecoveryReport
     | Instrumentation
     | NonFinite
     | Failure
@@ -435,6 +455,7 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.CHECKPOINT_PROBLEM: CheckpointProblem,
     RankEvent.REMOTE_COPY: RemoteCopy,
     RankEvent.RESTORE: Restore,
+    RankEvent.RECOVERY: RecoveryReport,
     RankEvent.INSTRUMENTATION: Instrumentation,
     RankEvent.NON_FINITE: NonFinite,
     RankEvent.FAILURE: Failure,

@@ -20,8 +20,8 @@ from disttrain_contract.combinations import world_size_errors
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
-from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.errors import EntrypointError, UsageError
+from disttrain_runtime.run_record import RunRecord, build_record
 
 LOCAL_JOB = "local"
 """The job name and UID of a run that no operator started."""

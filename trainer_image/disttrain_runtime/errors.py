@@ -14,7 +14,7 @@ from typing import ClassVar
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
-from disttrain_runtime.recovery.outages import classify_external_error
+from disttrain_runtime.system.outages import classify_external_error
 
 FAILED = 1
 """Python's exit code after an uncaught exception."""
@@ -108,6 +108,16 @@ class RecoveryError(WorkerError):
     """This rank cannot take part in an in-process recovery, so all ranks must restart from the checkpoint."""
 
     failure_class = FailureClass.RECOVERY
+
+
+class StateMismatchError(RecoveryError):
+    """After a load or a transfer, the live weights or optimizer state differ from what was recorded."""
+
+
+class InexactRecoveryError(EntrypointError):
+    """No method of recovery restores state without which the job must not continue."""
+
+    failure_class = FailureClass.INEXACT
 
 
 class PeerStoppedError(WorkerError):

@@ -51,7 +51,7 @@ async def test_failure_step_comes_from_heartbeat(standalone_agent: MakeAgent) ->
     program = (
         "import os, signal, time\n"
         "from disttrain_contract import env, messages as m\n"
-        "from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat\n"
+        "from disttrain_runtime.rank.heartbeat import Phase, Heartbeat\n"
         "if os.environ['RANK'] == '1': time.sleep(100)\n"
         "message = m.encode_rank_message(m.RankEvent.PROGRESS, m.Progress(step=4))\n"
         "os.write(int(os.environ[env.REPORT_FD]), message)\n"

@@ -134,7 +134,7 @@ async def test_unassigned_pod_prestarts_ranks(connected_agent: Callable[..., Age
 
 GROWING_RANK = """
 import os, pathlib, time
-from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 folder, rank = pathlib.Path(os.environ['FOLDER']), os.environ.get('RANK')
 print('up', os.getpid(), flush=True)
 heartbeat = Heartbeat.from_env(os.environ)

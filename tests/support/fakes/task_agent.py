@@ -36,7 +36,7 @@ def find_fork_servers(agent: AgentProcess) -> list[int]:
 
 RECONFIGURABLE_RANK = """
 import json, os, socket
-from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Under a memory limit, spares wait for these steps.
 control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))

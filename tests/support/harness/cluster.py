@@ -46,7 +46,7 @@ real deadlock is still detected and still fails the test.
 DUMP_RANKS = """
 import os, time
 from pathlib import Path
-from disttrain_runtime.recovery import heartbeat
+from disttrain_runtime.rank import heartbeat
 pages = [f for f in Path("/proc/1/fd").iterdir() if os.readlink(f).startswith("/memfd:rank")]
 pages = list({p.stat().st_ino: p for p in pages if p.stat().st_size >= heartbeat.PAGE}.values())
 for page in pages:

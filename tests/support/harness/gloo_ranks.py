@@ -347,7 +347,7 @@ def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
     if not any(name.startswith(SHARD_KEY_PREFIX) for name in result):
         return result
     from disttrain_runtime.checkpoint.restore import assemble
-    from disttrain_runtime.checkpoint.structure import flatten_state
+    from disttrain_runtime.serialization.structure import flatten_state
 
     folder = job_dir / CHECKPOINTS / f"step-{step:08d}"
     _, tensors = flatten_state(assemble((name, (folder / name).read_bytes()) for name in result))

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.harness.gloo_ranks import Ranks
 
 PLAIN = ("--samples=50", "--noise=0", "--dropout=0", "--norm=false")

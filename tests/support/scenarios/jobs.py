@@ -15,7 +15,7 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import GroupAborted, RankEvent
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.checkpoint.restore import assemble
-from disttrain_runtime.checkpoint.structure import flatten_state
+from disttrain_runtime.serialization.structure import flatten_state
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files
 
 STEPS = 12

@@ -26,8 +26,8 @@ from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STA
 from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.sync.synchronizer import StepInfo
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build, build_sequences
 

@@ -20,13 +20,13 @@ from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group, leave_group
-from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.distributed.state_transfer import NO_STATE
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.buddy import BuddyReplication
-from disttrain_runtime.recovery.heartbeat import Heartbeat
-from disttrain_runtime.recovery.state_transfer import NO_STATE
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
-from disttrain_runtime.trainer.data import training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.strategy_state import StrategyState
 from support.faulty_writer import WriterFault
 from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer, build_deterministic_task

@@ -11,7 +11,7 @@ from torch.utils.data import default_collate
 
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.sampler import SampleOrder, split_range
+from disttrain_runtime.task.sampler import SampleOrder, split_range
 
 Weights = Mapping[str, Tensor]
 TOLERANCE = 1e-3

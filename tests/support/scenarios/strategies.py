@@ -23,13 +23,13 @@ from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.recovery.state_transfer import recv_state, send_state
+from disttrain_runtime.distributed.state_transfer import recv_state, send_state
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import training_batches
+from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.loop import add_derived_weight
-from disttrain_runtime.trainer.sampler import SampleOrder
 from support.tasks.basic import Points
 
 JoinGroup = Callable[[], tuple[Group, GroupSockets]]

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Loss, Task
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.tasks.basic import Points, StepHook, wait_at_gate
 
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {

@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.strategies.digits import build_mlp_task
 from benchmarks.strategies.link import iterate_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 
 pytestmark = pytest.mark.torch
 

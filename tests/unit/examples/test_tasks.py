@@ -12,8 +12,8 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import Batch, training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 
 pytestmark = pytest.mark.torch
 

@@ -12,7 +12,7 @@ import pytest
 
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.strategy import Compression, Privacy, StrategyConfig
-from disttrain_runtime.bundle.bootstrap import check_task, link_home
+from disttrain_runtime.agent.bootstrap import check_task, link_home
 
 SOURCE = Path(__file__).parents[3] / "trainer_image"
 SITE_PACKAGES = f"lib/python3.{sys.version_info.minor}/site-packages"

@@ -11,9 +11,9 @@ import pytest
 from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import Privacy, StrategyConfig
-from disttrain_runtime.checkpoint.run_record import Action, RunRecord, choose_action
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig, from_command_line, from_env
 from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.run_record import Action, RunRecord, choose_action
 
 RUN = RunConfig(entrypoint="digits.task:build", checkpoint=CheckpointConfig(every_steps=10))
 

@@ -6,6 +6,6 @@ import sys
 sys.dont_write_bytecode = False
 
 if __name__ == "__main__":
-    from disttrain_runtime.bundle.bootstrap import main
+    from disttrain_runtime.agent.bootstrap import main
 
     main()

@@ -66,8 +66,8 @@ from disttrain_runtime.agent.termination import write_termination_message
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
-from disttrain_runtime.checkpoint.run_record import build_record
-from disttrain_runtime.recovery.heartbeat import ExitState
+from disttrain_runtime.rank.heartbeat import ExitState
+from disttrain_runtime.run_record import build_record
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 
 if TYPE_CHECKING:

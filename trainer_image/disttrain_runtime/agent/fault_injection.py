@@ -45,7 +45,7 @@ from disttrain_contract.drill import (
     Fault,
 )
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.heartbeat import PAGE, HeartbeatRecord, read_heartbeat
+from disttrain_runtime.rank.heartbeat import PAGE, HeartbeatRecord, read_heartbeat
 from disttrain_runtime.system import syscalls
 from disttrain_runtime.system.procfs import read_stat_fields
 

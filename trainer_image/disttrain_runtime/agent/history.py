@@ -16,7 +16,7 @@ from disttrain_contract import history, paths
 from disttrain_contract.history import HistoryRecord, RecordKind
 from disttrain_contract.messages import Checkpoint, LoggedMetrics, Progress, RankBody, Restore
 from disttrain_runtime.agent.output import QueuedWriter
-from disttrain_runtime.checkpoint.durable import replace_file
+from disttrain_runtime.system.durable import replace_file
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
-from disttrain_runtime.recovery.nccl import NCCL_RECOVERY_ENV
+from disttrain_runtime.rank.nccl import NCCL_RECOVERY_ENV
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
 from disttrain_runtime.system.devices import has_accelerator
 

@@ -19,7 +19,7 @@ from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode
 from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
 from disttrain_runtime.agent.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.recovery.heartbeat import HeartbeatPage, HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatPage, HeartbeatRecord
 from disttrain_runtime.system import procfs
 
 _READ_BYTES = 64 * 1024

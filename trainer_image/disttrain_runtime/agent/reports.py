@@ -20,6 +20,7 @@ from disttrain_contract.messages import (
     Progress,
     RankBody,
     RecoveryMode,
+    RecoveryReport,
     RemoteCopy,
     Report,
     Restore,
@@ -44,6 +45,7 @@ class RankReports:
     checkpoint_problem: CheckpointProblem | None = None
     remote_copy: RemoteCopy | None = None
     restore: Restore | None = None
+    recovery: RecoveryReport | None = None
     instrumentation: dict[int, Instrumentation] = field(default_factory=dict)
     """By local rank. An entry outlives its rank, so that the final report still has it."""
     non_finite: dict[int, NonFinite] = field(default_factory=dict)
@@ -51,7 +53,7 @@ class RankReports:
     failures: dict[int, Failure] = field(default_factory=dict)
     """The first failure that each local rank has reported."""
 
-    def with_message(self, local_rank: int, body: RankBody) -> RankReports:
+    def with_message(self, local_rank: int, body: RankBody) -> RankReports:  # noqa: C901 - one case per message
         """Return a copy that includes one more message."""
         match body:
             case Progress():
@@ -64,6 +66,8 @@ class RankReports:
                 return replace(self, remote_copy=body)
             case Restore():
                 return replace(self, restore=body)
+            case RecoveryReport():
+                return replace(self, recovery=body)
             case Instrumentation():
                 return replace(self, instrumentation={**self.instrumentation, local_rank: body})
             case NonFinite():
@@ -148,6 +152,7 @@ def build_report(
         checkpoint_problem=rank_reports.checkpoint_problem,
         remote_copy=rank_reports.remote_copy,
         restore=rank_reports.restore,
+        recovery=rank_reports.recovery,
         failure=failure,
         non_finite=min(rank_reports.non_finite.values(), key=lambda found: found.step, default=None),
         stall=stall if state is AgentState.RUNNING else None,

@@ -19,11 +19,10 @@ import xxhash
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import STATIC_PREFIX, TENSORS_SUFFIX, name_digests_file, name_frozen_file
-from disttrain_runtime.checkpoint.frozen import digest_each
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SharedMemory, Snapshot, SnapshotFile
-from disttrain_runtime.checkpoint.state import FrozenTensors
-from disttrain_runtime.checkpoint.structure import flatten_state
-from disttrain_runtime.checkpoint.tensor_file import FileLayout, compute_layout
+from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
+from disttrain_runtime.serialization.structure import flatten_state
+from disttrain_runtime.serialization.tensor_file import FileLayout, compute_layout
 
 TensorCopy = tuple[Tensor, Tensor]
 """A (destination, source) pair."""

@@ -34,18 +34,18 @@ from disttrain_runtime.checkpoint.opening import (
     restore,
 )
 from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
-from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.state import CheckpointableState
-from disttrain_runtime.checkpoint.tensor_file import write_full_model
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, describe_os_error, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
-from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.run_record import RunRecord, build_record
+from disttrain_runtime.serialization.tensor_file import write_full_model
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 
 logger = logging.getLogger(__name__)

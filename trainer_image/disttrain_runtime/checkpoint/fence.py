@@ -19,8 +19,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from disttrain_contract.paths import FENCE
-from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.system.durable import replace_file
 
 LOCK = "fence.lock"
 """A separate file, because fence.json is replaced by a rename and a lock would stay with the old inode."""

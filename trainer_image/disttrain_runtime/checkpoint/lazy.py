@@ -21,9 +21,9 @@ from torch import Tensor
 
 from disttrain_contract.checkpoint_files import read_header
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
-from disttrain_runtime.checkpoint.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import StorageError
+from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.wording import name_storage
 

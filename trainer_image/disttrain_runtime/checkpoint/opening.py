@@ -23,7 +23,6 @@ from disttrain_contract.checkpoint_files import (
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.frozen import select_equal
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FrozenFileError, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.previous_run import (
@@ -46,14 +45,14 @@ from disttrain_runtime.checkpoint.restore import (
     verify,
     verify_lazily,
 )
-from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.sharing import repair_shared_files
-from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import describe_os_error
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import broadcast_state
 from disttrain_runtime.errors import FencedError, ForeignCheckpointError, RunChangedError, StorageError
-from disttrain_runtime.recovery.state_transfer import broadcast_state
+from disttrain_runtime.run_record import Action, RunRecord
+from disttrain_runtime.serialization.frozen import FrozenTensors, select_equal
 from disttrain_runtime.system.wording import name_storage
 
 logger = logging.getLogger(__name__)

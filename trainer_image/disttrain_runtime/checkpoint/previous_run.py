@@ -13,10 +13,11 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
-from disttrain_runtime.checkpoint.durable import replace_file, sync_directory
 from disttrain_runtime.checkpoint.fence import Fence, read_holder
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.run_record import (
+from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
+from disttrain_runtime.errors import RunChangedError
+from disttrain_runtime.run_record import (
     Action,
     RunRecord,
     build_refusal,
@@ -24,8 +25,7 @@ from disttrain_runtime.checkpoint.run_record import (
     decode_record,
     encode_record,
 )
-from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
-from disttrain_runtime.errors import RunChangedError
+from disttrain_runtime.system.durable import replace_file, sync_directory
 
 _PARTIAL = ".partial-"
 """Prefix of an archive directory that is not complete yet."""

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import BinaryIO
 
 from disttrain_contract.checkpoint_files import is_shared_file
-from disttrain_runtime.checkpoint.durable import CHUNK
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.sharing import distrust
 from disttrain_runtime.checkpoint.volume import CheckpointReader
+from disttrain_runtime.system.durable import CHUNK
 
 VERIFIED_MARKER = "read-back"
 """An empty file that marks a checkpoint as verified. It needs no fsync, because a restore verifies everything."""

@@ -25,7 +25,6 @@ from disttrain_contract.checkpoint_files import (
     name_digests_file,
     parse_tensor_file_name,
 )
-from disttrain_runtime.checkpoint.frozen import select_equal
 from disttrain_runtime.checkpoint.lazy import LazyTensor, VerifiedFile, digest_blocks
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
@@ -40,11 +39,11 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE
-from disttrain_runtime.checkpoint.state import FrozenTensors
-from disttrain_runtime.checkpoint.structure import unflatten_state
-from disttrain_runtime.checkpoint.tensor_file import parse
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import StorageError
+from disttrain_runtime.serialization.frozen import FrozenTensors, select_equal
+from disttrain_runtime.serialization.structure import unflatten_state
+from disttrain_runtime.serialization.tensor_file import parse
 
 
 @dataclass(frozen=True, slots=True)

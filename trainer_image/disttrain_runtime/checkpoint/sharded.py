@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from disttrain_contract.messages import CheckpointProblem
-from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
     CheckpointMetadata,
@@ -30,6 +29,7 @@ from disttrain_runtime.checkpoint.manifest import (
 from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, Snapshot
 from disttrain_runtime.checkpoint.volume import CheckpointReader
+from disttrain_runtime.system.durable import replace_file
 
 _DRAFT_PATTERN = re.compile(r".*-[0-9a-f]{16}-of-(\d{1,6})")
 

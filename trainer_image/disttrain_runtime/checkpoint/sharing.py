@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain_contract.checkpoint_files import is_shared_file
-from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory, write_file
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.snapshot import Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
 

@@ -16,17 +16,7 @@ from torch import Tensor
 
 from disttrain_contract.checkpoint_files import is_tiling
 from disttrain_runtime.checkpoint.lazy import LazyTensor
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class TensorSlice:
-    """A rectangular region of a larger tensor."""
-
-    values: Tensor
-    offsets: tuple[int, ...]
-    """The start index in each dimension."""
-    shape: tuple[int, ...]
-    """The shape of the full tensor."""
+from disttrain_runtime.serialization.structure import TensorSlice
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
-
-FrozenTensors = Mapping[str, Mapping[str, Tensor]]
-"""Tensors by the key of their entry, and then by their path in that entry, joined with dots."""
+from disttrain_runtime.serialization.frozen import FrozenTensors
 
 
 class CheckpointableState(ABC):

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST, step_dir_name
-from disttrain_runtime.checkpoint.durable import sync_directory, write_file
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, Manifest, RejectedError, UnreadableError, decode
+from disttrain_runtime.system.durable import sync_directory, write_file
 
 WRITING, REMOVING = ".writing-", ".removing-"
 """Name prefixes of drafts and of directories that are being deleted."""

@@ -17,7 +17,6 @@ from pathlib import Path
 
 from disttrain_contract.messages import Checkpoint
 from disttrain_contract.paths import MANIFEST
-from disttrain_runtime.checkpoint.durable import sync_directory, write_file
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
@@ -41,6 +40,7 @@ from disttrain_runtime.checkpoint.sharing import FileWriter, count_linked_bytes
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.system.durable import sync_directory, write_file
 from disttrain_runtime.system.wording import choose_wording, name_storage
 
 logger = logging.getLogger(__name__)

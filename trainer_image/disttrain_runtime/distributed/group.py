@@ -6,10 +6,11 @@ pickle: anything that is not a tensor travels as bytes.
 
 from __future__ import annotations
 
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from weakref import WeakKeyDictionary
 
 import torch
@@ -20,10 +21,12 @@ from typing_extensions import override
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
 CHUNK = 64 * 1024 * 1024
 """Bytes per broadcast. This is large enough for full bandwidth, and small enough that no rank needs the state twice."""
+_LENGTH = struct.Struct("=q")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,8 @@ class Group:
     """A separate process group for sends and receives, or None to use the default group."""
     collectives: dist.ProcessGroup | None = None
     """The process group for collectives, or None to use the default group. It must support CPU tensors."""
+    _row_bytes: dict[str, int] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The room that `all_gather_bytes` provides for each kind of message."""
 
     @property
     def is_rank_zero(self) -> bool:
@@ -80,6 +85,21 @@ class Group:
         rows, work = all_gather_async(row, self.collectives)
         work.wait()
         return rows
+
+    def all_gather_bytes(self, message: bytes, kind: str = "") -> list[bytes]:
+        """Return the message of each rank. The lengths may differ. Collective.
+
+        This takes one round, and a second one if a message is much longer than the previous ones of the same `kind`.
+        """
+        while True:
+            room = self._row_bytes.get(kind, 0)
+            row = bytearray(_LENGTH.pack(len(message)) + message[:room].ljust(room, b"\0"))
+            table = self.all_gather(torch.frombuffer(row, dtype=torch.uint8))
+            rows = [bytes(view_bytes(received)) for received in table]
+            lengths = [_LENGTH.unpack_from(received)[0] for received in rows]
+            self._row_bytes[kind] = max(lengths) + max(lengths) // 8
+            if max(lengths) <= room:
+                return [data[_LENGTH.size :][:length] for data, length in zip(rows, lengths, strict=True)]
 
     def send(self, tensor: Tensor, to: int) -> None:
         """Send a CPU tensor to the rank `to`."""

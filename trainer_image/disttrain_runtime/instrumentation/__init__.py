@@ -3,14 +3,11 @@
 `site/sitecustomize.py` calls `install` in every Python process of a job's command, and a forked rank calls it before it
 runs the script. Nothing else happens until the program imports one of the modules in `ATTACHMENTS`.
 
-- `import_hooks`: calls a function after a module is imported.
-- `features`: turns an error in a feature into a logged and reported "feature off".
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
-- `connection`: the rank's one connection to its agent.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
 - `atomic_save`, `accelerate_state`: saves that a kill cannot tear.
 
-This module, `import_hooks` and `features` load in every process, such as pip, so they import almost nothing.
+This module, `rank.import_hooks` and `rank.features` load in every process, such as pip, so they import little.
 """
 
 from __future__ import annotations
@@ -22,8 +19,8 @@ from functools import partial
 from typing import NamedTuple
 
 from disttrain_runtime.instrumentation import launch
-from disttrain_runtime.instrumentation.features import guard, switch_off
-from disttrain_runtime.instrumentation.import_hooks import when_imported
+from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.rank.import_hooks import when_imported
 
 SITE_DIRECTORY = os.path.join(os.path.dirname(__file__), "site")  # noqa: PTH118, PTH120 - pathlib is slow to import
 LEVEL_VARIABLE = "DISTTRAIN_INSTRUMENTATION"
@@ -51,7 +48,7 @@ ATTACHMENTS = (
     Attachment(
         "recovery of the script's process group",
         "disttrain_runtime.recovery.context",
-        "disttrain_runtime.integrations.script_group",
+        "disttrain_runtime.recovery.script_group",
     ),
     Attachment("step counting", "torch", f"{__name__}.observer"),
     Attachment("atomic saving", "torch", f"{__name__}.atomic_save"),

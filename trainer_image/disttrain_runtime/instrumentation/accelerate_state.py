@@ -20,7 +20,7 @@ from typing import Any
 
 from disttrain_contract.exits import ExitCode
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.features import guarded
+from disttrain_runtime.rank.features import guarded
 
 FEATURE = "protection of Accelerate's checkpoints"
 _RNG_PREFIX = "random_states_"

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from itertools import pairwise
 
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
 
 SAMPLE_SECONDS = 0.25
 QUIET_SECONDS = 0.5

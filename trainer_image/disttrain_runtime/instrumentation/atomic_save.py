@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.features import guarded, switch_off
-from disttrain_runtime.instrumentation.import_hooks import when_imported
+from disttrain_runtime.rank.features import guarded, switch_off
+from disttrain_runtime.rank.import_hooks import when_imported
 
 FEATURE = "atomic saving"
 _TEMPORARY_NAME = re.compile(r"\.disttrain-(?P<job>\w*)-(?P<incarnation>\d+)-[0-9a-f]{32}\.tmp")

@@ -31,10 +31,10 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
 from disttrain_runtime.instrumentation.accelerate_state import describe_moved_folders
-from disttrain_runtime.instrumentation.connection import AgentConnection, connect, get_connection
-from disttrain_runtime.instrumentation.features import guarded
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
 from disttrain_runtime.instrumentation.steps import StepCounter
+from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
+from disttrain_runtime.rank.features import guarded
 
 STEPS, WEIGHTS, ACTIVITY = "step counting", "NaN detection", "stack sampling"
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002

@@ -22,7 +22,7 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
+from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
 from disttrain_runtime.system.schedule import PeriodicSchedule
 
 MAX_TIME_FRACTION = 0.03

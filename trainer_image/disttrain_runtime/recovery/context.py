@@ -39,16 +39,16 @@ from disttrain_runtime.errors import (
     WorkerError,
     is_peer_failure,
 )
-from disttrain_runtime.instrumentation.connection import AgentConnection, connect
-from disttrain_runtime.integrations.script_group import attach_group, get_script_group
-from disttrain_runtime.metrics.reporting import configure_logging
+from disttrain_runtime.rank.connection import AgentConnection, connect
+from disttrain_runtime.rank.heartbeat import Heartbeat, track_compilation
+from disttrain_runtime.rank.reporting import configure_logging
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data_position import DataIterator, DataPosition
 from disttrain_runtime.recovery.ddp import ReproducibleDDP, find_obstacle, find_wrappers
 from disttrain_runtime.recovery.engine import RecoveryEngine, TrainingHooks
-from disttrain_runtime.recovery.heartbeat import Heartbeat, track_compilation
 from disttrain_runtime.recovery.objects import ObjectState
 from disttrain_runtime.recovery.rank_local import Stateful
-from disttrain_runtime.recovery.runtime import RankRuntime
+from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.system.versions import describe_old_torch

@@ -14,8 +14,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
-from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds
+from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.errors import UsageError
+from disttrain_runtime.serialization.structure import TensorSlice
 
 
 def is_dtensor(value: object) -> bool:

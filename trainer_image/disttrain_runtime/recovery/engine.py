@@ -19,19 +19,20 @@ from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.distributed.group import Group, destroy_groups, is_group_aborted, leave_group
-from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped, is_peer_failure
-from disttrain_runtime.metrics.progress import ProgressTracker
-from disttrain_runtime.recovery.buddy import BuddyReplication
-from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
-from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
-from disttrain_runtime.recovery.runtime import RankRuntime
-from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.recovery.state_transfer import (
+from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
     plan_state_transfer,
     recv_missing_state,
     send_missing_state,
 )
+from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped, is_peer_failure
+from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.progress import ProgressTracker
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
+from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
+from disttrain_runtime.recovery.state import TrainingState
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +79,7 @@ class RecoveryEngine:
     ) -> None:
         self._runtime, self._state, self._hooks = runtime, state, hooks
         self._heartbeat, self._clock = runtime.heartbeat, runtime.clock
+        self.checks = runtime.checks
         self.total_steps = total_steps
         self.step = self.last_sync_step = NO_STATE
         # The last step whose sync point ran to its end, so that everything due was saved, evaluated and reported.
@@ -147,8 +149,10 @@ class RecoveryEngine:
 
         After a failure this can be called again with another group. Only the work since the last sync point is lost.
         """
+        self.checks.reset()
         self._join(group)
         is_finalized = self._restore_state()
+        self.checks.set_restored_step(self.step)
         state = self._state
         self._consistency = ConsistencyCheck(
             group, state.replicated_tensors, self._clock, state.rank_local_tensors, check_at_once=not self.step
@@ -287,6 +291,8 @@ class RecoveryEngine:
             self._heartbeat.enter(Phase.COORDINATING, self.step)
             self.checkpointer.prepare()
             self._coordinator.step_seconds = self._clock() - self._step_start
+            if self.checks.is_pending:
+                self._publish_checks()
             self._run_sync_point()
         self._heartbeat.enter(state.phase_between_steps, self.step)
 
@@ -340,6 +346,13 @@ class RecoveryEngine:
             self._signal_transfer()  # The previous copy may still be in flight.
             self._buddies.replicate(step)
 
+    def _publish_checks(self) -> None:
+        """Compare the replicas, and report what the recovery has verified, if there was one. Collective."""
+        self._consistency.check(self.step)
+        if self.group.world_size > 1 and self._state.replicated_tensors():
+            self.checks.add_passed(Check.REPLICAS)
+        self.checks.publish(self.group)
+
     def save_best(self) -> None:
         """Save the current step, which has the best evaluation so far. Collective."""
         self._consistency.check(self.step)
@@ -384,7 +397,7 @@ class RecoveryEngine:
         with self.progress.paused():  # Otherwise the time for the disk and remote storage would look like slow steps.
             self._heartbeat.enter(Phase.SAVING)
             self._hooks.before_save(self)
-            self._consistency.check(self.step)
+            self._publish_checks()
             self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             self.group.barrier()

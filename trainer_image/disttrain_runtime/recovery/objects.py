@@ -28,13 +28,12 @@ from typing_extensions import override
 
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape, Sampling
-from disttrain_runtime.checkpoint.state import FrozenTensors
-from disttrain_runtime.checkpoint.structure import collect_tensors, flatten_state
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import broadcast_state
 from disttrain_runtime.errors import ForeignCheckpointError, RecoveryError, TaskError, UsageError
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.accelerator import (
     expand_accelerators,
@@ -54,9 +53,9 @@ from disttrain_runtime.recovery.rank_local import (
     read_row,
 )
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
-from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.recovery.state_transfer import broadcast_state
+from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
+from disttrain_runtime.serialization.structure import collect_tensors, flatten_state
 
 logger = logging.getLogger(__name__)
 

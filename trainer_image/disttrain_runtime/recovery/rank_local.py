@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import TaskError, UsageError
-from disttrain_runtime.recovery.state_transfer import pack_state, unpack_state
 
 MAX_TABLE_BYTES = 4 * 1024 * 1024
 """The most rank-local state of all ranks together that is exchanged in every step. It takes 3 ms at 10 Gbit/s."""

@@ -26,9 +26,9 @@ from torch.optim.swa_utils import AveragedModel
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_runtime.checkpoint.restore import assemble
-from disttrain_runtime.checkpoint.structure import collect_tensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.parallel.dtensor import get_local_slice, select_local, to_local, to_local_value
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.trainer.data import Batch, replace_items
-from disttrain_runtime.trainer.sampler import split_range
+from disttrain_runtime.task.data import Batch, replace_items
+from disttrain_runtime.task.sampler import split_range
 
 
 @dataclass(frozen=True, slots=True)

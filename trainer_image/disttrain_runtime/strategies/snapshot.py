@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.frozen import identify_view
-from disttrain_runtime.checkpoint.structure import flatten_state
+from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.structure import flatten_state
 
 StorageKey = tuple[int, tuple[int, ...]]
 """The address and strides of a tensor. Tensors with equal keys and shapes have the same values."""

@@ -29,15 +29,14 @@ from torch.utils._pytree import tree_map_only
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
-from disttrain_runtime.checkpoint.frozen import find_frozen_parameters
 from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.slices import merge_shards
-from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
+from disttrain_runtime.distributed.state_transfer import gather_state
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.state_transfer import gather_state
+from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
 from disttrain_runtime.strategies.extra_state import ExtraState, find_averaged_models
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
@@ -50,8 +49,8 @@ from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, Ste
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
 __all__ = ["DataParallelInfo", "StepLimit", "Strategy"]
 

@@ -20,7 +20,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import LOSS, Task, TaskEvent
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 from disttrain_runtime.trainer.step_metrics import LEARNING_RATE
 
 _STATE_NAME = "metric_feedback"

@@ -26,9 +26,9 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
 from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict
-from disttrain_runtime.trainer.data import Batch, evaluation_batches
-from disttrain_runtime.trainer.loss import compute_loss
-from disttrain_runtime.trainer.sampler import BatchSlice, evaluation_slices
+from disttrain_runtime.task.data import Batch, evaluation_batches
+from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.task.sampler import BatchSlice, evaluation_slices
 
 
 def check_metric(task: Task, metric: str | None) -> None:

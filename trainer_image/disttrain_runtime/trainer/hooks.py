@@ -15,14 +15,14 @@ from disttrain_contract.history import LOSS
 from disttrain_contract.messages import EarlyTermination, Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.metrics.recorder import HISTORY_POINTS, MetricsRecorder
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.engine import RecoveryEngine, TrainingHooks
-from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.evaluate import evaluate
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.trainer.recorder import HISTORY_POINTS, MetricsRecorder
 from disttrain_runtime.trainer.step_metrics import StepMetrics
 from disttrain_runtime.trainer.stream import Stream
 

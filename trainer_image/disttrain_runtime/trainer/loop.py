@@ -17,17 +17,17 @@ from torch import nn
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.context import TrainingContext
-from disttrain_runtime.recovery.runtime import RankRuntime
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
+from disttrain_runtime.task.loss import Pair, check_equal_weights, derive_weight
+from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
-from disttrain_runtime.trainer.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.export_plan import make_export_files
 from disttrain_runtime.trainer.hooks import TaskHooks
-from disttrain_runtime.trainer.loss import Pair, check_equal_weights, derive_weight
-from disttrain_runtime.trainer.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.strategy_state import StrategyState
 from disttrain_runtime.trainer.stream import Stream
 

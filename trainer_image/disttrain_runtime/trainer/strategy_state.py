@@ -15,13 +15,13 @@ from typing_extensions import override
 
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
-from disttrain_runtime.checkpoint.state import FrozenTensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
 from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.serialization.frozen import FrozenTensors
 from disttrain_runtime.strategies.strategy import Strategy
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.stream import Stream
 
 _STREAM = "stream"

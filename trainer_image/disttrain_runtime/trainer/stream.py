@@ -30,8 +30,8 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError, TaskError
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, BatchDataset, LoadedBatch, load_items, make_batch
-from disttrain_runtime.trainer.sampler import BatchSlice, slice_batch, split_range
+from disttrain_runtime.task.data import Batch, BatchDataset, LoadedBatch, load_items, make_batch
+from disttrain_runtime.task.sampler import BatchSlice, slice_batch, split_range
 from disttrain_runtime.trainer.stream_reader import NO_SAMPLES, StreamReader, StreamSource, digest_samples
 
 logger = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ import torch
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
+from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
 
 logger = logging.getLogger(__name__)

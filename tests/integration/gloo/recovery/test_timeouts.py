@@ -26,8 +26,8 @@ from disttrain_runtime.distributed import rendezvous
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.mesh import STAGE, Mesh
 from disttrain_runtime.distributed.process_group import init_default_group
+from disttrain_runtime.distributed.state_transfer import recv_state, send_state
 from disttrain_runtime.errors import PeerGoneError, is_peer_failure
-from disttrain_runtime.recovery.state_transfer import recv_state, send_state
 from disttrain_runtime.task import Task
 from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks

@@ -18,7 +18,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.paths import METRICS
-from disttrain_runtime.metrics.history import decode
+from disttrain_runtime.trainer.history import decode
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
 from support.scenarios.recovery import VOLUME_TASK
 

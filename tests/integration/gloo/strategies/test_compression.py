@@ -20,7 +20,7 @@ from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_sum
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.compression import CODECS
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests

@@ -19,8 +19,8 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies import Strategy, make_strategy
 from disttrain_runtime.strategies.sync.synchronizer import StepInfo
-from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import Batch, training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from support.tasks.local_sgd import build
 
 pytestmark = pytest.mark.torch

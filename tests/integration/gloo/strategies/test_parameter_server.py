@@ -20,10 +20,10 @@ import torch
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.checkpoint.structure import collect_tensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.compression import RESIDUAL
 from disttrain_runtime.strategies.strategy import RANK_KEY_PREFIX

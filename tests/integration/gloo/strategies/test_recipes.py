@@ -19,7 +19,7 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime import load_extra_state
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.cases import more
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (

@@ -19,7 +19,7 @@ from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Sy
 from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_restores, run_job, start_paused
 from support.scenarios.strategies import run_each

@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.sampler import SampleOrder
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.reference import train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer

@@ -24,8 +24,8 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.microbatch import slice_samples
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, to_device, training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import Batch, to_device, training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import run_each
 from support.scenarios.unusual_models import (

@@ -26,7 +26,7 @@ from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent import fault_injection
 from disttrain_runtime.agent.fault_injection import RunningRank, find_ranks, identify_rank, main
-from disttrain_runtime.recovery.heartbeat import HeartbeatPage
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 
 ROOT = Path(__file__).resolve().parents[4]
 NAMED = "from disttrain_runtime.system.process import set_process_name; set_process_name({!r}); "
@@ -34,7 +34,7 @@ SLEEP = "import time; print('here', flush=True); time.sleep(60)"
 TRAIN = """
 import os, time
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 print("here", flush=True)
 for step in range({steps}):

@@ -25,12 +25,12 @@ from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.metrics.reporting import Reporter
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.strategy import Strategy
-from disttrain_runtime.trainer.data import training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.strategy_state import StrategyState
 from support.checkpoints import CheckpointDir, block_commits
 from support.faulty_writer import WriterFault

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.checkpoint import durable
+from disttrain_runtime.system import durable
 
 
 @pytest.fixture

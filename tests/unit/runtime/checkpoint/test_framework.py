@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.framework.files import ScriptCheckpoint, Sourc
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, FencedError, RunChangedError
-from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.rank.reporting import Reporter
 
 pytestmark = pytest.mark.torch
 

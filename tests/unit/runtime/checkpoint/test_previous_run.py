@@ -22,9 +22,9 @@ from disttrain_runtime.checkpoint.previous_run import (
 )
 from disttrain_runtime.checkpoint.remote.checkpoints import FetchResult, RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store, connect
-from disttrain_runtime.checkpoint.run_record import Action, RunRecord, build_refusal, list_differences
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, RunChangedError
+from disttrain_runtime.run_record import Action, RunRecord, build_refusal, list_differences
 from support.checkpoints import CheckpointDir
 from support.remote_checkpoints import commit_fake_checkpoint, list_remote_steps
 

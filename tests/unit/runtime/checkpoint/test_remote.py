@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.durable import write_file
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
@@ -26,6 +25,7 @@ from disttrain_runtime.checkpoint.remote.claim import (
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, clear_client_cache, connect, to_store_error
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.system.durable import write_file
 from support.checkpoints import CheckpointDir
 from support.remote_checkpoints import commit_fake_checkpoint, fence_of, list_remote_steps, memory_store, new_volume
 

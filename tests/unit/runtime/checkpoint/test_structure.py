@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import LinearLR, MultiStepLR, SequentialLR
 
-from disttrain_runtime.checkpoint.structure import flatten_state, unflatten_state
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 
 pytestmark = pytest.mark.torch
 

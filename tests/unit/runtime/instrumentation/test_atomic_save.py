@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation import atomic_save, features
+from disttrain_runtime.instrumentation import atomic_save
 from disttrain_runtime.instrumentation.accelerate_state import SaveRecord, is_incomplete
 from disttrain_runtime.instrumentation.atomic_save import write_atomically
+from disttrain_runtime.rank import features
 
 
 @pytest.fixture(params=["unnamed", "named"])

@@ -11,13 +11,13 @@ from pathlib import Path
 from disttrain_contract import env
 from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import instrumentation
-from disttrain_runtime.recovery.heartbeat import HeartbeatPage
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 
 CONNECTS = """
 import os, subprocess, sys
-from disttrain_runtime.instrumentation import features
-from disttrain_runtime.instrumentation.connection import connect
-child = [sys.executable, "-c", "from disttrain_runtime.instrumentation.connection import connect; print(connect())"]
+from disttrain_runtime.rank import features
+from disttrain_runtime.rank.connection import connect
+child = [sys.executable, "-c", "from disttrain_runtime.rank.connection import connect; print(connect())"]
 print(connect() is connect() is not None, flush=True)
 subprocess.run(child, close_fds=False)
 if os.fork() == 0:
@@ -54,7 +54,7 @@ def test_hook_runs_after_import_and_cannot_break_it(tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("VALUE = 7")
     code = (
         "import importlib.util\n"
-        "from disttrain_runtime.instrumentation.import_hooks import when_imported\n"
+        "from disttrain_runtime.rank.import_hooks import when_imported\n"
         "when_imported('library', lambda module: 1 / 0)\n"
         "when_imported('library', lambda module: print('first', module.VALUE))\n"
         "print(importlib.util.find_spec('library') is not None)\n"

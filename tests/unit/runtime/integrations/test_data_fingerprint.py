@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, Su
 
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.lightning.support import identify_call
-from disttrain_runtime.integrations.rank_state import capture_rng
+from disttrain_runtime.recovery.rank_state import capture_rng
 
 pytestmark = pytest.mark.torch
 

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.integrations.rank_state import capture_rng, export_weights, load_weights, restore_rng
-from disttrain_runtime.integrations.script_group import _find_repeatable_options
+from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
+from disttrain_runtime.recovery.script_group import _find_repeatable_options
 
 pytestmark = pytest.mark.torch
 

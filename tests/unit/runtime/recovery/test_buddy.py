@@ -12,6 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
 from disttrain_runtime.recovery.buddy import (
     RankInventory,
     ShardVersion,
@@ -20,7 +21,6 @@ from disttrain_runtime.recovery.buddy import (
     plan_shard_transfer,
     select_layout,
 )
-from disttrain_runtime.recovery.state_transfer import NO_STATE, TransferPlan
 
 pytestmark = pytest.mark.torch
 

@@ -37,10 +37,10 @@ from disttrain_runtime.errors import (
     StorageError,
     UsageError,
 )
-from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import context
 from disttrain_runtime.recovery.consistency import ConsistencyCheck
-from disttrain_runtime.recovery.runtime import RankRuntime
 from support.cases import more
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("restore_signal_handlers")]

@@ -14,13 +14,13 @@ from threading import Event
 import pytest
 
 from disttrain_contract.env import HEARTBEAT_FILE
-from disttrain_runtime.recovery.heartbeat import HeartbeatPage
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
 from tests.support.harness.agent_process import ROOT, TIMEOUT_SECONDS
 
 RANK = """
 import os, sys
-from disttrain_runtime.recovery.heartbeat import Heartbeat
+from disttrain_runtime.rank.heartbeat import Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 print("alive", flush=True)
 sys.stdin.readline()

@@ -13,8 +13,8 @@ import torch
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.microbatch import slice_samples, split_batch
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import BatchSlice
 
 pytestmark = pytest.mark.torch
 

@@ -20,8 +20,8 @@ from torch import nn
 
 from disttrain.sdk.export import Exported, FolderSource, export_model
 from disttrain_runtime.checkpoint.manifest import ParameterShape
-from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.trainer.export_plan import make_export_files, make_export_plan
 from support.job_files import write_checkpoint
 from support.tasks.hub_models import MODELS, WORDS, make_model, make_samples, make_task

@@ -17,8 +17,8 @@ from disttrain_runtime.agent.diagnosis.environment import explain_failure
 from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_failure
 from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
 from disttrain_runtime.errors import FAILED
-from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, ExitState
-from disttrain_runtime.recovery.outages import classify_external_error
+from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, ExitState
+from disttrain_runtime.system.outages import classify_external_error
 from disttrain_runtime.system.wording import choose_wording
 
 _MEMORY_ERROR = re.compile(

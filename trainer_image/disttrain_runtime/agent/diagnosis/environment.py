@@ -11,7 +11,7 @@ from disttrain_contract import env, paths
 from disttrain_contract.exits import from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
-from disttrain_runtime.recovery.outages import is_read_only_mount_error
+from disttrain_runtime.system.outages import is_read_only_mount_error
 from disttrain_runtime.system.wording import is_local_run
 
 # Only top-level modules count. Transformers generates some modules at run time, and ranks can race to import them.

@@ -27,7 +27,7 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_runtime import instrumentation
 from disttrain_runtime.agent.forkserver.import_scan import Import, SetVariable, Step
-from disttrain_runtime.instrumentation.connection import get_connection
+from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.system import blas_threads, procfs
 
 EXCLUDED_VARIABLE = env.PREFIX + "PRELOAD_EXCLUDED"

@@ -34,9 +34,9 @@ from disttrain_runtime.agent.forkserver.preload import (
 )
 from disttrain_runtime.agent.launch import build_rank_command
 from disttrain_runtime.agent.python_command import PythonCommand, parse_python_command
-from disttrain_runtime.instrumentation import spare
-from disttrain_runtime.instrumentation.features import guard
-from disttrain_runtime.recovery.heartbeat import enable_stack_dumps
+from disttrain_runtime.rank import spare
+from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.heartbeat import enable_stack_dumps
 
 _ARCHIVES = (("zipfile", "ZipFile"), ("h5py", "File"), ("shelve", "Shelf"))
 """Classes that are not streams, but write their last data when they are closed or finalized."""

@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from disttrain_runtime.agent.preparation.errors import SourceError
-from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory
+from disttrain_runtime.system.durable import CHUNK, sync_directory
 
 Listing = dict[str, str]
 """The fingerprint of each file and link, by relative path: a SHA-256 digest or a link's target."""

@@ -30,7 +30,7 @@ from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
 from disttrain_runtime.agent.termination import build_failed_report
 from disttrain_runtime.agent.working_directory import find_working_directory
 from disttrain_runtime.checkpoint.fence import file_lock
-from disttrain_runtime.checkpoint.run_record import RunRecord, build_record, describe_ways_forward
+from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
 
 logger = logging.getLogger(__name__)
 

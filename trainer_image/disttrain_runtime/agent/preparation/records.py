@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, TypeVar
 
-from disttrain_runtime.checkpoint.durable import replace_file
+from disttrain_runtime.system.durable import replace_file
 
 T = TypeVar("T")
 

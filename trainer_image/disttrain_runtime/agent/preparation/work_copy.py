@@ -23,8 +23,8 @@ from disttrain_runtime.agent.preparation.errors import SourceChangedError, Sourc
 from disttrain_runtime.agent.preparation.fetch import FetchedSource
 from disttrain_runtime.agent.preparation.files import Listing, has_content, list_files
 from disttrain_runtime.agent.preparation.records import read_record, write_record
-from disttrain_runtime.checkpoint.durable import sync_directory
-from disttrain_runtime.checkpoint.run_record import RunRecord, decode_record, describe_differences, encode_record
+from disttrain_runtime.run_record import RunRecord, decode_record, describe_differences, encode_record
+from disttrain_runtime.system.durable import sync_directory
 
 logger = logging.getLogger(__name__)
 

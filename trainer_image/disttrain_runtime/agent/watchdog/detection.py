@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from disttrain_contract.stall import Phase, Stall
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 POLL_SECONDS = 0.2
 """The sampling interval. A stall is reported at the last sample before the limit."""

@@ -14,7 +14,7 @@ from disttrain_contract.exits import from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK, Failure
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Phase, Stall
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 _SIGKILL_EXIT_CODE = from_signal(9)
 _FRAME_PATTERNS = (

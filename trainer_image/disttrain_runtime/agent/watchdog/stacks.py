@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from disttrain_runtime.agent.execute import detach_popen
-from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, HeartbeatPage
+from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, HeartbeatPage
 from disttrain_runtime.system import process, procfs
 
 DUMP_TIMEOUT_SECONDS = 0.5

@@ -25,7 +25,6 @@ from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_runtime.checkpoint.checkpointer import MAX_SAVE_FRACTION
-from disttrain_runtime.checkpoint.durable import replace_file, sync_directory, write_file
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.framework.calls import (
     CALL_RECORD,
@@ -49,7 +48,6 @@ from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprin
 from disttrain_runtime.checkpoint.opening import convert_os_errors, open_run, record_run, truncate_reasons
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, mark_verified
 from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
-from disttrain_runtime.checkpoint.run_record import RunRecord, build_record
 from disttrain_runtime.checkpoint.volume import REMOVING, Volume
 from disttrain_runtime.checkpoint.writer import (
     apply_retention,
@@ -61,7 +59,9 @@ from disttrain_runtime.checkpoint.writer import (
 from disttrain_runtime.checkpoint.writer_main import NICENESS
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.run_record import RunRecord, build_record
+from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 
 logger = logging.getLogger(__name__)

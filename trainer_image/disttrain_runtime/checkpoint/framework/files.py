@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from disttrain_contract.paths import CALL_PREFIX, CHECKPOINTS, MANIFEST
-from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory, write_file
 from disttrain_runtime.checkpoint.framework.calls import CALL_RECORD, CallRecord, decode_call
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
@@ -23,6 +22,7 @@ from disttrain_runtime.checkpoint.manifest import (
     check,
 )
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 
 class SourceChangedError(Exception):

@@ -26,8 +26,7 @@ from pathlib import Path
 from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.paths import CHECKPOINTS, FENCE, MANIFEST, RUN_RECORD
-from disttrain_runtime.checkpoint import run_record
-from disttrain_runtime.checkpoint.durable import CHUNK, sync_directory, write_file
+from disttrain_runtime import run_record
 from disttrain_runtime.checkpoint.fence import Fence, may_claim
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
@@ -50,9 +49,10 @@ from disttrain_runtime.checkpoint.remote.claim import (
 )
 from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.retention import select_expired
-from disttrain_runtime.checkpoint.run_record import Action, RunRecord
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.run_record import Action, RunRecord
+from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 SHARED = "shared"
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")

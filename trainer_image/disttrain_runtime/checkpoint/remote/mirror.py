@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_response
-from disttrain_runtime.checkpoint.run_record import RunRecord
+from disttrain_runtime.run_record import RunRecord
 
 PROGRAM = (
     "import sys; sys.path.insert(0, sys.argv[1]); "

@@ -10,7 +10,7 @@ from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
-from disttrain_runtime.checkpoint.run_record import RunRecord
+from disttrain_runtime.run_record import RunRecord
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,9 +7,9 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.opening import Fetch
 from disttrain_runtime.checkpoint.remote.mirror import Mirror
-from disttrain_runtime.checkpoint.run_record import RunRecord
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.metrics.reporting import Reporter
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.run_record import RunRecord
 
 
 class RemoteUploader:

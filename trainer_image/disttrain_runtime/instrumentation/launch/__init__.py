@@ -17,8 +17,8 @@ import sys
 from functools import partial
 from types import ModuleType
 
-from disttrain_runtime.instrumentation.features import guard
-from disttrain_runtime.instrumentation.import_hooks import when_imported
+from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.import_hooks import when_imported
 
 SOCKET_VARIABLE = "DISTTRAIN_COMMAND_SOCKET"
 """The name of the agent's socket in the abstract namespace, which any descendant of the command can reach."""

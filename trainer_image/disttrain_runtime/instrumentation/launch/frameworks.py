@@ -14,8 +14,8 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation.features import guard
 from disttrain_runtime.instrumentation.launch.group import is_helper
+from disttrain_runtime.rank.features import guard
 
 _USE_CPU = "ACCELERATE_USE_CPU"
 

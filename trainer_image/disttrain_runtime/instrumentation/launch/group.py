@@ -19,9 +19,9 @@ from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation.features import guarded
 from disttrain_runtime.instrumentation.launch import SOCKET_VARIABLE
 from disttrain_runtime.instrumentation.launch.protocol import CONFIRM_SECONDS, GroupEvent, GroupEventKind, send_to_agent
+from disttrain_runtime.rank.features import guarded
 
 _TRAINER_VARIABLE = "DISTTRAIN_TRAINING_PID"
 """Set by a process that has joined a group or taken a step, so that its descendants know that they are helpers."""

@@ -20,9 +20,9 @@ from typing import Any
 
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.launchers import LauncherCall, LaunchSize, format_line, parse_launcher
-from disttrain_runtime.instrumentation.features import guard
 from disttrain_runtime.instrumentation.launch import SOCKET_VARIABLE, protocol
 from disttrain_runtime.instrumentation.launch.group import is_helper
+from disttrain_runtime.rank.features import guard
 
 _FEATURE = "starting the ranks of a launcher in the agent"
 _RENDEZVOUS_DEFAULTS = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")

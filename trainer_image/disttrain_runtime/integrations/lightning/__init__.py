@@ -18,10 +18,10 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation.import_hooks import when_imported
-from disttrain_runtime.integrations import script_group
 from disttrain_runtime.integrations.lightning.files import make_saves_atomic
 from disttrain_runtime.integrations.lightning.fit import run_fit
+from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.recovery import script_group
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _attached: set[str] = set()

@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
-from disttrain_runtime.integrations.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
+from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,21 +28,21 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.instrumentation.features import guard, switch_off
-from disttrain_runtime.integrations.ddp_layout import release_ddp
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot, SnapshotTaker
 from disttrain_runtime.integrations.lightning.weights import WeightWatcher, overwrite_weights
-from disttrain_runtime.integrations.patching import patch_attribute
-from disttrain_runtime.integrations.rank_state import capture_rng, export_weights, load_weights, restore_rng
-from disttrain_runtime.integrations.session import (
+from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.recovery.ddp_layout import release_ddp
+from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
+from disttrain_runtime.recovery.session import (
     Start,
     TrainingSession,
     connect_for_training,
     convert_to_recovery_error,
 )
+from disttrain_runtime.system.patching import patch_attribute
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochStart
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
-from disttrain_runtime.integrations.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 
 CHECKPOINT_FILE = "model.ckpt"
 """The name of Lightning's file in a checkpoint, unless the script saved it under a name of its own."""

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from disttrain_runtime.integrations.lightning.data import BatchPosition
-from disttrain_runtime.integrations.rank_state import (
+from disttrain_runtime.recovery.rank_state import (
     MAX_BUFFER_BYTES,
     ModuleBuffers,
     capture_rng,

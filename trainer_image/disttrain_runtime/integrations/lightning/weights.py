@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
-from disttrain_runtime.integrations.rank_state import MAX_BUFFER_BYTES, export_weights
+from disttrain_runtime.recovery.rank_state import MAX_BUFFER_BYTES, export_weights
 
 _SAMPLES_PER_PARAMETER = 16
 _LEARNING_STEPS = 3

@@ -15,11 +15,11 @@ import importlib
 import inspect
 from typing import Any
 
-from disttrain_runtime.instrumentation.features import guard
-from disttrain_runtime.integrations import script_group
-from disttrain_runtime.integrations.session import connect_for_training
 from disttrain_runtime.integrations.transformers.call import TrainerCall
 from disttrain_runtime.integrations.transformers.support import create_call
+from disttrain_runtime.rank.features import guard
+from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.session import connect_for_training
 
 FEATURE = "the Trainer integration"
 

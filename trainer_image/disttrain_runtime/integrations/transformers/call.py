@@ -25,9 +25,9 @@ from torch import Tensor
 from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.integrations.patching import patch_attribute
-from disttrain_runtime.integrations.session import Start, TrainingSession
 from disttrain_runtime.integrations.transformers.best_model import BestModelCopies
+from disttrain_runtime.recovery.session import Start, TrainingSession
+from disttrain_runtime.system.patching import patch_attribute
 
 Method = Callable[..., Any]
 

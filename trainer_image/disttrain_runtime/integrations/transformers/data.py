@@ -17,7 +17,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from disttrain_runtime.integrations.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 
 MAX_RELOADED_BATCHES = 1000
 """The most batches that are loaded again only to bring the generators of loader workers to their earlier state."""

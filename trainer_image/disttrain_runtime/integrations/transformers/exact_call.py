@@ -26,15 +26,18 @@ from typing_extensions import override
 
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.stall import Phase
-from disttrain_runtime.integrations.ddp_layout import (
+from disttrain_runtime.integrations.transformers import data
+from disttrain_runtime.integrations.transformers.attributes import AttributeState, is_custom, track_attributes
+from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
+from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
+from disttrain_runtime.recovery.ddp_layout import (
     BucketLayout,
     find_ddp,
     impose_bucket_layout,
     read_bucket_layout,
     release_ddp,
 )
-from disttrain_runtime.integrations.patching import patch_attribute
-from disttrain_runtime.integrations.rank_state import (
+from disttrain_runtime.recovery.rank_state import (
     ModuleBuffers,
     capture_rng,
     export_weights,
@@ -45,18 +48,15 @@ from disttrain_runtime.integrations.rank_state import (
     split_parts,
     to_bytes,
 )
-from disttrain_runtime.integrations.script_group import CollectiveLog
-from disttrain_runtime.integrations.session import (
+from disttrain_runtime.recovery.script_group import CollectiveLog
+from disttrain_runtime.recovery.session import (
     Start,
     TrainingSession,
     convert_to_recovery_error,
     read_state_file,
     write_state_file,
 )
-from disttrain_runtime.integrations.transformers import data
-from disttrain_runtime.integrations.transformers.attributes import AttributeState, is_custom, track_attributes
-from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
-from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
+from disttrain_runtime.system.patching import patch_attribute
 
 _STATE_FIELDS = (
     "epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history", "best_metric", "best_global_step",
@@ -526,7 +526,7 @@ class ExactTrainerCall(TrainerCall):
     @override
     def _write_state(self, draft: Path | None, *, after_script_save: bool) -> None:
         session = self._session
-        locals_ = session.exchange(self._capture_local(with_buffers=False))
+        locals_ = session.group.all_gather_bytes(self._capture_local(with_buffers=False))
         stage = Stage.EPOCH if self._is_epoch_ending else Stage.STEP if after_script_save else Stage.CALLBACKS
         if self._grad_norm is not None:  # On all ranks, because reading the norm of sharded gradients may communicate.
             self._grad_norm = float(self._grad_norm)

@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
-from disttrain_runtime.instrumentation.features import switch_off
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
-from disttrain_runtime.integrations.session import TrainingSession
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
+from disttrain_runtime.rank.features import switch_off
+from disttrain_runtime.recovery.session import TrainingSession
 
 INTEGRATION = "Trainer"
 KNOWN_VERSIONS = {"transformers": ("5.27",), "accelerate": ("1.16",)}

@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from disttrain_runtime.checkpoint.slices import DimSplit, TensorSlice, compute_slice_bounds
+from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
+from disttrain_runtime.serialization.structure import TensorSlice
 
 
 def to_local(tensor: Tensor) -> Tensor:

@@ -48,7 +48,7 @@ from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanCon
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 logger = logging.getLogger(__name__)
 

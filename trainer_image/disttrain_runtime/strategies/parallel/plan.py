@@ -38,8 +38,8 @@ from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.system.allocator import map_large_allocations, release_free_memory
 from disttrain_runtime.task import Task, call_model
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.loss import compute_loss
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.loss import compute_loss
 
 logger = logging.getLogger(__name__)
 

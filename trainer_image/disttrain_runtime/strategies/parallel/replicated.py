@@ -29,7 +29,7 @@ from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.unused import GradientCompleter
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 _MEGABYTE = 1024 * 1024
 _MAX_BUCKET_MEGABYTES = 4096

@@ -39,7 +39,7 @@ from disttrain_runtime.strategies.parallel.tensor_plan import (
 from disttrain_runtime.strategies.parallel.trial_pass import TrialPassError, find_difference, run_trial_pass
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import call_model, dataclass_to_dict
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 _SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not line up."""

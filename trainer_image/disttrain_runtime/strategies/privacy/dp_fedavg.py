@@ -36,8 +36,8 @@ from disttrain_runtime.strategies.privacy.noise import add_noise_, add_shard_noi
 from disttrain_runtime.strategies.privacy.sampling import select_from_partition
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
 _CLIP_MARGIN = 1e-6
 """Keeps a clipped delta within the bound after its values are rounded to fp32, by up to 6e-8 each."""

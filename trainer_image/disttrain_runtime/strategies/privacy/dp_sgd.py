@@ -42,8 +42,8 @@ from disttrain_runtime.strategies.privacy.sampling import sample_poisson, slice_
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, check_samples_independent
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, NoisePlacement, Synchronizer
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
 
 class DPSGD(GaussianMechanism):

@@ -40,9 +40,9 @@ from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.privacy.sample_norms import SampleNormRecorder, SquaredNorms
 from disttrain_runtime.task import Task, call_model
-from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.loss import compute_loss
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.data import Batch, training_batches
+from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
 _NORM_EPSILON = 1e-6
 """Added to a norm before dividing by it, as in Opacus."""

@@ -15,11 +15,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from disttrain_contract.paths import PRIVACY
-from disttrain_runtime.checkpoint.durable import replace_file
 from disttrain_runtime.checkpoint.fence import FenceHolder, file_lock, make_fenced_error, may_claim
 from disttrain_runtime.errors import EntrypointError, StorageError
 from disttrain_runtime.strategies.privacy.accountant import Span, merge_spans
 from disttrain_runtime.strategies.privacy.keys import SECRET_BYTES
+from disttrain_runtime.system.durable import replace_file
 
 _FILE_MODE = 0o600
 """Anyone who can read the secret can subtract the noise."""

@@ -18,8 +18,8 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.sync.synchronizer import Synchronizer
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
 
 @dataclass(frozen=True, slots=True)

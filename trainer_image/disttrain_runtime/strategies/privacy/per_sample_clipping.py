@@ -25,7 +25,7 @@ from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, has_approximate_gradients
-from disttrain_runtime.trainer.data import Batch
+from disttrain_runtime.task.data import Batch
 
 _GRADIENT_TOLERANCE = 0.02
 """Allowed mismatch with the true gradient, relative to a sample's gradient norm. Rounding to bf16 causes less."""

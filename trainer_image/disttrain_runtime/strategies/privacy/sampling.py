@@ -13,7 +13,7 @@ import numpy as np
 
 from disttrain_runtime.strategies.privacy.accountant import Span
 from disttrain_runtime.strategies.privacy.keys import derive_sampling_key
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder, slice_batch, split_range
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder, slice_batch, split_range
 
 
 def sample_poisson(secret: bytes, span: Span, step: int, num_samples: int) -> tuple[int, ...]:

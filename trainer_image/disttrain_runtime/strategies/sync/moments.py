@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.structure import flatten_state
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.structure import flatten_state
 
 
 class MomentCollector:

@@ -19,7 +19,7 @@ from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import PackageError, SourceChangedError, SourceError
 from disttrain_runtime.agent.preparation.files import list_files
 from disttrain_runtime.agent.preparation.job import prepare_job
-from disttrain_runtime.checkpoint.run_record import build_record, list_differences
+from disttrain_runtime.run_record import build_record, list_differences
 from support.harness.local_run import build_environment
 from support.sources import GitRepository, build_archive, build_wheel, store_archive, write_files
 

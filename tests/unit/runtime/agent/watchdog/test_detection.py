@@ -27,7 +27,7 @@ from disttrain_runtime.agent.watchdog.detection import (
     is_hung,
     update_timer,
 )
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 DEFAULT = HangPolicy()
 FAST = tuple(0.01 for _ in range(100))

@@ -12,7 +12,7 @@ import pytest
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 from tests.support.harness.agent_process import until
 
 STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  File "train.py", line 3 in outer\n'

@@ -9,7 +9,7 @@ from disttrain_runtime.agent.watchdog import detection
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample
 from disttrain_runtime.agent.watchdog.scripts import ScriptTimer, detect_stall, is_waiting, update_timer
 from disttrain_runtime.instrumentation.activity import is_collective_wait, is_moving
-from disttrain_runtime.recovery.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 DEFAULT, TIMEOUT = HangPolicy(scripts=True), HangPolicy(scripts=True, timeout=10.0)
 STEPPED = HeartbeatRecord(step=25, phase=Phase.LOADING, since=1.0, is_observed=True)

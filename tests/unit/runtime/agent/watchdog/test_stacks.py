@@ -17,13 +17,13 @@ from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.watchdog import stacks
 from disttrain_runtime.agent.watchdog.report import extract_main_frames
-from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, HeartbeatPage
+from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, HeartbeatPage
 from disttrain_runtime.system import procfs
 from tests.support.harness.agent_process import ROOT, until
 
 SLEEPING = """
 import os, threading, time
-from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 def deep(n): return n and deep(n - 1)
 def another():
@@ -36,7 +36,7 @@ outer()
 """
 FOREIGN_HANDLER = """
 import os, signal, time
-from disttrain_runtime.recovery.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, Phase, Heartbeat
+from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 signal.signal(STACK_SIGNAL, lambda *_: None)
 heartbeat.enter(Phase.FORWARD, 7)
@@ -44,7 +44,7 @@ time.sleep(100)
 """
 BUSY = """
 import os
-from disttrain_runtime.recovery.heartbeat import Phase, Heartbeat
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
 def work():
     for step in range(7, 10**12): heartbeat.enter(Phase.FORWARD, step)

@@ -24,8 +24,8 @@ from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleCl
 from disttrain_runtime.strategies.privacy.sample_norms import check_layers_supported
 from disttrain_runtime.strategies.privacy.validation import check_samples_independent
 from disttrain_runtime.task import Task
-from disttrain_runtime.trainer.data import Batch, training_batches
-from disttrain_runtime.trainer.sampler import SampleOrder
+from disttrain_runtime.task.data import Batch, training_batches
+from disttrain_runtime.task.sampler import SampleOrder
 from support.tasks import basic, parallel
 
 pytestmark = pytest.mark.torch

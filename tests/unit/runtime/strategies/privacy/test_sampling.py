@@ -15,7 +15,7 @@ from disttrain_runtime.strategies.privacy.sampling import (
     slice_by_index,
     slice_evenly,
 )
-from disttrain_runtime.trainer.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 from support.scenarios.privacy import SECRET, make_span
 
 pytestmark = pytest.mark.torch

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from disttrain_runtime.strategies.microbatch import compute_loss_fraction, slice_samples
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.sampler import split_range
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.sampler import split_range
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,8 +67,8 @@ from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradie
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
-from disttrain_runtime.trainer.data import Batch
-from disttrain_runtime.trainer.loss import compute_loss
+from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.loss import compute_loss
 
 logger = logging.getLogger(__name__)
 

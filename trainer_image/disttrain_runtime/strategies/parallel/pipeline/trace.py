@@ -27,7 +27,7 @@ from disttrain_runtime.strategies.parallel.pipeline.layers import Layers
 from disttrain_runtime.strategies.parallel.pipeline.stand_in import copy_structure, make_stand_in
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import dataclass_to_dict
-from disttrain_runtime.trainer.data import replace_items
+from disttrain_runtime.task.data import replace_items
 
 Activation = tuple[int, int]
 """An output of a layer: the position of the call in its trace, and that of the tensor among the flattened outputs."""

@@ -34,11 +34,11 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import NONE
-from disttrain_runtime.checkpoint.structure import collect_tensors
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
+from disttrain_runtime.distributed.state_transfer import broadcast_state, recv_state, send_state
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.state_transfer import broadcast_state, recv_state, send_state
+from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.compression import Compressor, is_stateful, make_compressor
 from disttrain_runtime.strategies.parallel.dtensor import is_sharded
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled

@@ -1,0 +1,46 @@
+"""Tests the loss, throughput and traffic that are measured between two reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.progress import ProgressTracker
+
+pytestmark = pytest.mark.torch
+
+
+def make_tracker(clock: Callable[[], float] = lambda: 0.0) -> ProgressTracker:
+    group = SimpleNamespace(device=torch.device("cpu"), all_gather_floats=lambda values: torch.tensor([values]))
+    return ProgressTracker(cast(Any, group), Heartbeat(), clock)
+
+
+def test_paused_time_does_not_lower_throughput() -> None:
+    now = 0.0
+    tracker = make_tracker(lambda: now)
+    for step, pause in [(1, 60.0), (2, 0.0)]:
+        tracker.add_loss(torch.tensor(1.0), 32.0)
+        tracker.add_samples(64)
+        now += 1.0
+        with tracker.paused():
+            now += pause
+        progress = tracker.collect(step)
+        assert (progress.loss, progress.samples_per_second) == (1.0, 64.0)
+
+
+def test_traffic_excludes_state_transfer() -> None:
+    counts = iter([5_000, 5_300, 5_450])
+    tracker, sockets = make_tracker(), cast(Any, SimpleNamespace(sent=lambda: next(counts)))
+    assert tracker.measure_traffic(None, 3) == {}
+    assert tracker.measure_traffic(sockets, 3) == {}, "the bytes before the first report are mostly state"
+    assert tracker.measure_traffic(sockets, 6) == tracker.measure_traffic(sockets, 6) == {"sentBytesPerStep": 100}
+    assert tracker.measure_traffic(sockets, 7) == {"sentBytesPerStep": 150}
+    assert make_tracker().measure_traffic(cast(Any, SimpleNamespace(sent=lambda: 70)), 8) == {}, "a new group"

@@ -1,0 +1,157 @@
+"""The one connection between a rank's process and its agent, which observation and all integrations share.
+
+A command can start many Python processes: a launcher, pip, a one-liner, data loader workers. All of them inherit the
+agent's variables. The rank is the first one that calls `connect`, which only code that trains does. It holds a lock
+until it exits, so the next program of a shell line can take its place.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from disttrain_contract import env
+from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_runtime.rank import features
+from disttrain_runtime.rank.exit_state import record_exit_state
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.reporting import Reporter
+
+if TYPE_CHECKING:
+    from disttrain_runtime.rank.runtime import RankRuntime
+
+SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
+_SELF_MONITORING = frozenset({"Task", "TrainingContext"})
+"""The integrations that report every phase of a step and check the weights themselves."""
+
+
+class AgentConnection:
+    """This process's reporter, heartbeat and control socket. Obtain it with `connect`.
+
+    Attributes:
+        report_fd: The descriptor on which messages are sent.
+        has_control_socket: Whether `report_fd` also receives `Reconfigure` messages. It does not in a process whose
+            parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover in process.
+        instrumentation: What was last announced.
+        is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
+    """
+
+    def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
+        self.report_fd, self.heartbeat, self.has_control_socket = report_fd, heartbeat, has_control_socket
+        self.reporter = Reporter(report_fd, time.monotonic)
+        self.is_taken_over = False
+        self.instrumentation = SCRIPT
+        heartbeat.set_observed(True)
+        record_exit_state(heartbeat)
+        features.add_listener(self._send_instrumentation)
+        self._send_instrumentation()
+
+    @cached_property
+    def runtime(self) -> RankRuntime:
+        """The process's only `RankRuntime`. The first access imports torch and starts reading the control socket."""
+        from disttrain_runtime.config import from_env
+        from disttrain_runtime.rank.runtime import RankRuntime
+
+        return RankRuntime(replace(from_env(os.environ), report_fd=self.report_fd), self.heartbeat)
+
+    @property
+    def is_self_monitoring(self) -> bool:
+        """Whether the active integration checks for hangs and non-finite weights by the rules of a `Task`."""
+        return self.is_taken_over and self.instrumentation.integration in _SELF_MONITORING
+
+    def take_over(self, instrumentation: Instrumentation) -> None:
+        """Announce an integration, or a change of its mode, and silence the optimizer hooks.
+
+        Until `release`, the caller sends `Restore` and `Progress`, and passes each completed step to `heartbeat.enter`.
+        """
+        self.is_taken_over = True
+        self.announce(instrumentation)
+
+    def release(self, instrumentation: Instrumentation | None = None) -> None:
+        """Let the optimizer hooks count again, from the heartbeat's step, and announce `instrumentation` if given."""
+        self.is_taken_over = False
+        self.announce(instrumentation or self.instrumentation)
+
+    def announce(self, instrumentation: Instrumentation) -> None:
+        """Tell the agent about an integration or its mode, without changing who reports the steps."""
+        self.instrumentation = instrumentation
+        self.heartbeat.set_observed(not self.is_self_monitoring)
+        self._send_instrumentation()
+
+    def _send_instrumentation(self) -> None:
+        if not _is_child_of_rank:
+            message = "; ".join(filter(None, [self.instrumentation.message, *features.describe_features_off()]))
+            self.reporter.report_instrumentation(replace(self.instrumentation, message=message))
+
+
+_lock = threading.RLock()
+_connection: AgentConnection | None = None
+_is_child_of_rank = False
+
+
+def connect() -> AgentConnection | None:
+    """Make this process the rank and return its connection, which is the same on every call.
+
+    Returns:
+        None if there is no agent, or if another process is the rank.
+    """
+    global _connection
+    with _lock:
+        if _connection is None and not _is_child_of_rank:
+            _connection = _open_connection(os.environ)
+        return _connection
+
+
+def get_connection() -> AgentConnection | None:
+    """Return the connection if this process already is the rank."""
+    return _connection
+
+
+def _open_connection(environment: Mapping[str, str]) -> AgentConnection | None:
+    if not _lock_heartbeat_file(environment.get(env.HEARTBEAT_FILE, "")):
+        return None
+    if (fd := _find_inherited_socket(environment)) is not None:
+        return AgentConnection(fd, Heartbeat.from_env(environment), has_control_socket=True)
+    try:
+        fd = os.open(environment.get(env.REPORT_PIPE, ""), os.O_WRONLY)
+    except OSError:
+        return None
+    return AgentConnection(fd, Heartbeat.from_env(environment), has_control_socket=False)
+
+
+def _lock_heartbeat_file(path: str) -> bool:
+    """Take a record lock, which children do not inherit, for the life of the process. Return whether that worked."""
+    try:
+        fd = os.open(path, os.O_RDWR)
+    except OSError:
+        return False
+    try:
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(fd)
+        return False
+    return True
+
+
+def _find_inherited_socket(environment: Mapping[str, str]) -> int | None:
+    """Return the report socket, unless its number was closed on the way to this process and may now be another file."""
+    try:
+        fd = int(environment[env.REPORT_FD])
+        return fd if str(os.fstat(fd).st_ino) == environment[env.REPORT_INODE] else None
+    except (KeyError, ValueError, OSError):
+        return None
+
+
+def _disconnect_forked_child() -> None:
+    global _connection, _is_child_of_rank, _lock
+    _is_child_of_rank = _is_child_of_rank or _connection is not None
+    _connection, _lock = None, threading.RLock()
+
+
+os.register_at_fork(after_in_child=_disconnect_forked_child)

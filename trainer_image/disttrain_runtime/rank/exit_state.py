@@ -1,0 +1,43 @@
+"""Lets the agent notice that a training process has crashed although its shell exits with code 0.
+
+`python train.py | tee log`, or a script that ends with `echo done`, hides the program's exit code. A process that a
+shell has started therefore records in its heartbeat page that it is running, and how it has ended.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+from disttrain_runtime.rank.heartbeat import ExitState, Heartbeat
+
+_SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh"})
+
+
+def record_exit_state(heartbeat: Heartbeat) -> None:
+    """Record this process's end if its parent is a shell. Other parents, such as a pool, may kill it on purpose."""
+    if not _is_child_of_shell():
+        return
+    pid, exit_now = os.getpid(), os._exit
+
+    def record(*, has_failed: bool) -> None:
+        if os.getpid() == pid:  # A forked child shares the page.
+            heartbeat.set_exit_state(ExitState.FAILED if has_failed else ExitState.SUCCEEDED)
+
+    def record_and_exit(status: int) -> NoReturn:
+        record(has_failed=status != 0)
+        exit_now(status)
+
+    heartbeat.set_exit_state(ExitState.RUNNING)
+    atexit.register(lambda: record(has_failed=hasattr(sys, "last_value")))  # An uncaught exception sets it.
+    os._exit = record_and_exit
+
+
+def _is_child_of_shell() -> bool:
+    try:  # The process name would be that of the shell script.
+        return Path(f"/proc/{os.getppid()}/exe").readlink().name in _SHELLS
+    except OSError:
+        return False

@@ -1,0 +1,101 @@
+"""Measures loss, throughput, stragglers and network traffic between two progress reports.
+
+`RecoveryEngine` creates one `ProgressTracker` per process group. The training loop adds to it in every step, and the
+ranks combine their values only when a report is due.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from disttrain_contract.messages import PROGRESS_SECONDS, Progress
+from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC, GroupSockets
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.straggler import StragglerState, update_straggler_state
+from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
+
+MAX_REPORT_FRACTION = 0.02
+"""The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
+_REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
+
+
+class ProgressTracker:
+    """Accumulates one rank's measurements. The loss stays on the device, so that no step waits for a GPU."""
+
+    def __init__(self, group: Group, heartbeat: Heartbeat, clock: Callable[[], float]) -> None:
+        self._group, self._heartbeat, self._clock = group, heartbeat, clock
+        self._interval_start = clock()
+        self._loss_sum = torch.zeros((), dtype=torch.float64, device=group.device)
+        self._loss_weight, self._samples = 0.0, 0
+        self._last_report, self._report_seconds = StepTime(0, -math.inf), 0.0
+        self._stragglers = StragglerState()
+        self._traffic_step, self._bytes_sent = 0, 0
+        self._traffic: dict[str, float] = {}
+
+    def add_loss(self, loss: Tensor | float, weight: float) -> None:
+        """Add this rank's mean loss, a detached scalar, weighted by the samples or tokens that it averages over."""
+        self._loss_sum.add_(loss, alpha=weight)
+        self._loss_weight += weight
+
+    def add_samples(self, samples: int) -> None:
+        """Add the size of a global batch."""
+        self._samples += samples
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Exclude the time inside the block from the throughput."""
+        start = self._clock()
+        yield
+        self._interval_start += self._clock() - start
+
+    def report_next_step(self, step: int) -> None:
+        """Make a report due as soon as a step after `step` completes."""
+        self._last_report = StepTime(step, -math.inf)
+
+    def is_report_due(self, step: int, now: float) -> bool:
+        """Return whether rank zero should request a report after `step`."""
+        return _REPORT_SCHEDULE.is_due(self._last_report, step, now, self._report_seconds / MAX_REPORT_FRACTION)
+
+    @contextmanager
+    def measure_report(self, step: int, now: float) -> Iterator[None]:
+        """Schedule the next report from how long the block takes to assemble this one."""
+        start = self._clock()
+        yield
+        self._last_report, self._report_seconds = StepTime(step, now), self._clock() - start
+
+    def collect(self, step: int) -> Progress:
+        """Return the group's mean loss, throughput and straggler since the last call. Collective."""
+        compute_seconds = self._heartbeat.pop_mean_compute_seconds()
+        rows = self._group.all_gather_floats([float(self._loss_sum), self._loss_weight, compute_seconds])
+        loss_sum, loss_weight, _ = rows.sum(0).tolist()
+        now = self._clock()
+        speed = self._samples / max(now - self._interval_start, 1e-9)
+        self._loss_sum.zero_()
+        self._loss_weight, self._samples, self._interval_start = 0.0, 0, now
+        self._stragglers = update_straggler_state(self._stragglers, rows[:, 2].tolist())
+        return Progress(
+            step=step,
+            loss=loss_sum / loss_weight if loss_weight else None,
+            samples_per_second=round(speed, 1) if speed else None,
+            straggler=self._stragglers.straggler,
+        )
+
+    def measure_traffic(self, sockets: GroupSockets | None, step: int) -> dict[str, float]:
+        """Return the metric for the TCP bytes that this rank sent per step since the last call.
+
+        The first call in a group returns nothing, because its bytes include the state transfer. Traffic through
+        shared memory or InfiniBand is not counted.
+        """
+        steps = step - self._traffic_step
+        if sockets is not None and steps > 0:
+            total = sockets.sent()
+            sent = total - self._bytes_sent  # This is negative if the program has closed a connection of its own.
+            self._traffic = {SENT_BYTES_METRIC: round(sent / steps)} if self._traffic_step and sent >= 0 else {}
+            self._traffic_step, self._bytes_sent = step, total
+        return self._traffic

@@ -1,0 +1,184 @@
+"""Sends a rank's events to its agent as NDJSON, and logs them for people.
+
+Without an agent, the log is the only output, so it then also gets every progress report and every checkpoint.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from typing_extensions import override
+
+from disttrain_contract.messages import (
+    BODY_TYPES,
+    MAX_METRICS,
+    Checkpoint,
+    CheckpointProblem,
+    Failure,
+    GroupAborted,
+    Instrumentation,
+    LoggedMetrics,
+    NonFinite,
+    Progress,
+    RankBody,
+    RankEvent,
+    RecoveryReport,
+    RemoteCopy,
+    Restore,
+    encode_rank_message,
+)  # fmt: skip
+from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
+
+logger = logging.getLogger(__name__)
+_package_logger = logging.getLogger("disttrain_runtime")
+
+LOG_INTERVAL_SECONDS = 10.0
+"""The interval between progress lines in a job's log. The agent gets a report every second."""
+
+
+class Reporter:
+    """Reports the events of one rank. Training continues if the agent is gone."""
+
+    def __init__(self, fd: int | None, clock: Callable[[], float]) -> None:
+        self._fd, self._clock = fd, clock
+        self._logged_at = -math.inf
+
+    def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
+        """Report the step, the loss and the metrics."""
+        self._send(RankEvent.PROGRESS, _drop_non_finite(progress))
+        if is_final or self._fd is None or self._clock() - self._logged_at >= LOG_INTERVAL_SECONDS:
+            self._logged_at = self._clock()
+            logger.info("%s", format_progress(progress))
+        if is_final and progress.ended is not None:
+            logger.info("training ends early: %s", progress.ended.message)
+
+    def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
+        """Report values that belong to exactly this step, for the job's history. Rank zero only."""
+        if finite := [(name, value) for name, value in values.items() if math.isfinite(value)]:
+            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=dict(finite[:MAX_METRICS])))
+
+    def report_instrumentation(self, instrumentation: Instrumentation) -> None:
+        """Report what is attached to the program, and whether this rank can now outlive its process group."""
+        self._send(RankEvent.INSTRUMENTATION, instrumentation)
+
+    def report_observation(self, body: Progress | Restore | NonFinite) -> None:
+        """Report what the optimizer hooks have observed, without adding to the script's output."""
+        self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
+
+    def report_restore(self, restore: Restore) -> None:
+        """Report the step and the source that this incarnation starts from."""
+        self._send(RankEvent.RESTORE, restore)
+        if restore.archive_path:
+            logger.info("starting from step 0 (resume: Never); the previous run was moved to %s", restore.archive_path)
+        for reason in restore.skipped:
+            logger.warning("checkpoint skipped: %s", reason)
+        if restore.source == "survivor":
+            logger.info("resuming at step %d with the state of a surviving rank", restore.step)
+        elif restore.source == "buddy":
+            logger.info("resuming at step %d with buddy copies from surviving ranks", restore.step)
+        elif restore.source == "script":
+            logger.info("starting at step %d, from the checkpoint that the script names", restore.step)
+        elif restore.step:
+            source = " in remote storage" if restore.source == "remote" else ""
+            logger.info("restored from step %d%s, %s, verified", restore.step, source, restore.digest[:19])
+
+    def report_recovery(self, report: RecoveryReport) -> None:
+        """Report what the ranks have verified after a restore."""
+        self._send(RankEvent.RECOVERY, report)
+        if report.not_restored:
+            logger.warning("the recovery at step %d did not restore %s", report.step, "; ".join(report.not_restored))
+
+    def report_checkpoint(self, event: Checkpoint | CheckpointProblem) -> None:
+        """Report that a checkpoint was committed or has failed."""
+        if isinstance(event, Checkpoint):
+            self._send(RankEvent.CHECKPOINT, event)
+            if self._fd is None:
+                size = event.bytes / 1e6
+                logger.info("checkpoint of step %d: %.1f MB in %.2f s, %s", event.step, size, event.seconds, event.path)
+        else:
+            self._send(RankEvent.CHECKPOINT_PROBLEM, event)
+            logger.warning("checkpoint of step %d was not saved: %s; training continues", event.step, event.message)
+
+    def report_remote_copy(self, event: RemoteCopy) -> None:
+        """Report that a checkpoint was copied to remote storage, or that the copy has failed."""
+        self._send(RankEvent.REMOTE_COPY, event)
+        if event.reason:
+            logger.warning("checkpoint of step %d was not copied: %s; training continues", event.step, event.message)
+        elif self._fd is None:
+            logger.info("checkpoint of step %d copied to %s, verified", event.step, event.url)
+
+    def report_failure(self, failure: Failure) -> None:
+        """Report the error with which this rank is about to exit."""
+        self._send(RankEvent.FAILURE, failure)
+
+    def report_group_aborted(self, incarnation: int, failure: Failure, step: int | None) -> None:
+        """Report that the group has failed and that this rank keeps running, with the state of `step` if any."""
+        self._send(RankEvent.GROUP_ABORTED, GroupAborted(incarnation=incarnation, failure=failure))
+        kept = f"; keeping the state of step {step}" if step is not None else ""
+        logger.warning("the process group failed (%s)%s", failure.message, kept)
+
+    def _send(self, event: RankEvent, body: RankBody) -> None:
+        if self._fd is None:
+            return
+        line = memoryview(encode_rank_message(event, body))
+        try:
+            while line:
+                line = line[os.write(self._fd, line) :]
+        except OSError:  # The agent is gone, and this rank will be killed with it.
+            self._fd = None
+
+
+class _FallbackHandler(logging.Handler):
+    """Writes plain lines to stdout, unless they propagate to a root logger that the program has configured."""
+
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        if not (_package_logger.propagate and logging.getLogger().handlers):
+            try:
+                sys.stdout.write(self.format(record) + "\n")
+                sys.stdout.flush()
+            except (OSError, ValueError):
+                self.handleError(record)
+
+
+def configure_logging(*, use_root_logger: bool = True) -> None:
+    """Make the runtime's log lines visible.
+
+    Args:
+        use_root_logger: Whether the root logger's handlers take over if there are any. That suits a user's script. The
+            worker passes False, because libraries such as Opacus configure the root logger when they are imported.
+    """
+    if not use_root_logger:
+        _package_logger.propagate = False
+    if _package_logger.level == logging.NOTSET:
+        _package_logger.setLevel(logging.INFO)
+    if not _package_logger.handlers:
+        _package_logger.addHandler(_FallbackHandler())
+
+
+def format_progress(progress: Progress) -> str:
+    """Format a report, as in `step 40/300  epoch 2  loss 0.532  1240 samples/s  accuracy 0.971`."""
+    parts = [f"step {progress.step}" + (f"/{progress.total_steps}" if progress.total_steps else "")]
+    if progress.epoch is not None:
+        parts.append(f"epoch {progress.epoch}")
+    if progress.loss is not None:
+        parts.append(f"loss {progress.loss:.4g}")
+    if progress.samples_per_second is not None:
+        parts.append(f"{progress.samples_per_second:.0f} samples/s")
+    # The traffic metric appears only in the status, because its large value would dominate the line.
+    return "  ".join(
+        parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT_BYTES_METRIC]
+    )
+
+
+def _drop_non_finite(progress: Progress) -> Progress:
+    """Drop NaN and infinite values, which JSON and therefore the job's status cannot hold."""
+    metrics = {name: value for name, value in list(progress.metrics.items())[:MAX_METRICS] if math.isfinite(value)}
+    loss = progress.loss if progress.loss is not None and math.isfinite(progress.loss) else None
+    best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None
+    return replace(progress, loss=loss, metrics=metrics, best=best)

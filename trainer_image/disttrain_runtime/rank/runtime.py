@@ -1,0 +1,245 @@
+"""This process as a rank of a job: its configuration, its process group and its connection to the agent.
+
+`RecoveryEngine` uses `RankRuntime` to form a group, to leave one that has failed, and to wait for the next one. The
+main thread may be blocked in a collective when the agent announces a newer incarnation, so the thread of the
+`ControlChannel` calls back into this module to abort the group's sockets.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+
+from disttrain_contract import env as contract
+from disttrain_contract.drill import process_name
+from disttrain_contract.messages import Failure
+from disttrain_contract.stall import Phase
+from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
+from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.group import Group, abort_group, leave_group
+from disttrain_runtime.distributed.rendezvous import form_group
+from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.rank.control import ControlChannel, is_control_socket
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.nccl import configure_nccl_for_recovery
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.system.process import set_process_name
+
+
+class RankRuntime:
+    """The services that one rank needs across all the process groups that it joins.
+
+    Attributes:
+        config: The configuration of the current incarnation. It is replaced at each reconfiguration.
+        sockets: The sockets of the current group, or None between groups.
+        stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        heartbeat: Heartbeat,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        prints_failures: bool = False,
+    ) -> None:
+        """Start listening to the agent, if there is one and the job recovers in process.
+
+        Args:
+            config: The configuration that the process was started with.
+            heartbeat: Where the rank records its step and phase for the agent.
+            clock: Returns monotonic seconds.
+            prints_failures: Whether `report_failure` prints the traceback, for callers that exit without raising.
+        """
+        self.config, self.heartbeat, self.clock = config, heartbeat, clock
+        self.reporter = Reporter(config.report_fd, clock)
+        self.checks = RecoveryChecks(self.reporter, require_exact=config.run.require_exact)
+        self.sockets: GroupSockets | None = None
+        self.stop_requested = False
+        self._prints_failures = prints_failures
+        self._exit_code: int | None = None
+        self._is_finished = self._is_recovery_disabled = False
+        self._aborted_sockets: GroupSockets | None = None
+        # Held from the decision to abort until the abort is done, so that it never hits the sockets of the next group.
+        self._abort_lock = threading.Lock()
+        self._last_position = heartbeat.at
+        self._control: ControlChannel | None = None
+        fd = config.report_fd
+        if fd is not None and config.run.in_process_recovery and is_control_socket(fd):
+            self._control = ControlChannel(fd, self._abort_if_idle, self._abort_if_peer_lost)
+            self._control.start()
+
+    @property
+    def can_reconfigure(self) -> bool:
+        """Whether an agent can assign this process to another group when the current one fails."""
+        return self._control is not None and not self._is_recovery_disabled
+
+    def disable_recovery(self) -> None:
+        """Make every failure of the group end this process, because its program could not continue in another one."""
+        self._is_recovery_disabled = True
+
+    def is_superseded(self) -> bool:
+        """Return whether the agent has announced a newer incarnation than the current one."""
+        return self._control is not None and self._control.has_newer_than(self.config.identity.incarnation)
+
+    def is_aborted(self) -> bool:
+        """Return whether the sockets of the current group were aborted, so that the step cannot complete."""
+        return self.sockets is not None and self._aborted_sockets is self.sockets
+
+    def handle_sigterm(self) -> None:
+        """Turn SIGTERM into a request to stop at the next sync point.
+
+        Call this only once there is a group. Before that, the default action loses nothing, whereas a Python handler
+        cannot run while the process waits inside torch.
+        """
+        signal.signal(signal.SIGTERM, self._request_stop)
+
+    def _request_stop(self, number: int, frame: FrameType | None) -> None:
+        self.stop_requested = True
+
+    def form_group(self, form: Callable[[RankInfo, Callable[[], bool]], Group] = form_group) -> Group:
+        """Rendezvous with the other ranks and initialize the default process group. Collective.
+
+        Args:
+            form: Creates the group, like `rendezvous.form_group`.
+
+        Raises:
+            PeerGoneError: The group was superseded, or this rank was asked to stop, before all ranks had joined.
+        """
+        self._is_finished = False
+        if self.can_reconfigure:
+            configure_nccl_for_recovery()
+        self.heartbeat.begin()
+        self._set_sockets(GroupSockets())
+        self.heartbeat.enter(Phase.RENDEZVOUS)
+        group = form(self.config.rank_info, self._is_cancelled)
+        if self._aborted_sockets is not None:
+            self._aborted_sockets.close()  # All ranks have left that group. No late data may reach our buffers.
+        self.heartbeat.enter(Phase.STARTING)
+        if self._is_cancelled():  # The message came before there were sockets to abort.
+            raise PeerGoneError("the process group was cancelled before training started")
+        return group
+
+    def leave_failed_group(self) -> None:
+        """Abort the current group, which also releases the peers that wait for this rank, and leave it."""
+        with self._abort_lock:
+            self._abort()
+        leave_group()
+        self._set_sockets(None)
+
+    def finish(self) -> None:
+        """Leave the group after training has completed."""
+        leave_group()
+        self._set_sockets(None)
+        self._is_finished = True
+
+    def stop_recovering(self) -> None:
+        """Keep the group for the script's own use. If it fails from now on, all ranks restart."""
+        self._is_finished = True
+
+    def report_group_aborted(self, error: BaseException, step: int | None, last_sync_step: int | None) -> None:
+        """Tell the agent that the group has failed and that this rank waits for the next one."""
+        failure = self._build_failure(error, step)
+        self.reporter.report_group_aborted(self.config.identity.incarnation, failure, last_sync_step)
+
+    def wait_for_reconfigure(self) -> bool:
+        """Wait until the agent assigns this process a rank in a newer incarnation, and update `config`.
+
+        Returns:
+            False if the rank was asked to stop, or the agent has gone, before that.
+        """
+        assert self._control is not None, "only an agent can assign a rank"
+        self.heartbeat.enter(Phase.RECONFIGURING)
+        incarnation = 0 if self.config.spare else self.config.identity.incarnation
+        environment = self._control.wait_for_environment(incarnation, lambda: self.stop_requested)
+        if environment is None:
+            return False
+        os.environ.update(environment)
+        os.environ.pop(contract.SPARE, None)
+        self.config = reload_config(self.config, os.environ)
+        set_process_name(process_name(self.config.rank_info.rank))
+        self.heartbeat.enter(Phase.STARTING)  # A spare on a GPU builds its task only now.
+        return True
+
+    def report_failure(self, error: BaseException, step: int | None = None, *, keep_group: bool = False) -> int:
+        """Report a fatal error to the agent, release the peers and return the exit code. Only the first call acts.
+
+        With `keep_group`, the aborted group stays registered, so that a script can still destroy it in a handler.
+        """
+        if self._exit_code is not None:
+            return self._exit_code
+        # DataLoader's handler raises wherever the main thread is when a worker process dies, which could be here.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        failure = self._build_failure(error, step)
+        self._exit_code = failure.exit_code
+        self.reporter.report_failure(failure)
+        with self._abort_lock:
+            self._abort()  # Otherwise two ranks that fail together wait for each other to close.
+        if not keep_group:
+            with suppress(Exception):
+                leave_group()
+        if self._prints_failures and isinstance(error, TaskError) and error.__cause__ is None:
+            sys.stderr.write(f"TaskError: {error}\n")  # The frames would only show where the runtime checks.
+        elif self._prints_failures:
+            sys.stderr.write(failure.traceback or f"{type(error).__name__}: {failure.message}\n")
+        if self._aborted_sockets is not None:
+            self._aborted_sockets.close_after_linger()
+        return failure.exit_code
+
+    def _build_failure(self, error: BaseException, step: int | None) -> Failure:
+        rank_info, classified = self.config.rank_info, classify_failure(error)
+        return Failure(
+            rank=rank_info.rank,
+            local_rank=rank_info.local_rank,
+            exit_code=classified.exit_code,
+            failure_class=classified.failure_class,
+            message=classified.message,
+            traceback=classified.traceback,
+            step=step,
+            fenced_by=classified.fenced_by,
+        )
+
+    def _is_cancelled(self) -> bool:
+        return self.is_superseded() or self.stop_requested
+
+    def _set_sockets(self, sockets: GroupSockets | None) -> None:
+        with self._abort_lock:
+            self.sockets = sockets
+
+    def _abort(self) -> None:
+        if self.sockets is not None:
+            self._aborted_sockets = self.sockets
+            abort_group(self.sockets)
+
+    def _abort_if_peer_lost(self) -> bool:
+        """Abort a superseded group that has lost a rank, and return whether no wait is left. Control thread."""
+        with self._abort_lock:
+            if not self.is_superseded() or self.sockets is None:
+                return True
+            # During a final checkpoint that all ranks write, a peer may have exited because it is done.
+            if has_lost_peer := self.heartbeat.phase is not Phase.SAVING and self.sockets.has_lost_peer():
+                self._abort()
+            return has_lost_peer
+
+    def _abort_if_idle(self) -> None:
+        """Abort a superseded group once this rank makes no more progress in it. Control thread."""
+        with self._abort_lock:
+            # The heartbeat is compared too, because NCCL's traffic does not show on the TCP sockets.
+            previous, self._last_position = self._last_position, self.heartbeat.at
+            if not self.is_superseded():
+                return
+            if self._is_finished:
+                # The script is past `TrainingContext.run`, so the next group would wait for this rank forever.
+                error = RecoveryError("the group failed while this rank ran the code that follows training")
+                failure = self._build_failure(error, None)
+                self.reporter.report_failure(failure)
+                os._exit(failure.exit_code)
+            if self.sockets is not None and self.sockets.is_idle() and self._last_position == previous:
+                self._abort()

@@ -1,0 +1,169 @@
+"""Lets a spare run a user's script ahead of need, without repeating what the running rank does to the outside world.
+
+The spare has the rank and the arguments of a running rank. It executes the script for as long as that only computes and
+reads files, and then waits until the agent promotes it. It stops before it changes a file, opens a connection, starts a
+process, initializes CUDA or looks for the rendezvous. After the promotion it carries on from exactly that point, so it
+behaves like a replacement that was started earlier.
+
+Most of these actions are seen through the interpreter's audit events (PEP 578). Native code raises none, so the common
+native writers are wrapped. See docs/design/0039-own-loops-and-script-spares.md.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from disttrain_contract import env
+from disttrain_contract.drill import process_name
+from disttrain_contract.exits import ExitCode
+from disttrain_contract.messages import decode_reconfigure
+from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.process import set_process_name
+
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+_FILE_EVENTS = {
+    "os.chmod": 1, "os.chown": 1, "os.link": 2, "os.mkdir": 1, "os.remove": 1, "os.removexattr": 1, "os.rename": 2,
+    "os.rmdir": 1, "os.setxattr": 1, "os.symlink": 2, "os.truncate": 1, "os.utime": 1,
+}  # fmt: skip
+"""The audit events that change files, with the number of leading arguments that are paths."""
+_EXTERNAL_EVENTS = frozenset({
+    "fcntl.flock", "fcntl.lockf", "os.exec", "os.fork", "os.forkpty", "os.kill", "os.killpg", "os.posix_spawn",
+    "os.system", "socket.connect", "socket.sendmsg", "socket.sendto", "sqlite3.connect", "subprocess.Popen",
+})  # fmt: skip
+_NATIVE_FUNCTIONS = (
+    ("torch.serialization", "_open_zipfile_writer", "torch.save"),
+    ("torch.distributed.distributed_c10d", "rendezvous", "init_process_group"),
+    ("safetensors.torch", "serialize_file", "safetensors.torch.save_file"),
+    ("safetensors.numpy", "serialize_file", "safetensors.numpy.save_file"),
+    ("h5py._hl.files", "make_fid", "h5py.File"),
+    ("multiprocessing.util", "spawnv_passfds", "multiprocessing"),
+)
+"""The module and the name of each function whose side effect raises no audit event, and what the user has called."""
+_RENDEZVOUS_VARIABLES = frozenset({"MASTER_ADDR", "MASTER_PORT"})
+
+_is_waiting = False
+_lock = threading.RLock()
+
+
+def install() -> None:
+    """Make this process wait before its first side effect, if it is a spare. Call this before the script runs."""
+    global _is_waiting
+    if os.environ.pop(env.SPARE, None) is None:  # Removing it later could break a loop over the variables.
+        return
+    temporary_root, private = Path(tempfile.gettempdir()), list[Path]()  # The first call writes a test file.
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if not _is_waiting:  # An audit hook cannot be removed.
+            return
+        if event == "tempfile.mkdtemp" and (path := _resolve(arguments[0])).parent == temporary_root.resolve():
+            private.append(path)  # Libraries probe the file system in such a directory when they are imported.
+        elif has_side_effect(event, arguments, private):
+            wait_for_promotion(f"{event} {_describe(event, arguments)}".strip())
+
+    class Environment(type(os.environ)):  # type: ignore[misc]
+        def __getitem__(self, name: str) -> Any:
+            # A script that lists or copies all variables is not looking for the rendezvous.
+            if name in _RENDEZVOUS_VARIABLES and sys._getframe(1).f_code.co_name not in ("__iter__", "copy"):
+                wait_for_promotion(f"reading {name}")
+            return super().__getitem__(name)
+
+    for module, name, action in _NATIVE_FUNCTIONS:
+        when_imported(module, functools.partial(_wrap_function, name=name, action=action))
+    # torch runs this callback before it creates a context, which would take memory on the GPU of the running rank.
+    when_imported("torch", lambda torch: torch.cuda._lazy_call(lambda: wait_for_promotion("initializing CUDA")))
+    os.environ.__class__ = Environment
+    _is_waiting = True
+    sys.addaudithook(audit)
+
+
+def is_waiting() -> bool:
+    """Return whether this process is a spare that has not been promoted."""
+    return _is_waiting
+
+
+def has_side_effect(event: str, arguments: tuple[Any, ...], private_directories: Collection[Path] = ()) -> bool:
+    """Return whether the action of an audit event could be noticed outside this process."""
+    if event == "open":
+        paths = arguments[:1] if arguments[2] & _WRITE_FLAGS and not isinstance(arguments[0], int) else ()
+    elif event in _FILE_EVENTS:
+        paths = arguments[: _FILE_EVENTS[event]]
+    elif event == "socket.bind":
+        return not (isinstance(arguments[1], tuple) and arguments[1][1] == 0)  # urllib3 tests for IPv6 with port 0.
+    else:
+        return event in _EXTERNAL_EVENTS
+    directory = arguments[1] if event in ("os.remove", "os.rmdir") else -1
+    for path in (_resolve(path, directory) for path in paths):
+        is_private = any(path.is_relative_to(private) for private in private_directories)
+        is_harmless = path == Path(os.devnull) or "__pycache__" in path.parts or (event == "os.mkdir" and path.is_dir())
+        if not (is_private or is_harmless):
+            return True
+    return False
+
+
+def wait_for_promotion(action: str = "training") -> None:
+    """Block until the agent has made this spare a rank, and update the environment. In any other process, return.
+
+    Args:
+        action: What the script was about to do, for the log.
+    """
+    global _is_waiting
+    if not _is_waiting:
+        return
+    with _lock:
+        if not _is_waiting:
+            return
+        environment = _receive_environment(int(os.environ[env.REPORT_FD]))
+        os.environ.update(environment)
+        _is_waiting = False
+    set_process_name(process_name(int(environment["RANK"])))
+    sys.stderr.write(f"this rank was started in advance as a spare, and waited before {action}\n")
+
+
+def _receive_environment(fd: int) -> Mapping[str, str]:
+    """Return the environment in the agent's first message. Later messages stay in the socket."""
+    connection, line = socket.socket(fileno=fd), b""
+    try:
+        connection.setblocking(True)  # The script may have set a default timeout.
+        while not line.endswith(b"\n"):
+            if not (available := connection.recv(64 * 1024, socket.MSG_PEEK)):
+                os._exit(ExitCode.STOPPED)  # The agent is gone. An exception would run the script's handlers.
+            line += connection.recv(available.find(b"\n") + 1 or len(available))
+    finally:
+        connection.detach()
+    environment = decode_reconfigure(line).environment
+    assert environment is not None, "a spare's first message assigns its rank"
+    return environment
+
+
+def _wrap_function(module: ModuleType, *, name: str, action: str) -> None:
+    function: Callable[..., Any] | None = getattr(module, name, None)
+    if function is None:
+        return
+
+    def wait_and_call(*args: Any, **kwargs: Any) -> Any:
+        wait_for_promotion(action)
+        return function(*args, **kwargs)
+
+    setattr(module, name, wait_and_call)
+
+
+def _resolve(path: Any, directory_fd: int = -1) -> Path:
+    if isinstance(path, int):
+        return Path(f"/proc/self/fd/{path}").resolve()
+    joined = Path(f"/proc/self/fd/{directory_fd}" if directory_fd >= 0 else "", os.fsdecode(path))
+    return joined.parent.resolve() / joined.name
+
+
+def _describe(event: str, arguments: tuple[Any, ...]) -> str:
+    """Return the path, the program or the address that an audit event is about."""
+    subject = arguments[1:2] if event.startswith("socket.") else arguments[:1]
+    return str(subject[0]) if subject else ""

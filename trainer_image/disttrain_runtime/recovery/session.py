@@ -1,0 +1,628 @@
+"""`TrainingSession`: one call of a framework's `train()` or `fit()`, across any number of process groups.
+
+The framework owns the loop, the optimizer and the checkpoint format, so the session is driven from the framework's
+hooks. It joins the parts that `RecoveryEngine` also uses: `RankRuntime`, state transfer, control flags and progress.
+
+When a peer fails, the exception unwinds the framework's loop. The rank keeps its state, joins the next group, gives
+that state to the replacement and enters the loop again. The state to which it returns is that of the last optimizer
+step: the weights are still those, the client has a snapshot of the small things, and just before each optimizer step
+the ranks exchange what differs between them. Whenever that is not enough, all ranks restart from the checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import signal
+import struct
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import torch
+from torch import Tensor
+
+from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.emergency import EMERGENCY_LOCK
+from disttrain_runtime.checkpoint.fence import file_lock
+from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints, StartingPoint
+from disttrain_runtime.distributed.group import Group, destroy_groups, is_group_aborted
+from disttrain_runtime.distributed.state_transfer import (
+    NO_STATE,
+    pack_state,
+    plan_state_transfer,
+    recv_state,
+    send_state,
+    unpack_state,
+)
+from disttrain_runtime.errors import (
+    FencedError,
+    LaunchError,
+    PeerGoneError,
+    PeerStoppedError,
+    RecoveryError,
+    TrainingStopped,
+    WorkerError,
+    is_peer_failure,
+)
+from disttrain_runtime.rank.connection import AgentConnection, connect
+from disttrain_runtime.rank.heartbeat import track_compilation
+from disttrain_runtime.rank.progress import ProgressTracker
+from disttrain_runtime.rank.reporting import configure_logging
+from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.coordinator import ControlFlags
+from disttrain_runtime.recovery.ddp_layout import BucketLayout
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.script_group import attach_group, get_script_group
+from disttrain_runtime.system.versions import describe_old_torch
+
+logger = logging.getLogger(__name__)
+T_co = TypeVar("T_co", covariant=True)
+
+STATE_FILE = "disttrain_state"
+"""The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
+_FLAGS = struct.Struct(f"={len(ControlFlags().to_ints())}q")
+_EMERGENCY_MARKER = "emergency.step"
+_MAX_SNAPSHOTS_PER_STEP = 16
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Where the client enters its loop: at a checkpoint or at the beginning, or else with the state of a survivor.
+
+    Attributes:
+        step: The number of completed steps.
+        checkpoint: The starting point, or None if the state comes from memory.
+        snapshot: What a survivor last passed to `end_step` or `set_snapshot`.
+        state: A survivor's `state_dict`, or None if this rank's own state is up to date.
+        local: What this rank, or the one that it replaces, passed to `before_update`.
+        layout: The gradient buckets of the survivors.
+    """
+
+    step: int
+    checkpoint: StartingPoint | None = None
+    snapshot: Mapping[str, Any] | None = None
+    state: dict[str, Any] | None = None
+    local: bytes = b""
+    layout: BucketLayout | None = None
+
+
+class SessionClient(Protocol[T_co]):
+    """A framework's training call."""
+
+    def train(self, start: Start) -> T_co:
+        """Enter the framework's loop at `start`. This is called once in each process group."""
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the large state that is equal on all ranks, with the live tensors."""
+
+    def parameters(self) -> Sequence[Tensor]:
+        """Return the parameters that are equal on all ranks. A sharded model has none."""
+
+    def release_group(self) -> None:
+        """Drop whatever refers to the failed group, and undo what has changed since the last snapshot."""
+
+
+@dataclass(slots=True)
+class _SyncPoint:
+    """The last completed optimizer step."""
+
+    step: int
+    snapshot: Mapping[str, Any]
+    locals: list[bytes]
+    """What each rank passed to `before_update`."""
+    revision: int = 0
+    versions: list[int] = field(default_factory=list)
+    """The version counters of the parameters, which show a change after the snapshot."""
+
+
+def connect_for_training(world_size: int | None = None) -> AgentConnection | None:
+    """Return the connection to the agent, or None if a `TrainingSession` is not possible or not wanted.
+
+    Args:
+        world_size: The number of ranks according to the framework. Ranks that train independently get no session.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return None
+    wait_for_promotion()
+    connection = connect()
+    if connection is None or connection.is_taken_over:
+        return None
+    return connection if world_size in (None, connection.runtime.config.rank_info.world_size) else None
+
+
+@cache
+def _get_checkpoints(connection: AgentConnection) -> FrameworkCheckpoints:
+    configure_logging()
+    track_compilation(connection.heartbeat)
+    return FrameworkCheckpoints(connection.runtime.config, connection.runtime.reporter)
+
+
+class TrainingSession:
+    """Recovers, saves, stops and reports one training call. Create it only if `connect_for_training` succeeds.
+
+    For each optimizer step the client calls `begin_step`, `before_update`, `end_step` and `run_sync_point`.
+
+    Attributes:
+        step: The number of completed steps.
+        total_steps: Set by the client, for the status.
+        epoch: Set by the client, for the status.
+        metrics: Set by the client, for the status.
+        layout: Set by the client before its first optimizer step, for later groups.
+        write_without_group: Set by a client that can write a checkpoint into a directory without communicating, given
+            its last snapshot and what each rank passed to `before_update`.
+        group: The current process group. Like `progress`, it is replaced for each group.
+    """
+
+    group: Group
+    progress: ProgressTracker
+    _client: SessionClient[Any]
+
+    def __init__(
+        self, integration: str, identity: CallIdentity, limitation: str = "", device: torch.device | None = None
+    ) -> None:
+        """Prepare the session.
+
+        Args:
+            integration: The framework's name in the status.
+            identity: What the call trains.
+            limitation: Why the client cannot recover in process, or an empty string.
+            device: The device on which this rank trains. The default is the current GPU if one is in use.
+        """
+        connection = connect()
+        assert connection is not None, "there is no agent"
+        self._integration, self._identity, self._connection = integration, identity, connection
+        self._runtime, self.heartbeat = connection.runtime, connection.heartbeat
+        self.checks = connection.runtime.checks
+        self.checkpoints = _get_checkpoints(connection)
+        has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        self._device = device or (torch.device("cuda", torch.cuda.current_device()) if has_gpu else torch.device("cpu"))
+        self._script_group = get_script_group()
+        self._limitation, self._notes = limitation, list[str]()
+        self._announced: Instrumentation | None = None
+        self._is_recoverable = self._is_updating = self._has_checked_replicas = self._has_finished_steps = False
+        self._received: _SyncPoint | None = None
+        self._loss: float | None = None
+        self._stopping_rank = -1
+        self._sync_point: _SyncPoint | None = None
+        self._parameters: Sequence[Tensor] | None = None
+        self._locals: list[bytes] = []
+        self._flags = ControlFlags()
+        self._write_error: Exception | None = None
+        self.step = 0
+        self.total_steps: int | None = None
+        self.epoch: int | None = None
+        self.metrics: dict[str, float] = {}
+        self.layout: BucketLayout | None = None
+        self.write_without_group: Callable[[Path, Mapping[str, Any], Sequence[bytes]], None] | None = None
+
+    @property
+    def is_recoverable(self) -> bool:
+        """Whether the ranks will survive the failure of a peer. If not, they need no snapshots."""
+        return self._is_recoverable
+
+    @property
+    def job_dir(self) -> Path | None:
+        """The job's directory on the volume, if there is one."""
+        return self._runtime.config.job_dir
+
+    # The retry loop
+
+    def run(
+        self,
+        client: SessionClient[T_co],
+        named_checkpoint: Path | None = None,
+        read_step: Callable[[Path], int] = lambda _: 0,
+    ) -> T_co:
+        """Call `client.train` once per process group until it returns. Collective.
+
+        Args:
+            client: The training call.
+            named_checkpoint: The checkpoint from which the script asks to resume. That of rank zero counts.
+            read_step: Returns the step of such a checkpoint.
+
+        Raises:
+            TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
+        """
+        self._client, runtime = client, self._runtime
+        self._decide_mode()
+        self.checkpoints.begin_call(self._identity)
+        with ExitStack() as cleanup:
+            cleanup.callback(self._release)
+            cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
+            try:
+                result: T_co = self._run_in_groups(named_checkpoint, read_step)
+                self.finish_steps()
+                self.heartbeat.enter(Phase.SAVING)
+                self.checkpoints.finish()
+            except Exception as error:
+                with suppress(Exception):
+                    self.checkpoints.wait()
+                if runtime.stop_requested and is_peer_failure(error):
+                    raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
+                if isinstance(error, WorkerError):  # The script may handle any other error, and go on using the group.
+                    runtime.report_failure(error, self.step)
+                if isinstance(error, PeerStoppedError):
+                    raise TrainingStopped from None
+                raise
+        if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
+            raise TrainingStopped
+        return result
+
+    def _run_in_groups(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Any:
+        is_first_group = True
+        while True:
+            try:
+                if not is_first_group and self._script_group is not None:
+                    self._script_group.recreate()
+                return self._client.train(self._join(named_checkpoint, read_step))
+            except Exception as error:
+                if not self._wait_for_next_group(error):
+                    raise
+            is_first_group = False
+
+    def _decide_mode(self) -> None:
+        config, script_group = self._runtime.config, self._script_group
+        if script_group is not None:
+            script_group.stop_recording()
+        if config.rank_info.world_size == 1 or not config.run.in_process_recovery:
+            return  # Nothing is missing that the job has asked for.
+        obstacle = self._limitation or describe_old_torch(torch.__version__, "it")
+        # A replacement runs the command from the top, so it would bring the first call's data to a later call's state.
+        if not obstacle and self.heartbeat.has_trained:
+            obstacle = "only the first training call of a script or a shell line supports it"
+        if not obstacle and not self._runtime.can_reconfigure:
+            obstacle = "the rank was not started by the agent or by a shell"
+        if not obstacle and script_group is None:
+            obstacle = (
+                "the process group has a custom rendezvous or backend, or was created before the framework was imported"
+            )
+        self._is_recoverable = True
+        if obstacle or (script_group is not None and (obstacle := script_group.find_obstacle())):
+            self.limit(obstacle)
+
+    def limit(self, obstacle: str) -> None:
+        """Give up in-process recovery for this call, and say why. All ranks must do so before the same step."""
+        if not self._is_recoverable:
+            return
+        self._is_recoverable, self._sync_point = False, None
+        self.add_note(f"in-process recovery is off, so a failure restarts all ranks: {obstacle}")
+
+    def refuse_independent_ranks(self, problem: str) -> None:
+        """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
+        if not self._runtime.config.run.independent_workers:
+            raise LaunchError(f"{problem}, or set spec.independentWorkers if that is intended")
+
+    def add_note(self, note: str) -> None:
+        """Add a sentence to the status, about a feature that is off or a result that is not exact."""
+        if note not in self._notes:
+            self._notes.append(note)
+            if self._runtime.config.rank_info.rank == 0:
+                logger.warning("%s", note)
+            self._announce()
+
+    def _announce(self) -> None:
+        """Tell the agent whether to keep this process after a failure, which is useful only while it has state."""
+        mode = RecoveryMode.CHECKPOINT if self.checkpoints.is_enabled else RecoveryMode.RESTART
+        message = Instrumentation(
+            integration=self._integration,
+            recovery=RecoveryMode.IN_PROCESS if self._sync_point is not None else mode,
+            message="; ".join(self._notes),
+            can_resize=False,
+        )
+        if message != self._announced:
+            self._announced = message
+            self._connection.take_over(message)
+
+    def _release(self) -> None:
+        self.heartbeat.mark_ended_call()
+        self._end_recovery()
+        self.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._connection.release()
+
+    def _end_recovery(self) -> None:
+        self._is_recoverable, self._sync_point = False, None
+        self._announce()
+        self._runtime.stop_recovering()
+
+    def _wait_for_next_group(self, error: Exception) -> bool:
+        """Survive a peer's failure. Return False if the error is this rank's own, or no next group will come."""
+        runtime, point = self._runtime, self._sync_point
+        if point is None or not (is_peer_failure(error) or is_group_aborted()):
+            return False
+        runtime.leave_failed_group()
+        if self._is_updating or (self._parameters is not None and self._read_versions() != point.versions):
+            raise RecoveryError("the group failed while the weights were between two optimizer steps") from error
+        self._client.release_group()
+        self._parameters, self.step = None, point.step
+        if not runtime.stop_requested:
+            runtime.report_group_aborted(error, point.step, point.step)
+            if runtime.wait_for_reconfigure():
+                return True
+        with suppress(FencedError, OSError):  # A newer group continues without this rank, or the volume has failed.
+            self._save_without_group(point)
+        return False
+
+    def _save_without_group(self, point: _SyncPoint) -> None:
+        """Save on a rank that must stop between two groups. The survivors take turns, and the first one does it."""
+        checkpoints, identity = self.checkpoints, self._runtime.config.identity
+        if self.job_dir is None or self.write_without_group is None:
+            return
+        self.heartbeat.enter(Phase.SAVING)
+        checkpoints.wait()
+        marker, saved = self.job_dir / _EMERGENCY_MARKER, f"{identity.job_uid} {identity.incarnation} {point.step}"
+        with file_lock(self.job_dir / EMERGENCY_LOCK):
+            if checkpoints.committed_step == point.step or (marker.exists() and marker.read_text() == saved):
+                return
+            if (draft := checkpoints.create_draft(point.step)) is not None:
+                self._write_error = None
+                with self.catch_write_errors():
+                    self.write_without_group(draft, point.snapshot, point.locals)
+                self._commit(draft, self._write_error)
+                if checkpoints.finish():
+                    marker.write_text(saved)
+                    logger.info("saved step %d without the other ranks", point.step)
+
+    # Restoring the state in a new group
+
+    def _join(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Start:
+        self._announce()
+        self.heartbeat.enter(Phase.STARTING)
+        self.checks.reset()
+        group = self.group = attach_group(self._device)
+        self.checkpoints.join(self._runtime.config)
+        point = self._sync_point
+        position = point.step * _MAX_SNAPSHOTS_PER_STEP + point.revision if point is not None else NO_STATE
+        rows = group.all_gather_ints([position, self._is_recoverable, self._identity.data])
+        self.checkpoints.set_data_fingerprint(rows[0][2])
+        self._runtime.handle_sigterm()
+        plan = plan_state_transfer([position for position, _, _ in rows])
+        if not all(is_recoverable for _, is_recoverable, _ in rows):
+            if plan is not None:
+                raise RecoveryError("; ".join(self._notes) or "the replacement cannot recover in process")
+            if self._is_recoverable:
+                self.limit("another rank does not support it")
+        start = self._transfer_state(plan.sources) if plan else self._find_checkpoint(named_checkpoint, read_step)
+        destroy_groups()
+        self.checks.set_restored_step(start.step)
+        self.step, self._flags, self._has_checked_replicas = start.step, ControlFlags(), plan is not None
+        self.heartbeat.enter(Phase.STARTING, start.step)
+        self.progress = ProgressTracker(group, self.heartbeat, self._runtime.clock)
+        self.progress.report_next_step(start.step)
+        return start
+
+    def _find_checkpoint(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Start:
+        message = None
+        if self.group.is_rank_zero:
+            message = json.dumps(asdict(self.checkpoints.restore(named_checkpoint, read_step)), default=str).encode()
+        fields = json.loads(self.group.broadcast_bytes(message))
+        checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
+        return Start(step=checkpoint.step, checkpoint=checkpoint)
+
+    def _transfer_state(self, sources: Mapping[int, int]) -> Start:
+        group, point, state = self.group, self._sync_point, None
+        self._signal_transfer()
+        if group.rank in sources:
+            # Until the client has loaded what arrives, this rank has no state that another one could use.
+            self._sync_point = None
+            self._announce()
+            received = recv_state(group, sources[group.rank], self._signal_transfer)
+            point = _SyncPoint(**received["point"], locals=[to_bytes(local) for local in received["locals"]])
+            state, self.layout = received["state"], received["layout"]
+        assert point is not None
+        for dst_rank in (rank for rank, source in sources.items() if source == group.rank):
+            fields = {name: getattr(point, name) for name in ("step", "snapshot", "revision")}
+            message: dict[str, Any] = {"point": fields, "state": self._client.state_dict(), "layout": self.layout}
+            message["locals"] = [from_bytes(local) for local in point.locals]
+            with convert_to_recovery_error("the training state cannot be sent"):
+                send_state(message, group, dst_rank, self._signal_transfer)
+        if group.is_rank_zero:
+            self.checkpoints.resume(point.step)
+        self._received = point
+        local = point.locals[group.rank]
+        return Start(step=point.step, snapshot=point.snapshot, state=state, local=local, layout=self.layout)
+
+    def confirm_restore(self) -> None:
+        """Record that the client has loaded a survivor's state, so that this rank can survive the next failure."""
+        if self._received is not None:
+            self._sync_point, self._received = self._received, None
+            self._sync_point.versions = self._read_versions()
+            self._announce()
+
+    def _signal_transfer(self) -> None:
+        self.heartbeat.enter(Phase.STATE_TRANSFER)
+
+    def _read_versions(self) -> list[int]:
+        if self._parameters is None:
+            self._parameters = self._client.parameters()
+        return [parameter._version for parameter in self._parameters]
+
+    # Steps
+
+    def begin_step(self) -> None:
+        """Start a step, before its data is loaded.
+
+        Raises:
+            PeerGoneError: The group is superseded.
+        """
+        if self._runtime.is_superseded():
+            raise PeerGoneError("the process group was replaced by a newer incarnation")
+        self.heartbeat.enter(Phase.LOADING, self.step)
+        self.heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
+
+    def before_update(self, local: bytes = b"") -> None:
+        """Agree on what follows this step, and exchange the ranks' own state. Collective.
+
+        Args:
+            local: What a replacement of this rank needs.
+        """
+        group, step = self.group, self.step + 1
+        group.wait_for_device()
+        flags = ControlFlags(stop=group.rank + 1 if self._runtime.stop_requested else 0)
+        if group.is_rank_zero:
+            is_report_due = self.progress.is_report_due(step, self._runtime.clock())
+            flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
+        messages = group.all_gather_bytes(
+            _FLAGS.pack(*flags.to_ints()) + (local if self._is_recoverable else b""), "step"
+        )
+        requests = [_FLAGS.unpack_from(message) for message in messages]
+        self._flags = ControlFlags.from_ints([max(values) for values in zip(*requests, strict=True)])
+        self._locals, self._is_updating = [message[_FLAGS.size :] for message in messages], True
+        self.heartbeat.enter(Phase.UPDATING)
+
+    def end_step(self, step: int, snapshot: Mapping[str, Any]) -> None:
+        """Count the optimizer step as completed. This does not communicate.
+
+        Args:
+            step: The number of completed steps.
+            snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
+        """
+        self.step, self._is_updating = step, False
+        if self._is_recoverable:
+            is_first = self._sync_point is None
+            self._sync_point = _SyncPoint(step, snapshot, self._locals, versions=self._read_versions())
+            if is_first:
+                self._announce()
+        self.heartbeat.enter(Phase.COORDINATING, step)
+
+    def set_snapshot(self, snapshot: Mapping[str, Any]) -> None:
+        """Replace the snapshot of the last step with a later one. The weights may have changed in between."""
+        if (point := self._sync_point) is not None:
+            point.snapshot, point.versions = snapshot, self._read_versions()
+            point.revision = min(point.revision + 1, _MAX_SNAPSHOTS_PER_STEP - 1)
+
+    def run_sync_point(self) -> ControlFlags:
+        """Report progress if that is due, and return whether the client must now `save` or `stop`. Collective."""
+        flags, self._flags = self._flags, ControlFlags()
+        if flags.report or flags.stop:
+            self._report(is_final=bool(flags.stop))
+        if self._is_recoverable and not self._has_checked_replicas:
+            self._check_replicas()
+        if self.checks.is_pending:
+            self.checks.publish(self.group)
+        self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
+        self.heartbeat.enter(Phase.BETWEEN_STEPS)
+        return flags
+
+    def _check_replicas(self) -> None:
+        if len(set(self.group.all_gather_int(digest_tensors(self._client.parameters())[0]))) > 1:
+            self.limit("the weights differ between the ranks")
+
+    def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
+        """Add the values that the framework has logged at `step` to the job's history. This does not communicate."""
+        if self._runtime.config.rank_info.rank == 0:
+            self._runtime.reporter.report_metrics(step, values)
+
+    def _report(self, *, is_final: bool) -> None:
+        self.heartbeat.enter(Phase.REPORTING)
+        with self.progress.measure_report(self.step, self._runtime.clock()):
+            progress = self.progress.collect(self.step)
+        self._loss = progress.loss if progress.loss is not None else self._loss
+        if self.group.is_rank_zero:
+            progress = replace(
+                progress, loss=self._loss, total_steps=self.total_steps, epoch=self.epoch, metrics=dict(self.metrics)
+            )
+            self._runtime.reporter.report_progress(progress, is_final=is_final)
+
+    def stop(self) -> None:
+        """End the group after the client has saved, because a rank received SIGTERM. Never returns."""
+        runtime = self._runtime
+        if runtime.stop_requested or self._sync_point is None:  # A survivor does not wait for the disk.
+            self.heartbeat.enter(Phase.SAVING)
+            self.checkpoints.finish()
+            if self.group.is_rank_zero:
+                logger.info("stopped at step %d after SIGTERM", self.step)
+        if runtime.stop_requested:
+            raise TrainingStopped
+        raise PeerStoppedError(
+            f"rank {self._stopping_rank} was asked to stop, so the group stopped at step {self.step}"
+        )
+
+    def finish_steps(self) -> None:
+        """Report the last step. From here on a failure restarts all ranks, so the weights may change. Collective."""
+        if not self._has_finished_steps:
+            self._report(is_final=True)
+            self.checks.publish(self.group)
+            self._has_finished_steps = True
+            self._end_recovery()
+            self.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    # Checkpoints
+
+    @contextmanager
+    def save(self, *, source: Path | None = None, is_finished: bool = False) -> Iterator[Path | None]:
+        """Yield a directory for the checkpoint of the current step, and commit it after the block. Collective.
+
+        The directory is None if there is no usable volume. A checkpoint that fails is reported, and training continues.
+
+        Args:
+            source: Where the script's own save, inside the block, writes. Its errors are the script's and propagate.
+            is_finished: Whether this is the result of the call.
+        """
+        group, checkpoints, phase = self.group, self.checkpoints, self.heartbeat.phase
+        if not checkpoints.is_enabled:
+            yield None
+            return
+        self.heartbeat.enter(Phase.SAVING)
+        name = str(checkpoints.create_draft(self.step) or "").encode() if group.is_rank_zero else None
+        draft = Path(name.decode()) if (name := group.broadcast_bytes(name)) else None
+        self._write_error = None
+        with self.catch_write_errors() if source is None else ExitStack():
+            yield draft
+        has_failed = group.all_gather_int(self._write_error is not None)
+        if draft is not None and group.is_rank_zero:
+            problem = f"rank {has_failed.index(True)} could not write its files" if any(has_failed) else None
+            self._commit(draft, self._write_error or problem, source=source, is_finished=is_finished)
+        self.heartbeat.enter(phase)
+
+    def _commit(
+        self, draft: Path, problem: Exception | str | None, *, source: Path | None = None, is_finished: bool = False
+    ) -> None:
+        if problem is None and not digest_tensors(self._client.parameters())[1]:
+            problem = "the weights are NaN or infinite"
+        if problem is None:
+            self.checkpoints.commit(draft, self.step, source=source, is_finished=is_finished)
+        else:
+            self.checkpoints.abandon(draft, self.step, problem)
+
+    @contextmanager
+    def catch_write_errors(self) -> Iterator[None]:
+        """Let an error inside the block fail the current `save` instead of the script."""
+        try:
+            yield
+        except Exception as error:
+            if is_peer_failure(error):
+                raise
+            logger.warning("this rank's files of step %d were not saved: %s", self.step, error)
+            self._write_error = error
+
+
+@contextmanager
+def convert_to_recovery_error(problem: str) -> Iterator[None]:
+    """Make all ranks restart from the checkpoint if the block fails for another reason than a peer's failure."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, RecoveryError) or is_peer_failure(error):
+            raise
+        raise RecoveryError(f"{problem}: {type(error).__name__}: {error}") from error
+
+
+def write_state_file(directory: Path, state: Mapping[str, Any]) -> None:
+    """Write nested tensors, numbers, strings, lists and dicts into a checkpoint."""
+    packed = pack_state(state, sys.maxsize)
+    assert packed is not None
+    (directory / STATE_FILE).write_bytes(to_bytes(packed))
+
+
+def read_state_file(directory: Path) -> dict[str, Any] | None:
+    """Return what `write_state_file` wrote, or None if the checkpoint has no such file."""
+    path = directory / STATE_FILE
+    return unpack_state(from_bytes(path.read_bytes())) if path.exists() else None

@@ -1,0 +1,73 @@
+"""Digests of live state, which show whether a load or a transfer has really reached the objects that train."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from disttrain_runtime.system.buffers import view_bytes
+
+_CHUNK_BYTES = 64 * 1024 * 1024
+"""The most that is copied from a device at a time."""
+_MAX_LISTED_NAMES = 3
+
+
+def digest_tensor(tensor: Tensor) -> str:
+    """Return a digest of this rank's bytes of a tensor, in their order. It does not depend on the device."""
+    digest = xxhash.xxh3_64()
+    for part in list_dense_parts(tensor):
+        for chunk in torch.split(flatten_to_bytes(part), _CHUNK_BYTES):
+            digest.update(view_bytes(chunk.cpu()))
+    return digest.hexdigest()
+
+
+def flatten_to_bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a dense tensor with the shape (nbytes,), as a view if the tensor is contiguous."""
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def list_dense_parts(tensor: Tensor) -> list[Tensor]:
+    """Return the ordinary, non-empty tensors that hold the values of a sharded, quantized, sparse or ordinary one."""
+    if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+        return []
+    if hasattr(tensor, "__tensor_flatten__"):
+        inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+        return [part for value in inner if isinstance(value, Tensor) for part in list_dense_parts(value)]
+    values = tensor.detach()
+    if values.layout != torch.strided:
+        values = values.to_sparse().coalesce()
+        return [*list_dense_parts(values.indices()), *list_dense_parts(values.values())]
+    if values.is_quantized:
+        values = values.int_repr()
+    return [values.resolve_conj()] if values.numel() else []
+
+
+def digest_state(state: Any) -> dict[str, str]:
+    """Return a digest of each tensor and number in nested dicts, lists and tuples, by its dotted path."""
+    return dict(_digest_leaves(state, ""))
+
+
+def _digest_leaves(value: Any, path: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, Tensor):
+        yield path, digest_tensor(value)
+    elif isinstance(value, int | float):
+        yield path, repr(float(value))
+    elif isinstance(value, Mapping | list | tuple):
+        items: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, item in items:
+            yield from _digest_leaves(item, f"{path}.{key}" if path else str(key))
+
+
+def find_differences(recorded: Mapping[str, str], live: Mapping[str, str]) -> list[str]:
+    """Return the recorded paths whose live digest differs or is missing."""
+    return [path for path, digest in recorded.items() if live.get(path) != digest]
+
+
+def summarize_names(names: Sequence[str]) -> str:
+    """Return the first few names for a message, as in "a, b, c and 12 more"."""
+    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    return listed if len(names) <= _MAX_LISTED_NAMES else f"{listed} and {len(names) - _MAX_LISTED_NAMES} more"
