@@ -1,4 +1,4 @@
-"""Update the lock files (`make lock`): `uv.lock`, and the locks of the bundle and of conda-forge in `dev/locks/`.
+"""Update the lock files (`make lock`): `uv.lock`, and the locks of the bundle, overlays and conda-forge in `dev/locks/`.
 
 The locks hold file names and checksums but no download addresses, so they work with any mirror.
 """
@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dev import conda
+from dev import conda, overlays
 from dev.cluster.paths import LOCKS, REPOSITORY
 
 _UV = str(Path(sys.executable).with_name("uv"))
@@ -48,5 +48,7 @@ def update_conda_lock(lock: Path) -> None:
 if __name__ == "__main__":
     update_uv_lock(sys.argv[1:])
     update_bundle_locks(sys.argv[1:])
+    for name in overlays.OVERLAYS:
+        overlays.update_overlay_lock(name)
     for path in sorted(LOCKS.glob("*.json")):
         update_conda_lock(path)
