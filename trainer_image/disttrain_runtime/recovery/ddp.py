@@ -24,6 +24,7 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import UsageError
+from disttrain_runtime.torch_compat.ddp import attach_ddp, find_attach_obstacle, rebuild_buckets, release_ddp
 
 
 class ReproducibleDDP(DistributedDataParallel):
@@ -35,7 +36,7 @@ class ReproducibleDDP(DistributedDataParallel):
             raise UsageError("ctx.ddp() does not support static_graph, which changes the buckets. Remove the option")
         super().__init__(module, **{"init_sync": False, **options})
         self._enter_phase, self._is_released = enter_phase, False
-        self._build_final_buckets()
+        rebuild_buckets(self, in_parameter_order=True)
 
     @classmethod
     def adopt(cls, wrapper: DistributedDataParallel, enter_phase: Callable[[Phase], None]) -> ReproducibleDDP:
@@ -48,25 +49,14 @@ class ReproducibleDDP(DistributedDataParallel):
 
     def attach(self) -> None:
         """Make a released wrapper reduce over the current default process group. Collective."""
-        self.process_group, self._is_released = dist.distributed_c10d._get_default_group(), False
-        self.require_backward_grad_sync = self.require_forward_param_sync = True
-        parameters, is_sparse = self._build_params_for_reducer()
-        names = self._build_debug_param_to_name_mapping(parameters)  # type: ignore[no-untyped-call]
-        self._ddp_init_helper(parameters, is_sparse, names, False)  # type: ignore[no-untyped-call]
-        hooks, self._comm_hooks = self._comm_hooks, []
-        for hook, state in hooks:
-            self.register_comm_hook(state, hook)
-        self._build_final_buckets()
-
-    def _build_final_buckets(self) -> None:
-        self.reducer._push_all_rebuilt_params()
-        self.reducer._rebuild_buckets()
+        attach_ddp(self)
+        self._is_released = False
+        rebuild_buckets(self, in_parameter_order=True)
 
     def release(self) -> None:
         """Remove the autograd hooks, and drop the references that would keep the process group alive."""
-        if self.reducer is not None:
-            self._remove_autograd_hooks()  # type: ignore[no-untyped-call]
-        vars(self).update(reducer=None, logger=None, process_group=None, _is_released=True)
+        release_ddp(self)
+        self._is_released = True
 
     @override
     def _build_params_for_reducer(self) -> Any:
@@ -107,12 +97,6 @@ def find_wrappers() -> list[DistributedDataParallel]:
 
 def find_obstacle(wrapper: DistributedDataParallel) -> str | None:
     """Return what keeps a script's wrapper from being attached to another process group, or None."""
-    obstacles = {
-        "is a subclass": type(wrapper) is not DistributedDataParallel,
-        "uses static_graph": wrapper.static_graph,
-        "uses mixed_precision": wrapper.mixed_precision is not None,
-        "uses delay_all_reduce_named_params": bool(wrapper._delay_all_reduce_params),
-        "uses the Python reducer": wrapper._use_python_reducer,
-        "has a communication hook with state": any(s is not None for _, s in getattr(wrapper, "_comm_hooks", ())),
-    }
-    return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
+    if type(wrapper) is not DistributedDataParallel:
+        return "a DDP wrapper is a subclass"
+    return "a DDP wrapper uses static_graph" if wrapper.static_graph else find_attach_obstacle(wrapper)

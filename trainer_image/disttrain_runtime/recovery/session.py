@@ -58,10 +58,10 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
-from disttrain_runtime.recovery.ddp_layout import BucketLayout
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.system.versions import describe_old_torch
+from disttrain_runtime.torch_compat.ddp import BucketLayout
 
 logger = logging.getLogger(__name__)
 T_co = TypeVar("T_co", covariant=True)

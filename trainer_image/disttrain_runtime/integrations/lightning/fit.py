@@ -34,7 +34,6 @@ from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot, SnapshotTaker
 from disttrain_runtime.integrations.lightning.weights import WeightWatcher, overwrite_weights
 from disttrain_runtime.rank.features import guard, switch_off
-from disttrain_runtime.recovery.ddp_layout import release_ddp
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.session import (
     Start,
@@ -43,6 +42,7 @@ from disttrain_runtime.recovery.session import (
     convert_to_recovery_error,
 )
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.ddp import release_ddp
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024

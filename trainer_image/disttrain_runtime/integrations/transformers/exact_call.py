@@ -19,7 +19,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import accelerate.accelerator
 from torch import Tensor
 from transformers import TrainerCallback
 from typing_extensions import override
@@ -30,13 +29,6 @@ from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.attributes import AttributeState, is_custom, track_attributes
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
-from disttrain_runtime.recovery.ddp_layout import (
-    BucketLayout,
-    find_ddp,
-    impose_bucket_layout,
-    read_bucket_layout,
-    release_ddp,
-)
 from disttrain_runtime.recovery.rank_state import (
     ModuleBuffers,
     capture_rng,
@@ -57,6 +49,15 @@ from disttrain_runtime.recovery.session import (
     write_state_file,
 )
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.ddp import (
+    BucketLayout,
+    attach_ddp,
+    find_attach_obstacle,
+    find_ddp,
+    impose_bucket_layout,
+    read_bucket_layout,
+    release_ddp,
+)
 
 _STATE_FIELDS = (
     "epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history", "best_metric", "best_global_step",
@@ -148,11 +149,12 @@ class ExactTrainerCall(TrainerCall):
         self._resume, self._step_loss = self._read_resume(start), None
         if start.snapshot is None:
             return super().train(start)
-        # A full garbage collection takes longer than the rest of a recovery.
-        with patch_attribute(accelerate.accelerator, "release_memory", lambda *objects: [None] * len(objects)):
+        trainer = self._trainer
+        # It would forget the prepared model, and its garbage collection takes longer than the rest of a recovery.
+        with patch_attribute(trainer.accelerator, "free_memory", lambda: trainer.accelerator._dataloaders.clear()):
             if not self._is_survivor:
                 return super().train(start)
-            self._start, trainer = start, self._trainer
+            self._start = start
             return trainer._inner_training_loop(
                 batch_size=trainer._train_batch_size,
                 args=trainer.args,
@@ -192,9 +194,6 @@ class ExactTrainerCall(TrainerCall):
         trainer, self._is_survivor = self._trainer, True
         if (ddp := find_ddp(trainer.model_wrapped)) is not None:
             release_ddp(ddp)
-        trainer.model_wrapped = trainer.model
-        if "_original_forward" in vars(trainer.model):  # Accelerate adds its autocast wrapper again.
-            trainer.model.forward = vars(trainer.model).pop("_original_forward")
         trainer.model.zero_grad()
         if (scaler := trainer.accelerator.scaler) is not None and scaler.is_enabled():
             scaler._per_optimizer_states.clear()  # It would remember that the dropped gradients were unscaled.
@@ -251,22 +250,18 @@ class ExactTrainerCall(TrainerCall):
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return position
 
-    def _wrap_model(self, original: Method, *args: Any) -> Any:
-        trainer, layout = self._trainer, self._resume.layout if self._resume is not None else None
-        self._session.layout, self._has_layout = layout, layout is not None
-        with ExitStack() as patches:
-            if self._resume is not None:
-                patches.enter_context(impose_bucket_layout(layout, skip_broadcast=self._start.snapshot is not None))
+    def _wrap_model(self, original: Method, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
+        trainer = self._trainer
+        layout = self._resume.layout if self._resume is not None else None
+        self._session.layout = layout
+        self._has_layout = layout is not None
+        with impose_bucket_layout(layout, skip_broadcast=self._start.snapshot is not None):
             if self._is_survivor:
-                optimizer, scheduler = trainer.optimizer, trainer.lr_scheduler
-                patches.enter_context(patch_attribute(trainer, "_created_lr_scheduler", False))
-                patches.enter_context(patch_attribute(trainer, "create_optimizer", lambda *_, **__: optimizer))
-                patches.enter_context(patch_attribute(trainer, "create_scheduler", lambda *_, **__: scheduler))
-                # The wrapper must cover the same parameters as that of a replacement.
-                patches.callback(self._set_requires_grad, [p.requires_grad for p in self.parameters()])
-                self._set_requires_grad(self._requires_grad)
-            self._requires_grad = [parameter.requires_grad for parameter in self.parameters()]
-            result = original(*args)
+                self._attach_wrapper()
+                trainer.callback_handler.train_dataloader = loader
+                return trainer.model_wrapped, loader
+            result = original(max_steps, loader, checkpoint)
+        self._requires_grad = [parameter.requires_grad for parameter in self.parameters()]
         is_wrapped = any(find_ddp(module) is not None for module in trainer.model_wrapped.modules())
         if trainer.args.world_size > 1 and not self._is_sharded and not is_wrapped:
             self._session.refuse_independent_ranks(
@@ -274,6 +269,14 @@ class ExactTrainerCall(TrainerCall):
                 "That happens if evaluate() or predict() precedes train(). Set eval_on_start=True instead"
             )
         return result
+
+    def _attach_wrapper(self) -> None:
+        """Attach the survivor's wrapper to the new group, for the same parameters as that of a replacement."""
+        if (ddp := find_ddp(self._trainer.model_wrapped)) is not None:
+            flags = [parameter.requires_grad for parameter in self.parameters()]
+            self._set_requires_grad(self._requires_grad)
+            attach_ddp(ddp)
+            self._set_requires_grad(flags)
 
     def _set_requires_grad(self, flags: list[bool]) -> None:
         for parameter, flag in zip(self.parameters(), flags, strict=True):
@@ -291,8 +294,9 @@ class ExactTrainerCall(TrainerCall):
             control = original(args, state, control)
         finally:
             log.stop()
-        if log.obstacle:
-            self._session.limit(log.obstacle)
+        ddp = find_ddp(self._trainer.model_wrapped)
+        if obstacle := log.obstacle or (find_attach_obstacle(ddp) if ddp is not None else None):
+            self._session.limit(obstacle)
         self._attributes, self._buffers = track_attributes(self._trainer), ModuleBuffers(self._trainer.model)
         return control
 

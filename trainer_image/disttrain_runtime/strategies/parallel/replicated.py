@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
@@ -30,6 +29,7 @@ from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHoo
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.unused import GradientCompleter
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.torch_compat.ddp import attach_ddp, discard_gradient_order, rebuild_buckets
 
 _MEGABYTE = 1024 * 1024
 _MAX_BUCKET_MEGABYTES = 4096
@@ -109,7 +109,7 @@ class Replicated(ParallelPlan):
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
             # Survivors would then have other buckets than a replacement, and sum values that do not belong together.
-            self.ddp._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
+            attach_ddp(self.ddp)
             self._run_trial_pass(batch)
 
     @override
@@ -121,7 +121,7 @@ class Replicated(ParallelPlan):
         # A model that skips layers at random may have done so in the warm-up of another rank only.
         if group.all_reduce_max([self._finds_unused_parameters])[0] and not self._finds_unused_parameters:
             self._enable_find_unused_parameters()
-        self.ddp._update_process_group(dist.group.WORLD)  # type: ignore[no-untyped-call]
+        attach_ddp(self.ddp)
 
     @override
     def backward_microbatch(self, microbatch: Microbatch, scale: float, step: int) -> Tensor:
@@ -135,7 +135,7 @@ class Replicated(ParallelPlan):
             self._completer.complete()
             # DDP would rebuild its buckets in the order of this step, which may not be the order of the warm-up. A
             # rank that joins later would then have other buckets, and sum values that do not belong together.
-            self.ddp.reducer._reset_state()
+            discard_gradient_order(self.ddp)
 
     def _wrap_in_ddp(self) -> None:
         self._completer = None
@@ -174,7 +174,7 @@ class Replicated(ParallelPlan):
             else:
                 if self._completer is not None:
                     self._completer.complete()
-                self.ddp.reducer._rebuild_buckets()  # The next forward pass would begin with this.
+                rebuild_buckets(self.ddp)  # The next forward pass would begin with this.
         self.restore_buffers()
         self.model.zero_grad(set_to_none=True)
 

@@ -1,0 +1,132 @@
+"""Moves a `DistributedDataParallel` wrapper to a new process group.
+
+A survivor calls `release_ddp` when its group fails and `attach_ddp` in the next one. It keeps the wrapper object, so the
+references and hooks of the script stay valid. A replacement constructs its wrapper as usual. If a framework does that,
+both use `impose_bucket_layout(layout, skip_broadcast=True)`, in which neither communicates.
+
+A new reducer uses provisional buckets in its first step and then rebuilds them. With three or more ranks, the order in
+which an element is summed depends on its position in its bucket. The first step after a recovery is therefore
+bit-identical to that of an undisturbed run only if the new reducer starts with the rebuilt buckets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel import distributed as ddp_module
+
+from disttrain_runtime.system.patching import patch_attribute
+
+BucketLayout = list[list[int]]
+"""The indices of the parameters in each bucket, in the order in which the buckets are reduced."""
+
+
+def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
+    """Return `model` if it is a DDP wrapper, also inside that of torch.compile."""
+    model = getattr(model, "_modules", {}).get("_orig_mod", model)
+    return model if isinstance(model, DistributedDataParallel) else None
+
+
+def read_bucket_layout(ddp: DistributedDataParallel) -> BucketLayout | None:
+    """Return the buckets of all later steps, or None if they never change. Collective.
+
+    Call this between the first backward pass and the optimizer step. It rebuilds the buckets, as the next forward pass
+    would, and briefly needs memory for one more copy of the gradients.
+    """
+    if ddp.find_unused_parameters or ddp.static_graph or ddp._use_python_reducer:
+        return None
+    rebuild_buckets(ddp)
+    parameters, _ = ddp._build_params_for_reducer()  # type: ignore[no-untyped-call]
+    indices = {id(parameter): index for index, parameter in enumerate(parameters)}
+    buckets = [bucket.parameters() for bucket in ddp.reducer._get_zeros_like_grad_buckets()]
+    if any(id(parameter) not in indices for bucket in buckets for parameter in bucket):
+        return None  # The script has frozen parameters since it was wrapped.
+    return [[indices[id(parameter)] for parameter in bucket] for bucket in buckets]
+
+
+@contextmanager
+def impose_bucket_layout(layout: Sequence[Sequence[int]] | None, *, skip_broadcast: bool = False) -> Iterator[None]:
+    """Give a wrapper that is constructed or attached inside the block the buckets from `read_bucket_layout`.
+
+    Args:
+        layout: The buckets. They are ignored if None, or if the wrapper has another number of parameters.
+        skip_broadcast: Whether to leave out the constructor's collectives, because the ranks get the weights otherwise.
+    """
+    compute = dist._compute_bucket_assignment_by_size  # type: ignore[attr-defined]
+
+    def assign_buckets(parameters: list[Tensor], limits: list[int], *args: Any) -> Any:
+        if layout is None or sum(map(len, layout)) != len(parameters):
+            return compute(parameters, limits, *args)
+        return [list(bucket) for bucket in reversed(layout)], [limits[-1]] * len(layout)  # DDP reverses them.
+
+    with ExitStack() as patches:
+        patches.enter_context(patch_attribute(dist, "_compute_bucket_assignment_by_size", assign_buckets))
+        if skip_broadcast:
+            for name in ("_verify_param_shape_across_processes", "_sync_module_states"):
+                patches.enter_context(patch_attribute(ddp_module, name, lambda *_, **__: None))
+        yield
+
+
+def release_ddp(ddp: DistributedDataParallel) -> None:
+    """Remove a wrapper's autograd hooks, and drop the references that would keep its failed process group alive."""
+    if ddp.reducer is not None:
+        ddp._remove_autograd_hooks()  # type: ignore[no-untyped-call]
+    vars(ddp).update(reducer=None, logger=None, process_group=None)
+
+
+def attach_ddp(ddp: DistributedDataParallel) -> None:
+    """Make a wrapper reduce over the current default process group, without communicating.
+
+    A released wrapper gets a new reducer for the parameters that now require gradients, and is then in the state of a
+    new wrapper. Any other wrapper keeps its reducer and its buckets.
+    """
+    group = dist.distributed_c10d._get_default_group()
+    if ddp.reducer is not None:
+        ddp._update_process_group(group)  # type: ignore[no-untyped-call]
+        return
+    is_static = ddp.static_graph
+    vars(ddp).update(
+        process_group=group,
+        require_backward_grad_sync=True,
+        require_forward_param_sync=True,
+        static_graph=False,
+        _has_rebuilt_buckets=False,
+    )
+    parameters, is_sparse = ddp._build_params_for_reducer()  # type: ignore[no-untyped-call]
+    names = ddp._build_debug_param_to_name_mapping(parameters)  # type: ignore[no-untyped-call]
+    ddp._ddp_init_helper(parameters, is_sparse, names, is_static)  # type: ignore[no-untyped-call]
+    if is_static:
+        ddp._set_static_graph()  # type: ignore[no-untyped-call]
+    hooks = ddp._comm_hooks
+    ddp._comm_hooks = []
+    for hook, state in hooks:
+        ddp.register_comm_hook(state, hook)
+
+
+def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
+    """Return what keeps a wrapper from being released and attached to another process group, or None."""
+    obstacles = {
+        "uses mixed_precision": ddp.mixed_precision is not None,
+        "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),
+        "uses the Python reducer": ddp._use_python_reducer,
+        "has a communication hook with state": any(state is not None for _, state in getattr(ddp, "_comm_hooks", ())),
+    }
+    return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
+
+
+def rebuild_buckets(ddp: DistributedDataParallel, *, in_parameter_order: bool = False) -> None:
+    """Build the final buckets now, by default in the order of the last backward pass. Collective."""
+    if in_parameter_order:
+        ddp.reducer._push_all_rebuilt_params()
+    if ddp.reducer._rebuild_buckets():
+        ddp._has_rebuilt_buckets = True
+
+
+def discard_gradient_order(ddp: DistributedDataParallel) -> None:
+    """Keep the next forward pass from rebuilding the buckets in the order of the last backward pass."""
+    ddp.reducer._reset_state()
