@@ -12,26 +12,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
-from disttrain_runtime.distributed.group import Group, destroy_groups, is_group_aborted, leave_group
+from disttrain_runtime.distributed.group import Group, destroy_groups, leave_group
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
     plan_state_transfer,
     recv_missing_state,
     send_missing_state,
 )
-from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped, is_peer_failure
+from disttrain_runtime.errors import PeerGoneError, TrainingStopped
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.buddy import BuddyReplication
 from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
+from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
 from disttrain_runtime.recovery.state import TrainingState
 
 logger = logging.getLogger(__name__)
@@ -85,6 +85,7 @@ class RecoveryEngine:
         # The last step whose sync point ran to its end, so that everything due was saved, evaluated and reported.
         self._last_finalized_step = NO_STATE
         self._step_start = 0.0
+        self._keeps_group = False
         self._coordinator = Coordinator()
         self.checkpointer = Checkpointer(runtime.config, state, runtime.reporter, runtime.heartbeat)
         self._buddies: BuddyReplication | None = None
@@ -112,37 +113,18 @@ class RecoveryEngine:
             TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
             Exception: A failure of this rank, or of a peer if no agent can replace it. The agent was notified.
         """
+        form = form_group or self._runtime.form_group
+        self._keeps_group = keep_group
         try:
-            self._run_in_groups(train, form_group or self._runtime.form_group)
+            run_in_groups(self._runtime, self, lambda: self.run_in_group(form(), train))
         except TrainingStopped:
             if not keep_group:
                 leave_group()
-            raise
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:
-            if self._runtime.stop_requested and is_peer_failure(error):
-                raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
-            self._runtime.report_failure(error, _optional(self.step), keep_group=keep_group)
-            with suppress(Exception):
-                self.checkpointer.wait_for_writes()
-                self._hooks.before_save(self)
-            if isinstance(error, PeerStoppedError):
-                raise TrainingStopped from None
             raise
         if keep_group:
             self._runtime.stop_recovering()
         else:
             self._runtime.finish()
-
-    def _run_in_groups(self, train: Callable[[], None], form_group: Callable[[], Group]) -> None:
-        while True:
-            try:
-                self.run_in_group(form_group(), train)
-                return
-            except Exception as error:
-                if not self._wait_for_next_group(error):
-                    raise
 
     def run_in_group(self, group: Group, train: Callable[[], None]) -> None:
         """Restore the state in `group`, call `train` and save the result. Collective.
@@ -171,22 +153,27 @@ class RecoveryEngine:
         train()
         self._finish()
 
-    def _wait_for_next_group(self, error: Exception) -> bool:
-        """Survive a peer's failure. Return False if the error is this rank's own, or no next group will come."""
-        runtime = self._runtime
-        if not runtime.can_reconfigure or not (is_peer_failure(error) or is_group_aborted()):
-            return False
-        runtime.leave_failed_group()
-        if self.last_sync_step != NO_STATE and not self._state.can_roll_back():
-            self.last_sync_step = self._last_finalized_step = NO_STATE
-        if not runtime.stop_requested:
-            runtime.report_group_aborted(error, _optional(self.step), _optional(self.last_sync_step))
-            if runtime.wait_for_reconfigure():
-                return True
-        self._save_without_group()
-        return False
+    # The methods of `GroupClient`
 
-    def _save_without_group(self) -> None:
+    @property
+    def outlives_group(self) -> bool:
+        """Whether this process is still of use after its group has failed."""
+        return self._runtime.can_reconfigure
+
+    def release_group(self) -> int:
+        """Return the step to which the state can be rolled back, or NO_STATE."""
+        if self.last_sync_step != NO_STATE and not self._state.can_roll_back():
+            self.last_sync_step = NO_STATE
+            self._last_finalized_step = NO_STATE
+        return self.last_sync_step
+
+    def handle_failure(self, error: BaseException) -> None:
+        """Report the error that ends training, and wait for the writes that are in progress."""
+        self._runtime.report_failure(error, to_optional_step(self.step), keep_group=self._keeps_group)
+        self.checkpointer.wait_for_writes()
+        self._hooks.before_save(self)
+
+    def save_without_group(self) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
         state = self._state
         state.rollback()
@@ -376,20 +363,14 @@ class RecoveryEngine:
 
     def _stop(self, stopping_rank: int) -> None:
         """Save the current step and end the group, because `stopping_rank` received SIGTERM. Never returns."""
-        runtime = self._runtime
         self._report(self._clock(), is_final=True)
         self._heartbeat.enter(Phase.SAVING)
         self._hooks.before_save(self)
-        if runtime.can_reconfigure and not runtime.stop_requested:
-            # If SIGTERM reaches this rank from here on, `_save_without_group` waits for the save.
-            self.checkpointer.save_before_reconfigure(self.step, self._clock())
-        else:
-            self.checkpointer.save_and_wait(self.step, self._clock())
-            if self.group.is_rank_zero:
-                logger.info("stopped at step %d after SIGTERM", self.step)
-            if runtime.stop_requested:
-                raise TrainingStopped
-        raise PeerStoppedError(f"rank {stopping_rank} was asked to stop, so the group stopped at step {self.step}")
+        stop_group(self._runtime, self, stopping_rank, self._save_before_stop)
+
+    def _save_before_stop(self, is_exiting: bool) -> None:
+        save = self.checkpointer.save_and_wait if is_exiting else self.checkpointer.save_before_reconfigure
+        save(self.step, self._clock())
 
     def _finish(self) -> None:
         """Save the result before anything else can fail, and keep every rank in the group until all are done."""
@@ -406,7 +387,3 @@ class RecoveryEngine:
         self._hooks.before_save(self)
         self._heartbeat.enter(Phase.REPORTING)
         self.group.barrier()
-
-
-def _optional(step: int) -> int | None:
-    return step if step != NO_STATE else None

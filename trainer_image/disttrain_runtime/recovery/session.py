@@ -32,7 +32,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.emergency import EMERGENCY_LOCK
 from disttrain_runtime.checkpoint.fence import file_lock
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints, StartingPoint
-from disttrain_runtime.distributed.group import Group, destroy_groups, is_group_aborted
+from disttrain_runtime.distributed.group import Group, destroy_groups
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
     pack_state,
@@ -45,7 +45,6 @@ from disttrain_runtime.errors import (
     FencedError,
     LaunchError,
     PeerGoneError,
-    PeerStoppedError,
     RecoveryError,
     TrainingStopped,
     WorkerError,
@@ -58,6 +57,7 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
+from disttrain_runtime.recovery.loop import run_in_groups, stop_group
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.system.versions import describe_old_torch
@@ -188,6 +188,9 @@ class TrainingSession:
         self._limitation, self._notes = limitation, list[str]()
         self._announced: Instrumentation | None = None
         self._is_recoverable = self._is_updating = self._has_checked_replicas = self._has_finished_steps = False
+        self._keeps_snapshots = False
+        self._snapshot_obstacle = ""
+        self._is_first_group = True
         self._received: _SyncPoint | None = None
         self._loss: float | None = None
         self._stopping_rank = -1
@@ -205,8 +208,13 @@ class TrainingSession:
 
     @property
     def is_recoverable(self) -> bool:
-        """Whether the ranks will survive the failure of a peer. If not, they need no snapshots."""
+        """Whether the ranks will continue in their processes after the failure of a peer."""
         return self._is_recoverable
+
+    @property
+    def keeps_snapshots(self) -> bool:
+        """Whether the client must pass snapshots, from which a survivor continues or writes a checkpoint."""
+        return self._keeps_snapshots
 
     @property
     def job_dir(self) -> Path | None:
@@ -237,36 +245,28 @@ class TrainingSession:
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
             cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
-            try:
-                result: T_co = self._run_in_groups(named_checkpoint, read_step)
-                self.finish_steps()
-                self.heartbeat.enter(Phase.SAVING)
-                self.checkpoints.finish()
-            except Exception as error:
-                with suppress(Exception):
-                    self.checkpoints.wait()
-                if runtime.stop_requested and is_peer_failure(error):
-                    raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
-                if isinstance(error, WorkerError):  # The script may handle any other error, and go on using the group.
-                    runtime.report_failure(error, self.step)
-                if isinstance(error, PeerStoppedError):
-                    raise TrainingStopped from None
-                raise
+            cleanup.callback(self._wait_for_writes)
+            result: T_co = run_in_groups(runtime, self, lambda: self._run_in_group(named_checkpoint, read_step))
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
         return result
 
-    def _run_in_groups(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Any:
-        is_first_group = True
-        while True:
-            try:
-                if not is_first_group and self._script_group is not None:
-                    self._script_group.recreate()
-                return self._client.train(self._join(named_checkpoint, read_step))
-            except Exception as error:
-                if not self._wait_for_next_group(error):
-                    raise
-            is_first_group = False
+    def _run_in_group(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Any:
+        if not self._is_first_group and self._script_group is not None:
+            self._script_group.recreate()
+        self._is_first_group = False
+        result = self._client.train(self._join(named_checkpoint, read_step))
+        self.finish_steps()
+        self._finish_saving()
+        return result
+
+    def _finish_saving(self) -> None:
+        self.heartbeat.enter(Phase.SAVING)
+        self.checkpoints.finish()
+
+    def _wait_for_writes(self) -> None:
+        with suppress(Exception):
+            self.checkpoints.wait()
 
     def _decide_mode(self) -> None:
         config, script_group = self._runtime.config, self._script_group
@@ -285,15 +285,33 @@ class TrainingSession:
                 "the process group has a custom rendezvous or backend, or was created before the framework was imported"
             )
         self._is_recoverable = True
-        if obstacle or (script_group is not None and (obstacle := script_group.find_obstacle())):
+        self._keeps_snapshots = True
+        if self._snapshot_obstacle:
+            self.disable_snapshots(self._snapshot_obstacle)
+        elif obstacle or (script_group is not None and (obstacle := script_group.find_obstacle())):
             self.limit(obstacle)
 
     def limit(self, obstacle: str) -> None:
-        """Give up in-process recovery for this call, and say why. All ranks must do so before the same step."""
-        if not self._is_recoverable:
+        """Give up in-process recovery for this call, and say why. All ranks must do so before the same step.
+
+        The ranks still keep snapshots, so that a survivor can write a checkpoint before all of them restart.
+        """
+        self._limitation = self._limitation or obstacle
+        if self._is_recoverable:
+            self._is_recoverable = False
+            self.add_note(f"in-process recovery is off, so a failure restarts all ranks: {obstacle}")
+
+    def disable_snapshots(self, obstacle: str) -> None:
+        """Like `limit`, but also give up a survivor's checkpoint. Both may be called before `run`."""
+        self._snapshot_obstacle = obstacle
+        if not self._keeps_snapshots:
             return
-        self._is_recoverable, self._sync_point = False, None
-        self.add_note(f"in-process recovery is off, so a failure restarts all ranks: {obstacle}")
+        self._keeps_snapshots = False
+        self._sync_point = None
+        if self._is_recoverable:
+            self.limit(obstacle)
+        else:
+            self.add_note(f"a failure loses the steps since the last checkpoint: {obstacle}")
 
     def refuse_independent_ranks(self, problem: str) -> None:
         """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
@@ -313,7 +331,7 @@ class TrainingSession:
         mode = RecoveryMode.CHECKPOINT if self.checkpoints.is_enabled else RecoveryMode.RESTART
         message = Instrumentation(
             integration=self._integration,
-            recovery=RecoveryMode.IN_PROCESS if self._sync_point is not None else mode,
+            recovery=RecoveryMode.IN_PROCESS if self.outlives_group else mode,
             message="; ".join(self._notes),
             can_resize=False,
         )
@@ -328,27 +346,40 @@ class TrainingSession:
         self._connection.release()
 
     def _end_recovery(self) -> None:
-        self._is_recoverable, self._sync_point = False, None
+        self._is_recoverable = False
+        self._keeps_snapshots = False
+        self._sync_point = None
         self._announce()
         self._runtime.stop_recovering()
 
-    def _wait_for_next_group(self, error: Exception) -> bool:
-        """Survive a peer's failure. Return False if the error is this rank's own, or no next group will come."""
-        runtime, point = self._runtime, self._sync_point
-        if point is None or not (is_peer_failure(error) or is_group_aborted()):
-            return False
-        runtime.leave_failed_group()
+    # The methods of `GroupClient`
+
+    @property
+    def outlives_group(self) -> bool:
+        """Whether this process is still of use after its group has failed."""
+        return self._sync_point is not None and self._is_recoverable
+
+    def release_group(self) -> int:
+        """Return to the last completed step, and return its number."""
+        point = self._sync_point
+        assert point is not None
         if self._is_updating or (self._parameters is not None and self._read_versions() != point.versions):
-            raise RecoveryError("the group failed while the weights were between two optimizer steps") from error
+            raise RecoveryError("the group failed while the weights were between two optimizer steps")
         self._client.release_group()
         self._parameters, self.step = None, point.step
-        if not runtime.stop_requested:
-            runtime.report_group_aborted(error, point.step, point.step)
-            if runtime.wait_for_reconfigure():
-                return True
-        with suppress(FencedError, OSError):  # A newer group continues without this rank, or the volume has failed.
-            self._save_without_group(point)
-        return False
+        return point.step
+
+    def handle_failure(self, error: BaseException) -> None:
+        """Report an error of the runtime. The script may handle any other, and go on using the group."""
+        self._wait_for_writes()
+        if isinstance(error, WorkerError):
+            self._runtime.report_failure(error, self.step)
+
+    def save_without_group(self) -> None:
+        """Write a checkpoint of the last completed step, unless another rank has done so."""
+        if self._sync_point is not None:
+            with suppress(FencedError, OSError):  # A newer group continues without this rank, or the volume has failed.
+                self._save_without_group(self._sync_point)
 
     def _save_without_group(self, point: _SyncPoint) -> None:
         """Save on a rank that must stop between two groups. The survivors take turns, and the first one does it."""
@@ -470,7 +501,7 @@ class TrainingSession:
             is_report_due = self.progress.is_report_due(step, self._runtime.clock())
             flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
         messages = group.all_gather_bytes(
-            _FLAGS.pack(*flags.to_ints()) + (local if self._is_recoverable else b""), "step"
+            _FLAGS.pack(*flags.to_ints()) + (local if self._keeps_snapshots else b""), "step"
         )
         requests = [_FLAGS.unpack_from(message) for message in messages]
         self._flags = ControlFlags.from_ints([max(values) for values in zip(*requests, strict=True)])
@@ -485,7 +516,7 @@ class TrainingSession:
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
         self.step, self._is_updating = step, False
-        if self._is_recoverable:
+        if self._keeps_snapshots:
             is_first = self._sync_point is None
             self._sync_point = _SyncPoint(step, snapshot, self._locals, versions=self._read_versions())
             if is_first:
@@ -503,7 +534,7 @@ class TrainingSession:
         flags, self._flags = self._flags, ControlFlags()
         if flags.report or flags.stop:
             self._report(is_final=bool(flags.stop))
-        if self._is_recoverable and not self._has_checked_replicas:
+        if self._keeps_snapshots and not self._has_checked_replicas:
             self._check_replicas()
         if self.checks.is_pending:
             self.checks.publish(self.group)
@@ -513,7 +544,7 @@ class TrainingSession:
 
     def _check_replicas(self) -> None:
         if len(set(self.group.all_gather_int(digest_tensors(self._client.parameters())[0]))) > 1:
-            self.limit("the weights differ between the ranks")
+            self.disable_snapshots("the weights differ between the ranks")
 
     def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
         """Add the values that the framework has logged at `step` to the job's history. This does not communicate."""
@@ -533,17 +564,11 @@ class TrainingSession:
 
     def stop(self) -> None:
         """End the group after the client has saved, because a rank received SIGTERM. Never returns."""
-        runtime = self._runtime
-        if runtime.stop_requested or self._sync_point is None:  # A survivor does not wait for the disk.
-            self.heartbeat.enter(Phase.SAVING)
-            self.checkpoints.finish()
-            if self.group.is_rank_zero:
-                logger.info("stopped at step %d after SIGTERM", self.step)
-        if runtime.stop_requested:
-            raise TrainingStopped
-        raise PeerStoppedError(
-            f"rank {self._stopping_rank} was asked to stop, so the group stopped at step {self.step}"
-        )
+        stop_group(self._runtime, self, self._stopping_rank, self._save_before_stop)
+
+    def _save_before_stop(self, is_exiting: bool) -> None:
+        if is_exiting:
+            self._finish_saving()
 
     def finish_steps(self) -> None:
         """Report the last step. From here on a failure restarts all ranks, so the weights may change. Collective."""

@@ -244,7 +244,7 @@ class FitAttempt:
         trainer, loop, point = self._trainer, self._trainer.fit_loop.epoch_loop, self._point
         self._taker = SnapshotTaker(self._package, trainer, snapshot.read_numbers(self._package, trainer))
         if obstacle := support.find_optimizer_obstacle(trainer):
-            self._session.limit(obstacle)
+            self._session.disable_snapshots(obstacle)
         if point is not None and not point.is_end:
             snapshot.write_counters(trainer, point.shared.counters)
             snapshot.rewind_counters(trainer)
@@ -275,12 +275,12 @@ class FitAttempt:
             self._files = point.shared.files
             if point.is_end:
                 self._restore_snapshots(point)
-        needs_snapshots = session.is_recoverable or session.checkpoints.is_enabled
+        needs_snapshots = session.keeps_snapshots or session.checkpoints.is_enabled
         if needs_snapshots and not support.find_snapshot_obstacle(self._package, trainer, self._model):
             with guard("keeping the state of each step"):
                 self._watcher = WeightWatcher(self._model, point.shared.weights if point is not None else ())
         if self._watcher is None:
-            session.limit("the state of the model or of a callback cannot be kept in each step")
+            session.disable_snapshots("the state of the model or of a callback cannot be kept in each step")
         if not self._is_finished:
             trainer.should_stop = False
             run()
@@ -366,7 +366,7 @@ class FitAttempt:
             self._is_updating = True
             if self._watcher is not None:
                 self._watcher.learn()
-            if self._session.is_recoverable:
+            if self._session.keeps_snapshots:
                 self._exchange()
 
     def _exchange(self) -> None:
@@ -374,11 +374,11 @@ class FitAttempt:
         session, self._rank_bytes = self._session, b""
         if self._watcher is not None:
             self._rank_bytes = self._try_capture(lambda: self._taker.capture_rank(self._data.capture())) or b""
-        if session.is_recoverable and self._is_first_step_of_epoch:
+        if session.keeps_snapshots and self._is_first_step_of_epoch:
             sizes = session.group.all_gather_int(len(self._rank_bytes))
             if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
                 cause = self._capture_error or "it is too large, or fails on another rank"
-                session.limit(f"the state of a rank cannot be copied in each step ({cause})")
+                session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
         self._torch_rng, self._is_first_step_of_epoch = torch.get_rng_state(), False
         session.before_update(self._rank_bytes)
 
@@ -387,7 +387,7 @@ class FitAttempt:
         if self._watcher is None:
             return
         if not torch.equal(self._torch_rng, torch.get_rng_state()):
-            self._session.limit("the optimizer draws random numbers")
+            self._session.disable_snapshots("the optimizer draws random numbers")
             self._rank_bytes = self._try_capture(lambda: self._taker.capture_rank(self._data.capture()))
         if (shared := self._try_capture(self._taker.capture_shared)) is not None and self._rank_bytes:
             shared.weights, shared.files = self._watcher.capture(), self._files

@@ -457,7 +457,7 @@ class ExactTrainerCall(TrainerCall):
             # With two ranks, a sum does not depend on the order.
             session.layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
         self._has_layout, self._learning_rate = True, self._trainer._get_learning_rate()
-        self._local = self._capture_local(with_buffers=True) if session.is_recoverable else b""
+        self._local = self._capture_local(with_buffers=True) if session.keeps_snapshots else b""
         session.before_update(self._local)
         return control
 
@@ -473,7 +473,7 @@ class ExactTrainerCall(TrainerCall):
         session.end_step(trainer.state.global_step, self._take_snapshot(Stage.UPDATE))
         trainer.control = original(*args, **kwargs)
         # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
-        if session.is_recoverable and self._has_step_callback() and capture_rng() == split_parts(self._local)[0]:
+        if session.keeps_snapshots and self._has_step_callback() and capture_rng() == split_parts(self._local)[0]:
             session.set_snapshot(self._take_snapshot(Stage.CALLBACKS))
         self._run_sync_point()
         return trainer.control
@@ -497,7 +497,7 @@ class ExactTrainerCall(TrainerCall):
 
     def _take_snapshot(self, stage: Stage) -> dict[str, Any]:
         """Return the small state for a recovery from memory. It costs tens of microseconds."""
-        if not self._session.is_recoverable:
+        if not self._session.keeps_snapshots:
             return {}
         trainer = self._trainer
         for attributes in self._attributes.values():

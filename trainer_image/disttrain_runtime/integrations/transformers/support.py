@@ -37,7 +37,9 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     unknown_loop = describe_unknown_version(versions) or _describe_unknown_loop(trainer)
     sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
     identity = _describe_call(trainer)
-    session = TrainingSession(INTEGRATION, identity, sharding or unknown_loop, trainer.args.device)
+    session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)
+    if sharding:
+        session.disable_snapshots(sharding)
     return (TrainerCall if unknown_loop else ExactTrainerCall)(trainer, session, train, arguments)
 
 
