@@ -212,10 +212,12 @@ class RecoveryReport:
 
 
 class RecoveryMode(StrEnum):
-    """What happens to the surviving ranks when another rank fails."""
+    """What happens to the surviving ranks when another rank fails. A recovery tries these methods in this order."""
 
     IN_PROCESS = "InProcess"
     """They keep their process and state, and wait for a `Reconfigure` message."""
+    SURVIVOR_CHECKPOINT = "SurvivorCheckpoint"
+    """One of them writes a checkpoint of the last completed step, and all restart from it."""
     CHECKPOINT = "Checkpoint"
     """They restart, and the runtime restores the newest verified checkpoint."""
     RESTART = "Restart"

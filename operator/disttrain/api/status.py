@@ -118,7 +118,8 @@ class InstrumentationStatus(ApiModel):
     )
     recovery: Annotated[str, Field(max_length=64)] = Field(
         description="What surviving ranks do after a failure during training. InProcess: they keep their process and "
-        "state. Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
+        "state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
+        "Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
         "resumes with its own code, if it has any."
     )
     message: Text | None = Field(None, description="Which features are off, and why.")
@@ -201,9 +202,14 @@ class RecoveryEvent(ApiModel):
         "completed step. Absent if the program reports no steps.",
     )
     lost_steps: int | None = Field(None, description="Completed steps that had to be repeated. Absent if unknown.")
-    fallback: Text | None = Field(
-        None, description="Why all ranks restarted from the checkpoint instead of recovering in process."
+    method: Annotated[str, Field(max_length=64)] | None = Field(
+        None,
+        description="How training continued. InProcess: the surviving ranks kept their process and state. "
+        "SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure. "
+        "Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again, and "
+        "resumed with its own code if it has any. Absent until it is known.",
     )
+    fallback: Text | None = Field(None, description="The methods that were given up, each with the reason.")
     drill: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill)."
     )

@@ -223,8 +223,10 @@ class Recovery:
     lost_steps: int | None = None
     drill: str | None = None
     """The injected fault, if a drill caused the failure."""
+    method: str | None = None
+    """The `RecoveryMode` with which training continued."""
     fallback: str | None = None
-    """Why all ranks restarted although they were expected to recover in process."""
+    """The methods that were given up, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from disttrain_operator.core.model import Spec, Status
 
 TASK = Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS)
 _OWN_LOOPS = frozenset({"Task", "TrainingContext"})
-_STRENGTH = {RecoveryMode.RESTART: 0, RecoveryMode.CHECKPOINT: 1, RecoveryMode.IN_PROCESS: 2}
+_STRENGTH = {mode: strength for strength, mode in enumerate(reversed(RecoveryMode))}
 
 
 def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report]) -> Instrumentation | None:

@@ -15,6 +15,7 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Progress,
+    RecoveryMode,
     RemoteCopy,
     Report,
     Restore,
@@ -196,14 +197,22 @@ def _track_recovery(
         return last
     if last.restored_step is None and restore is not None:
         last = _apply_restore(spec, status, last, restore)
+        last = replace(last, method=_find_method(last).value)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or (is_in_next_call and not spec.runs_task)
     else:
         has_resumed = reported is not None
     if has_resumed:
+        last = replace(last, method=last.method or RecoveryMode.RESTART.value)
         last = replace(last, recover_seconds=round(max(0.0, (now - last.failed_at).total_seconds()), 3))
     return last
+
+
+def _find_method(last: Recovery) -> RecoveryMode:
+    if last.source in ("survivor", "buddy"):
+        return RecoveryMode.IN_PROCESS
+    return RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
 
 
 def _apply_restore(spec: Spec, status: Status, last: Recovery, restore: Restore) -> Recovery:

@@ -75,7 +75,7 @@ def fall_back(snapshot: JobSnapshot, why: str, pods_to_replace: tuple[str, ...],
     """Give up joining survivors and restart all ranks. The failure that led here is already recorded and charged."""
     status, why = progress.apply_reports(snapshot, now), why[:MAX_CAUSE_LENGTH]
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        last = replace(last, fallback=why, restored_step=None, source=None, lost_steps=None)
+        last = replace(last, fallback=why, method=None, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last)
     message = f"in-process recovery did not complete, so all ranks restart from the checkpoint: {why}"
     delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)

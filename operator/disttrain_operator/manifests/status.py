@@ -390,6 +390,7 @@ def _write_recovery(recovery: Recovery | None) -> Wire | None:
         recoverSeconds=round_measurement(recovery.recover_seconds),
         lostSteps=_safe_integer(recovery.lost_steps),
         drill=recovery.drill,
+        method=recovery.method,
         fallback=recovery.fallback,
     )
     return fields | {"class": str(recovery.failure_class)}
@@ -417,6 +418,7 @@ def _read_recovery(wire: Mapping[str, Any]) -> Recovery | None:
         recover_seconds=raw.number(wire, "recoverSeconds"),
         lost_steps=raw.integer(wire, "lostSteps"),
         drill=raw.text(wire, "drill"),
+        method=raw.text(wire, "method"),
         fallback=raw.text(wire, "fallback"),
     )
 

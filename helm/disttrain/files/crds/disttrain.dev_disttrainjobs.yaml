@@ -2143,8 +2143,9 @@ spec:
                     type: string
                   recovery:
                     description: 'What surviving ranks do after a failure during training. InProcess: they keep their process
-                      and state. Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and
-                      the program resumes with its own code, if it has any.'
+                      and state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. Checkpoint:
+                      they restart from the newest verified checkpoint. Restart: they restart, and the program resumes with
+                      its own code, if it has any.'
                     maxLength: 64
                     type: string
                   message:
@@ -2269,10 +2270,17 @@ spec:
                       lostSteps:
                         type: integer
                         description: Completed steps that had to be repeated. Absent if unknown.
+                      method:
+                        maxLength: 64
+                        type: string
+                        description: 'How training continued. InProcess: the surviving ranks kept their process and state.
+                          SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
+                          Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again,
+                          and resumed with its own code if it has any. Absent until it is known.'
                       fallback:
                         maxLength: 32768
                         type: string
-                        description: Why all ranks restarted from the checkpoint instead of recovering in process.
+                        description: The methods that were given up, each with the reason.
                       drill:
                         maxLength: 64
                         type: string
@@ -2337,10 +2345,17 @@ spec:
                         lostSteps:
                           type: integer
                           description: Completed steps that had to be repeated. Absent if unknown.
+                        method:
+                          maxLength: 64
+                          type: string
+                          description: 'How training continued. InProcess: the surviving ranks kept their process and state.
+                            SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
+                            Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again,
+                            and resumed with its own code if it has any. Absent until it is known.'
                         fallback:
                           maxLength: 32768
                           type: string
-                          description: Why all ranks restarted from the checkpoint instead of recovering in process.
+                          description: The methods that were given up, each with the reason.
                         drill:
                           maxLength: 64
                           type: string

@@ -66,6 +66,8 @@ def run_fit(
         return run(ckpt_path, **options)
     trainer.strategy.setup_environment()  # This creates the process group, which the session needs first.
     session = TrainingSession(support.NAME, *description, device=trainer.strategy.root_device)
+    if description[1]:
+        session.disable_snapshots(description[1])
     named = files.to_local_path(ckpt_path)
     client = FitCall(package, trainer, session, run, ckpt_path, options)
     session.write_without_group = client.write_without_group
