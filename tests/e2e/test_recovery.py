@@ -48,7 +48,7 @@ def test_pod_deletion(cluster: Cluster) -> None:
     assert last["class"] == "PodLost" and last["pod"] == "podkill-1"
     assert last["source"] == "survivor" and last["restoredStep"] >= 10 and last["recoverSeconds"] > 0
     assert last["lostSteps"] == 0, "podkill-0 held the state"
-    assert train.condition("RestoreVerified")["status"] == "True"
+    assert train.condition("RestoreSourceValid")["status"] == "True"
     assert status["progress"]["step"] == STEPS
     after = train.uids()
     assert after["podkill-0"] == before["podkill-0"] and after["podkill-1"] != before["podkill-1"]
@@ -101,7 +101,7 @@ def test_corrupt_checkpoint_is_skipped(cluster: Cluster) -> None:
     run_on_volume(cluster, "bitflip-checkpoints", flip)
     train.patch({"suspend": False})
     verified = cluster.until(
-        "restored", lambda: (c := train.condition("RestoreVerified")) and c["reason"] == "SkippedCorrupt" and c, 120
+        "restored", lambda: (c := train.condition("RestoreSourceValid")) and c["reason"] == "SkippedCorrupt" and c, 120
     )
     assert f"{newest['step']}" in verified["message"]
     train.wait("Succeeded", timeout=180)

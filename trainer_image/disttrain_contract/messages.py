@@ -37,6 +37,10 @@ MAX_METRIC_NAME = 64
 MAX_DIGEST = 128
 MAX_SKIPPED = 8
 """Limit on the skipped checkpoints that a restore reports, newest first."""
+MAX_FINDINGS = 16
+"""Limit on each list of a `RecoveryReport`."""
+MAX_FINDING = 300
+"""Length limit for an entry of such a list."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
@@ -209,6 +213,11 @@ class RecoveryReport:
     """What differs from an undisturbed run."""
     unchecked: tuple[str, ...] = ()
     """What could not be compared."""
+
+
+def merge_findings(*lists: tuple[str, ...]) -> tuple[str, ...]:
+    """Join lists of a `RecoveryReport` without duplicates, and truncate the result to their limits."""
+    return tuple(dict.fromkeys(text[:MAX_FINDING] for texts in lists for text in texts))[:MAX_FINDINGS]
 
 
 class RecoveryMode(StrEnum):
@@ -546,6 +555,7 @@ def truncate_report(report: Report) -> Report:
         checkpoint_problem=problem,
         remote_copy=copy,
         restore=restore,
+        recovery=_truncate_recovery(report.recovery, MAX_FINDINGS),
         failure=failure,
         stall=_truncate_stall(report.stall),
         non_finite=report.non_finite and replace(report.non_finite, message=report.non_finite.message[:MAX_TEXT]),
@@ -565,6 +575,15 @@ def _truncate_agent_errors(report: Report) -> Report:
     if drill is not None and drill.error is not None:
         drill = replace(drill, error=drill.error[:MAX_AGENT_ERROR])
     return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])
+
+
+def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> RecoveryReport | None:
+    return recovery and replace(
+        recovery,
+        checked=tuple(name[:MAX_METRIC_NAME] for name in recovery.checked[:MAX_FINDINGS]),
+        not_restored=merge_findings(recovery.not_restored)[:findings],
+        unchecked=merge_findings(recovery.unchecked)[:findings],
+    )
 
 
 def _truncate_stall(stall: Stall | None) -> Stall | None:
@@ -598,14 +617,19 @@ def _shrink_report(report: Report) -> Iterator[Report]:
     if reduced.progress is not None:
         reduced = replace(reduced, progress=replace(reduced.progress, metrics={}, evaluated=False))
     yield reduced
+    reduced = replace(reduced, recovery=_truncate_recovery(reduced.recovery, 1))
+    yield reduced
     reduced = Report(
         incarnation=report.incarnation,
         state=report.state,
         processes=report.processes,
+        recovery=reduced.recovery,
         failure=reduced.failure,
         non_finite=report.non_finite if reduced.failure is None else None,
         terminating=report.terminating,
     )
     yield reduced
     if reduced.failure is not None:
-        yield replace(reduced, failure=replace(reduced.failure, message=reduced.failure.message[:100]))
+        reduced = replace(reduced, failure=replace(reduced.failure, message=reduced.failure.message[:100]))
+        yield reduced
+    yield replace(reduced, recovery=None)

@@ -93,6 +93,12 @@ class Recovery(ApiModel):
         "state. After that, all ranks restart from the checkpoint. The default is 120 s plus twice the time that the "
         "program took to reach its first step. Can be changed at any time.",
     )
+    require_exact: bool | None = Field(
+        None,
+        description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "
+        "restore some state. By default it continues, and the RecoveryExact condition is False. State that could not "
+        "be checked, for which the condition is Unknown, never fails the job. Existing pods keep their value.",
+    )
     spares: bool | None = Field(
         None,
         description="Whether each pod starts replacement ranks in advance, if its ranks recover in process and there "

@@ -21,8 +21,7 @@ class Condition(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, "
-        "RemoteCopied, "
-        "RestoreVerified, Stalled, Straggler, Learning, Suspended, Succeeded or Failed."
+        "RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
@@ -228,6 +227,22 @@ class NodeFailure(ApiModel):
     at: Time = Field(description="When the failure happened.")
 
 
+class RecoveryChecksStatus(ApiModel):
+    """What the ranks have verified after recoveries and resumes. The RecoveryExact condition summarizes it."""
+
+    incarnation: int | None = Field(None, description="The last incarnation that has reported where it resumed.")
+    pending_step: int | None = Field(None, description="The step that it restored, until its checks are reported.")
+    checked: list[Text] | None = Field(
+        None, max_length=16, description="What the last checked recovery found to be correct on every rank."
+    )
+    not_restored: list[Text] | None = Field(
+        None, max_length=16, description="State that any recovery of this job did not restore. The first 16 are kept."
+    )
+    unchecked: list[Text] | None = Field(
+        None, max_length=16, description="State that any recovery of this job could not compare. The first 16 are kept."
+    )
+
+
 class RecoveryStatus(ApiModel):
     """The job's failure history."""
 
@@ -239,6 +254,7 @@ class RecoveryStatus(ApiModel):
         description="Up to 50 failures before the most recent one, oldest first. Their causes and tracebacks are "
         "shortened, and only the newest keep a traceback.",
     )
+    checks: RecoveryChecksStatus | None = Field(None, description="What was verified after recoveries and resumes.")
     joins_survivors: bool | None = Field(
         None, description="True if the new ranks of a command join surviving ranks in the current incarnation."
     )

@@ -157,6 +157,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "checkpoint": _format_checkpoint(job, now),
         "volume": _format_volume(job, claim),
         "recoveries": formatting.format_recoveries(job) + _format_budget(job),
+        "exact": formatting.format_exactness(job),
         "goodput": formatting.format_goodput(job, now),
     }
 
@@ -293,7 +294,7 @@ def _print_last_failure(console: Console, job: Job, now: datetime, printed: list
         console.print(Text(fallback, style="yellow"), soft_wrap=True)
     text, style = _describe_recovery(last)
     if text:
-        console.print(Text(text, style=style), soft_wrap=True)
+        console.print(Text(text, style="yellow" if job.is_recovery_exact is False else style), soft_wrap=True)
     if node_failures := _format_node_failures(job):
         console.print(Text(f"counted against {node_failures}"), soft_wrap=True)
     traceback, cause = (last.traceback or "").rstrip(), last.cause or ""

@@ -188,6 +188,10 @@ def summary(job: Job | None, console: Console, prog: str = "disttrain") -> None:
     console.print(Text.assemble((f"{job.name} {job.state}", f"bold {style}"), detail), soft_wrap=True)
     if pace := formatting.format_progress(job):
         console.print(Text(f"  step {formatting.format_steps(job)}  {pace}"))
+    if exactness := formatting.format_exactness(job):
+        console.print(Text(f"  recoveries {formatting.format_recoveries(job)}"), soft_wrap=True)
+        style = TONES["bad"] if job.is_recovery_exact is False else ""
+        console.print(Text(f"  exact: {exactness}", style=style), soft_wrap=True)
     last = job.status.recovery.last if job.status.recovery is not None else None
     if job.failed and last is not None and last.traceback:
         console.print(Text("\n".join(f"  │ {line}" for line in last.traceback.rstrip().splitlines()), style="dim"))

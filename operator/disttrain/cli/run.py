@@ -90,6 +90,13 @@ ResumeOption = Annotated[
     ),
 ]
 Fresh = Annotated[bool, _option("--fresh", help="The same as --checkpoint-resume Never.")]
+RequireExact = Annotated[
+    bool | None,
+    _option(
+        "--require-exact/--no-require-exact",
+        help="Fail instead of continuing if a recovery does not restore some state.",
+    ),
+]
 Format = Annotated[
     RunOutput | None,
     _option("--output", "-o", metavar="json|yaml|name", help="Print the job on stdout, and the logs on stderr."),
@@ -204,6 +211,7 @@ def run(
     remote: Remote = None,
     resume: ResumeOption = None,
     fresh: Fresh = False,
+    require_exact: RequireExact = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -257,6 +265,7 @@ def run(
         keep=keep,
         resume_job=resume_job,
         resume=Resume.NEVER.value if fresh else resume and resume.value,
+        require_exact=require_exact,
     )
     if local and not list_files:
         from disttrain.cli.local_run import run_locally

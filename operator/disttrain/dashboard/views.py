@@ -106,6 +106,7 @@ def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> J
         "checkpoint": (status.get("checkpoint") or {}).get("lastCommitted"),
         "timeline": _build_timeline(status, entry.abandoned_at or now),
         "failures": failures,
+        "recoveryExact": exact.status if (exact := job.condition("RecoveryExact")) else None,
         "omittedFailures": max(0, summary["recoveries"] - recovered),
         "pods": [_describe_worker(entry, worker) for worker in workers],
     }
@@ -128,7 +129,7 @@ def _build_timeline(status: Json, now: datetime) -> list[Json]:
 
 
 def _list_notices(entry: JobEntry) -> list[Json]:
-    """Return the conditions that explain why the job is not simply training."""
+    """Return the conditions that explain why the job is not simply training, and what its recoveries checked."""
     job = entry.job
     if entry.abandoned_at is not None:
         message = "The run's processes are gone, but it did not finish. To resume, repeat it with --output-dir."
@@ -139,12 +140,15 @@ def _list_notices(entry: JobEntry) -> list[Json]:
     found = [c for c in job.status.conditions or () if (c.type, c.status) in wanted]
     if job.succeeded and (outcome := job.condition("Succeeded")) is not None and outcome.reason != "WorkersFinished":
         found = [outcome]
+    found += [c for c in job.status.conditions or () if c.type == "RecoveryExact" and c.reason != "ChecksPending"]
     return [{"level": _get_level(c.type, c.reason), "reason": c.reason, "message": c.message} for c in found]
 
 
 def _get_level(condition: str, reason: str) -> str:
     if condition == "Admitted" and reason in ("Queued", "Preempted", "Evicted"):
         return "info" if reason == "Queued" else "warning"
+    if condition == "RecoveryExact":
+        return "warning" if reason == "StateNotRestored" else "info"
     if condition in ("Failed", "Admitted") or reason == "NonFiniteWeights":
         return "error"
     return "info" if condition in ("Succeeded", "Suspended") or reason in _ROUTINE_REASONS else "warning"

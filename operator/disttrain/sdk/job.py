@@ -130,6 +130,15 @@ class Job:
         return learning is not None and learning.reason == "NonFiniteWeights"
 
     @property
+    def is_recovery_exact(self) -> bool | None:
+        """Whether all recoveries and resumes have passed their checks, or None if that is unknown or there were none.
+
+        `status.recovery.checks` lists what was checked, what was not restored and what could not be checked.
+        """
+        exact = self.condition("RecoveryExact")
+        return None if exact is None or exact.status == "Unknown" else exact.status == "True"
+
+    @property
     def workers(self) -> int:
         """The value of `spec.workers`."""
         return int(self.spec.get("workers") or 1)

@@ -27,7 +27,10 @@ class ConditionType(StrEnum):
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
     """Present only if checkpoints are copied to remote storage."""
-    RESTORE_VERIFIED = "RestoreVerified"
+    RESTORE_SOURCE_VALID = "RestoreSourceValid"
+    """About the files or ranks from which the state was taken. It says nothing about what was loaded from them."""
+    RECOVERY_EXACT = "RecoveryExact"
+    """Present only after a recovery or a resume."""
     STALLED = "Stalled"
     """Present only if an unchanged script has stopped making steps at some point."""
     STRAGGLER = "Straggler"
@@ -67,15 +70,15 @@ def is_true(conditions: Conditions, kind: ConditionType) -> bool:
 def set_condition(
     conditions: Conditions,
     kind: ConditionType,
-    value: bool,
+    value: bool | None,
     reason: str,
     message: str,
     *,
     generation: int,
     now: datetime,
 ) -> Conditions:
-    """Add or replace a condition. Its transition time changes only if its status changes."""
-    status = "True" if value else "False"
+    """Add or replace a condition, with None for Unknown. Its transition time changes only if its status changes."""
+    status = "Unknown" if value is None else str(value)
     old = find(conditions, kind)
     new = Condition(
         type=kind,

@@ -230,6 +230,20 @@ class Recovery:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CheckResults:
+    """The contents of `status.recovery.checks`. See `exactness`."""
+
+    incarnation: int = 0
+    """The last incarnation that has reported where it resumed."""
+    pending_step: int | None = None
+    """The step that it restored, until its checks are reported."""
+    checked: tuple[str, ...] = ()
+    """From the latest report. The other two lists accumulate."""
+    not_restored: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DrillRecord:
     """An entry of `status.drills`: a drill and its measurements."""
 
@@ -376,6 +390,7 @@ class Status:
     last_recovery: Recovery | None = None
     earlier_recoveries: tuple[Recovery, ...] = ()
     """Those before `last_recovery`, oldest first and with shortened texts. No decision depends on them."""
+    checks: CheckResults = CheckResults()
     node_failures: tuple[NodeFailure, ...] = ()
     """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""
     goodput: GoodputLedger = field(default_factory=GoodputLedger)

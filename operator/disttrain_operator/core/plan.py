@@ -29,6 +29,7 @@ from disttrain_operator.core import (
     drill,
     elastic,
     etcd_rollback,
+    exactness,
     failure,
     finish,
     gang,
@@ -291,6 +292,7 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
         status = set_job_condition(snapshot, status, ConditionType.STALLED, False, "StallEnded", "the group ended", now)
     if is_untouched:
         return status
+    status = exactness.update_exactness(snapshot, status, now)
     # `kubectl wait` ignores a condition whose observedGeneration is older than the spec.
     status = replace(
         status, conditions=tuple(replace(c, observed_generation=job.generation) for c in status.conditions)

@@ -16,6 +16,7 @@ from disttrain_contract.messages import (
     CheckpointProblem,
     Progress,
     RecoveryMode,
+    RecoveryReport,
     RemoteCopy,
     Report,
     Restore,
@@ -76,6 +77,11 @@ def find_progress(snapshot: JobSnapshot) -> Progress | None:
 def find_restore(snapshot: JobSnapshot) -> Restore | None:
     """Return the state from which the current incarnation started, if it has been reported."""
     return next((r.restore for r in _list_current_reports(snapshot) if r.restore is not None), None)
+
+
+def find_recovery_report(snapshot: JobSnapshot) -> RecoveryReport | None:
+    """Return what the ranks of the current incarnation have verified, if they have reported it."""
+    return next((r.recovery for r in _list_current_reports(snapshot) if r.recovery is not None), None)
 
 
 def find_remote_copy(snapshot: JobSnapshot) -> RemoteCopy | None:

@@ -1,7 +1,7 @@
-"""Computes the RestoreVerified condition: whether training resumed from the checkpoint that was last committed.
+"""Computes the RestoreSourceValid condition: whether training resumed from the checkpoint that was last committed.
 
 The rank has already verified the files against their manifest. Comparing its report with the commit in the status also
-detects a checkpoint that was removed or replaced as a whole.
+detects a checkpoint that was removed or replaced as a whole. `exactness` covers the state that was loaded.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def _compare_with_commit(
         return (True, "StartedFresh", message) if restore.archive_path else None
     matches = recorded is not None and (restore.step, restore.digest) == (recorded.step, recorded.digest)
     comparison = ", equal to the one recorded at its commit" if matches else ""
-    reason = "SkippedCorrupt" if restore.skipped else "Verified"
-    return True, reason, f"{resumed}, digest {restore.digest[:19]}… verified{comparison}{skipped}"
+    reason = "SkippedCorrupt" if restore.skipped else "FilesVerified"
+    return True, reason, f"{resumed}, whose files have the digest {restore.digest[:19]}…{comparison}{skipped}"
 
 
 def _describe_mismatch(restore: Restore, recorded: Checkpoint) -> str:

@@ -30,6 +30,7 @@ POD_START_TIME = timedelta(minutes=5)
 SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 """How long a gang scheduler may say nothing about a job's pods before that is reported."""
 
+CHECKS_PENDING = "ChecksPending"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 MAX_STACK_LENGTH = 2500
@@ -46,7 +47,8 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.FAST_RESTART, "False"),
         (ConditionType.CHECKPOINTED, "False"),
         (ConditionType.REMOTE_COPIED, "False"),
-        (ConditionType.RESTORE_VERIFIED, "False"),
+        (ConditionType.RESTORE_SOURCE_VALID, "False"),
+        (ConditionType.RECOVERY_EXACT, "False"),
         (ConditionType.STALLED, "True"),
         (ConditionType.STRAGGLER, "True"),
         (ConditionType.LEARNING, "False"),
@@ -70,13 +72,19 @@ _ROUTINE_REASONS = frozenset(
     }
 )
 """Reasons of normal operation, which become neither an event nor the job's state."""
-_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {"WaitingForVolume", "Preparing"}
+_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {"WaitingForVolume", "Preparing", CHECKS_PENDING}
 _SUSPEND_REASONS = frozenset({"Suspended", "Suspending"})
 """Several conditions take these reasons, but only the Suspended condition causes an event."""
 
 
 def set_job_condition(
-    snapshot: JobSnapshot, status: Status, kind: ConditionType, value: bool, reason: str, message: str, now: datetime
+    snapshot: JobSnapshot,
+    status: Status,
+    kind: ConditionType,
+    value: bool | None,
+    reason: str,
+    message: str,
+    now: datetime,
 ) -> Status:
     """Return the status with one condition set for the job's current generation."""
     generation = snapshot.job.generation
@@ -93,7 +101,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_fast_restart(snapshot, status, now)
     status = _update_checkpointed(snapshot, status, now)
     status = _update_remote_copied(snapshot, status, now)
-    status = _update_restore_verified(snapshot, status, now)
+    status = _update_restore_source(snapshot, status, now)
     status = _update_stalled(snapshot, status, now)
     status = _update_straggler(snapshot, status, now)
     return _update_learning(snapshot, status, now)
@@ -155,6 +163,8 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
         return False
     if old is None or (old.status, old.reason) != (new.status, new.reason):
         return True
+    if new.type is ConditionType.RECOVERY_EXACT and new.status == "False":
+        return old.message != new.message
     return new.type is ConditionType.RESTARTING and old.message != new.message  # Another failure of the same class.
 
 
@@ -485,12 +495,12 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
     return set_job_condition(snapshot, status, kind, True, "Copied", message, now)
 
 
-def _update_restore_verified(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     restore = progress.find_restore(snapshot)
     if restore is None:
         return status
     result = restore_check.check_restore(status.incarnation, restore, snapshot.job.status.checkpoint)
-    return set_job_condition(snapshot, status, ConditionType.RESTORE_VERIFIED, *result, now) if result else status
+    return set_job_condition(snapshot, status, ConditionType.RESTORE_SOURCE_VALID, *result, now) if result else status
 
 
 # Training health

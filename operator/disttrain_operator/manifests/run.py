@@ -78,6 +78,7 @@ def build_run_config(job: Job) -> RunConfig:
         elastic=job.spec.min_workers is not None,
         grace_seconds=float(grace_seconds(job)),
         in_process_recovery=raw.obj(spec, "recovery").get("inProcess") is not False,
+        require_exact=raw.obj(spec, "recovery").get("requireExact") is True,
         spares=raw.obj(spec, "recovery").get("spares") is not False,
         instrumentation=raw.text(spec, "instrumentation") or InstrumentationLevel.FULL,
         fails_on_hang=job.spec.has_rule_for(FailureClass.HANG),

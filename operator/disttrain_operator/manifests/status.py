@@ -26,6 +26,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.core.conditions import Condition, ConditionType
 from disttrain_operator.core.model import (
+    CheckResults,
     GangStatus,
     GoodputLedger,
     NodeFailure,
@@ -85,6 +86,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
             count=status.recoveries,
             last=_write_recovery(status.last_recovery),
             history=[_write_recovery(recovery) for recovery in status.earlier_recoveries] or None,
+            checks=_write_checks(status.checks),
             joinsSurvivors=status.joins_survivors or None,
             startupSeconds=round_measurement(status.startup_seconds),
             charged=[rfc3339(at, fraction=True) for at in status.charges] or None,
@@ -135,6 +137,7 @@ def from_wire(wire: object) -> Status:
         recoveries=raw.integer(recovery, "count") or 0,
         last_recovery=_read_recovery(raw.obj(recovery, "last")),
         earlier_recoveries=tuple(filter(None, map(_read_recovery, raw.objects(recovery, "history")))),
+        checks=_read_checks(raw.obj(recovery, "checks")),
         node_failures=tuple(_read_node_failures(recovery)),
         drills=tuple(drills.parse_records(data)),
     )
@@ -420,6 +423,30 @@ def _read_recovery(wire: Mapping[str, Any]) -> Recovery | None:
         drill=raw.text(wire, "drill"),
         method=raw.text(wire, "method"),
         fallback=raw.text(wire, "fallback"),
+    )
+
+
+def _write_checks(checks: CheckResults) -> Wire | None:
+    fields = _omit_none(
+        incarnation=checks.incarnation or None,
+        pendingStep=_safe_integer(checks.pending_step),
+        checked=list(checks.checked) or None,
+        notRestored=list(checks.not_restored) or None,
+        unchecked=list(checks.unchecked) or None,
+    )
+    return fields or None
+
+
+def _read_checks(wire: Mapping[str, Any]) -> CheckResults:
+    def read_texts(name: str) -> tuple[str, ...]:
+        return tuple(text for text in raw.items(wire, name) if isinstance(text, str))
+
+    return CheckResults(
+        incarnation=raw.integer(wire, "incarnation") or 0,
+        pending_step=raw.integer(wire, "pendingStep"),
+        checked=read_texts("checked"),
+        not_restored=read_texts("notRestored"),
+        unchecked=read_texts("unchecked"),
     )
 
 

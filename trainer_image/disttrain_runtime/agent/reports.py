@@ -24,6 +24,7 @@ from disttrain_contract.messages import (
     RemoteCopy,
     Report,
     Restore,
+    merge_findings,
 )
 from disttrain_contract.stall import Stall
 from disttrain_runtime.agent.state_machine import AgentSnapshot, StopReason
@@ -67,7 +68,7 @@ class RankReports:
             case Restore():
                 return replace(self, restore=body)
             case RecoveryReport():
-                return replace(self, recovery=body)
+                return replace(self, recovery=_keep_findings(self.recovery, body))
             case Instrumentation():
                 return replace(self, instrumentation={**self.instrumentation, local_rank: body})
             case NonFinite():
@@ -107,6 +108,17 @@ class RankReports:
     def step(self) -> int | None:
         """The last reported step."""
         return self.progress.step if self.progress else None
+
+
+def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> RecoveryReport:
+    """Add the findings of an earlier `train()` or `fit()` call, whose report the operator may not have seen."""
+    if earlier is None:
+        return report
+    return replace(
+        report,
+        not_restored=merge_findings(earlier.not_restored, report.not_restored),
+        unchecked=merge_findings(earlier.unchecked, report.unchecked),
+    )
 
 
 def apply_opt_out(body: Instrumentation, run: RunConfig) -> Instrumentation:

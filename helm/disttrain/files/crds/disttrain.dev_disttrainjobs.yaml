@@ -1641,6 +1641,11 @@ spec:
                     description: Seconds that the surviving ranks of a command wait for the new ranks to start and receive
                       the state. After that, all ranks restart from the checkpoint. The default is 120 s plus twice the time
                       that the program took to reach its first step. Can be changed at any time.
+                  requireExact:
+                    type: boolean
+                    description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
+                      restore some state. By default it continues, and the RecoveryExact condition is False. State that could
+                      not be checked, for which the condition is Unknown, never fails the job. Existing pods keep their value.
                   spares:
                     type: boolean
                     description: Whether each pod starts replacement ranks in advance, if its ranks recover in process and
@@ -1891,7 +1896,7 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, RemoteCopied,
-                        RestoreVerified, Stalled, Straggler, Learning, Suspended, Succeeded or Failed.
+                        RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, Succeeded or Failed.
                       maxLength: 316
                       type: string
                     status:
@@ -2360,6 +2365,37 @@ spec:
                           maxLength: 64
                           type: string
                           description: The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill).
+                  checks:
+                    description: What was verified after recoveries and resumes.
+                    type: object
+                    properties:
+                      incarnation:
+                        type: integer
+                        description: The last incarnation that has reported where it resumed.
+                      pendingStep:
+                        type: integer
+                        description: The step that it restored, until its checks are reported.
+                      checked:
+                        maxItems: 16
+                        type: array
+                        description: What the last checked recovery found to be correct on every rank.
+                        items:
+                          maxLength: 32768
+                          type: string
+                      notRestored:
+                        maxItems: 16
+                        type: array
+                        description: State that any recovery of this job did not restore. The first 16 are kept.
+                        items:
+                          maxLength: 32768
+                          type: string
+                      unchecked:
+                        maxItems: 16
+                        type: array
+                        description: State that any recovery of this job could not compare. The first 16 are kept.
+                        items:
+                          maxLength: 32768
+                          type: string
                   joinsSurvivors:
                     type: boolean
                     description: True if the new ranks of a command join surviving ranks in the current incarnation.

@@ -16,6 +16,7 @@ from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
+EXACTNESS_GUIDE = "docs/guides/recovery.md#exact-recovery"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
 
 
@@ -61,6 +62,13 @@ def _script_advice(job: Job) -> Iterator[str]:
         yield (
             "the weights are NaN or infinite, so the model is unusable; to fail such a job at once, add "
             "{onReason: NonFinite, action: Fail} to spec.recovery.rules"
+        )
+    if (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.INEXACT:
+        yield f"the job stopped instead of training on with other state than it had before; see {EXACTNESS_GUIDE}"
+    elif job.is_recovery_exact is False:
+        yield (
+            "a recovery did not restore all state, so the result may differ from an undisturbed run; to fail such a "
+            f"job, use --require-exact or spec.recovery.requireExact ({EXACTNESS_GUIDE})"
         )
     if job.is_condition_true("Stalled"):
         yield (

@@ -102,6 +102,14 @@ def format_recoveries(job: Job) -> str:
     return f"{recovery.count} (last: {last.failure_class or 'failure'}{where}{took}{again}{lost})"
 
 
+def format_exactness(job: Job) -> str:
+    """Format the RecoveryExact condition as `no (not restored: ...)`, or return nothing if the job lacks it."""
+    if (exact := job.condition("RecoveryExact")) is None:
+        return ""
+    answer = {"True": "yes", "False": "no", "Unknown": "unknown"}[exact.status]
+    return f"{answer} ({exact.message})"
+
+
 def has_started_over(recovery: RecoveryEvent) -> bool:
     """Return whether the program went back to step 0 after a failure, instead of resuming."""
     return recovery.source == "none" and bool(recovery.lost_steps)

@@ -17,7 +17,8 @@ ORDER = (
     "Restarting",
     "Admitted",
     "Suspended",
-    "RestoreVerified",
+    "RestoreSourceValid",
+    "RecoveryExact",
     "Checkpointed",
     "RemoteCopied",
     "FastRestart",
@@ -28,7 +29,7 @@ ORDER = (
     "Running",
 )
 """If several conditions have the same message, it is printed for the one that comes first here."""
-QUIET = frozenset({"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied"})
+QUIET = frozenset({"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied", "ChecksPending"})
 """Routine reasons that get no line of their own, because the progress line covers them."""
 BAD = frozenset(
     {
@@ -37,7 +38,8 @@ BAD = frozenset(
         ("Admitted", "False"),
         ("Checkpointed", "False"),
         ("RemoteCopied", "False"),
-        ("RestoreVerified", "False"),
+        ("RestoreSourceValid", "False"),
+        ("RecoveryExact", "False"),
         ("FastRestart", "False"),
         ("Stalled", "True"),
         ("Straggler", "True"),
@@ -46,7 +48,7 @@ BAD = frozenset(
 )
 BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt"})
 """Reasons that are bad news whatever the status of their condition."""
-GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RestoreVerified", "True")})
+GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})
 """Events that repeat for each pod what a condition of the job says."""
 MAX_RECENT = 64

@@ -99,6 +99,8 @@ function listStats(job) {
   const speed = hasSamples ? progress.samplesPerSecond : progress?.stepsPerSecond;
   const lost = job.failures.slice(0, job.recoveries).map((failure) => failure.lostSteps);
   const isLostKnown = lost.length > 0 && !job.omittedFailures && !lost.includes(undefined);
+  const totalLost = lost.reduce((a, b) => a + b, 0);
+  const exactness = { True: "exact", False: "not exact", Unknown: "not checked" }[job.recoveryExact];
   const savedAt = Date.parse(checkpoint?.time) / 1000;
   return [
     {
@@ -126,12 +128,7 @@ function listStats(job) {
     {
       label: "Recoveries",
       value: String(job.recoveries),
-      caption: isLostKnown
-        ? `${formatCount(
-            lost.reduce((a, b) => a + b),
-            "step",
-          )} lost`
-        : "",
+      caption: [isLostKnown && `${formatCount(totalLost, "step")} lost`, exactness].filter(Boolean).join(", "),
     },
     {
       label: "Checkpoint",

@@ -60,6 +60,7 @@ class JobOptions:
         remote: The URL of remote storage for checkpoints.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
+        require_exact: Whether the job fails if a recovery does not restore some state.
     """
 
     filename: str | None = None
@@ -96,6 +97,7 @@ class JobOptions:
     keep: int | None = None
     resume_job: str | None = None
     resume: str | None = None
+    require_exact: bool | None = None
 
 
 def build_base_job(options: JobOptions) -> Manifest:
@@ -129,6 +131,8 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
         image=options.image, workers=options.workers, processesPerWorker=options.processes_per_worker, seed=options.seed
     )
     spec |= _without_none(runtimeRef={"name": options.runtime} if options.runtime else None, queueName=options.queue)
+    if options.require_exact is not None and isinstance(recovery := spec.get("recovery") or {}, Mapping):
+        spec["recovery"] = {**recovery, "requireExact": options.require_exact}
     variables = [variable for secret in options.secrets for variable in _refer_to_secret(secret)]
     variables += [{"name": name, "value": value} for name, value in _parse_env(options.env).items()]
     spec = _merge_list(spec, "env", variables, key="name")

@@ -46,7 +46,7 @@ def test_steps_recovered_from_memory_are_lost_if_never_saved(began: int, source:
     status = plan_with_report(running(), make_report(step=501, restore=Restore(step=began, source=source))).status
     survived = make_report(2, step=503, restore=Restore(step=501, source="survivor"))
     status = plan_with_report(replace(status, incarnation=2), survived).status
-    assert condition(plan_with_report(status, survived), ConditionType.RESTORE_VERIFIED).reason == "FromSurvivor"
+    assert condition(plan_with_report(status, survived), ConditionType.RESTORE_SOURCE_VALID).reason == "FromSurvivor"
     suspended = run_plan(make_job(workers=1, status=status, claim=ClaimSpec(name="data"), suspend=True))
     assert suspended.status.lost_steps == lost
     assert f"suspended at step 503, {lost} steps lost: set" in condition(suspended, ConditionType.SUSPENDED).message

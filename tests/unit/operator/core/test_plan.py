@@ -567,8 +567,8 @@ def test_recovery_time_ends_at_first_new_step():
     assert (first.status.last_recovery.restored_step, first.status.last_recovery.lost_steps) == (15, 5)
     assert first.status.last_recovery.recover_seconds is None
     assert (
-        condition(first, ConditionType.RESTORE_VERIFIED).reason == "SkippedCorrupt"
-        and "torn" in condition(first, ConditionType.RESTORE_VERIFIED).message
+        condition(first, ConditionType.RESTORE_SOURCE_VALID).reason == "SkippedCorrupt"
+        and "torn" in condition(first, ConditionType.RESTORE_SOURCE_VALID).message
     )
     then = run_plan(
         make_job(status=first.status), make_pod(0, make_report(2, step=21)), active(1, 2), active(2, 2), now=later(3)

@@ -1,4 +1,4 @@
-"""Tests the `RestoreVerified` condition, which compares the restored state with the recorded commit."""
+"""Tests the `RestoreSourceValid` condition, which compares the restored state with the recorded commit."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ OTHER = "sha256:" + "b" * 64
 @pytest.mark.parametrize(
     ("start", "value", "reason"),
     [
-        (SAME, True, "Verified"),
+        (SAME, True, "FilesVerified"),
         (replace(SAME, digest=OTHER), False, "DigestMismatch"),
-        (replace(SAME, step=15, digest=OTHER), True, "Verified"),
+        (replace(SAME, step=15, digest=OTHER), True, "FilesVerified"),
         (replace(SAME, step=5, digest=OTHER), False, "CommittedMissing"),
         (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), True, "SkippedCorrupt"),
         (Restore(step=0, source="none"), False, "CommittedMissing"),
@@ -59,7 +59,7 @@ def test_restore_without_recorded_commit() -> None:
     assert check_restore(1, Restore(step=0, source="none"), None) is None
     result = check_restore(1, SAME, None)
     assert result is not None
-    assert result[:2] == (True, "Verified")
+    assert result[:2] == (True, "FilesVerified")
     assert "recorded" not in result[2]
 
 
@@ -72,22 +72,24 @@ def test_result_is_stable_after_newer_commits() -> None:
     for second in (1, 2, 3):
         decision = run_plan(job, make_pod(0, replace(restored, checkpoint=newer)), active(1, 2), now=later(second))
         job = replace(job, status=decision.status)
-    assert condition(decision, ConditionType.RESTORE_VERIFIED) == condition(first, ConditionType.RESTORE_VERIFIED)
-    assert "equal to the one recorded at its commit" in condition(decision, ConditionType.RESTORE_VERIFIED).message
+    assert condition(decision, ConditionType.RESTORE_SOURCE_VALID) == condition(
+        first, ConditionType.RESTORE_SOURCE_VALID
+    )
+    assert "equal to the one recorded at its commit" in condition(decision, ConditionType.RESTORE_SOURCE_VALID).message
 
 
 def test_restore_reported_with_newer_commit_is_still_checked() -> None:
     job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
     report = make_report(2, step=21, restore=replace(SAME, digest=OTHER), checkpoint=make_checkpoint(20, 2))
     decision = run_plan(job, make_pod(0, report), active(1, 2))
-    assert condition(decision, ConditionType.RESTORE_VERIFIED).reason == "DigestMismatch"
+    assert condition(decision, ConditionType.RESTORE_SOURCE_VALID).reason == "DigestMismatch"
 
 
 def test_remote_source_is_reported() -> None:
     job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
     decision = run_plan(job, make_pod(0, make_report(2, step=11, restore=replace(SAME, source="remote"))))
-    found = condition(decision, ConditionType.RESTORE_VERIFIED)
-    assert (found.status, found.reason) == ("True", "Verified")
+    found = condition(decision, ConditionType.RESTORE_SOURCE_VALID)
+    assert (found.status, found.reason) == ("True", "FilesVerified")
     assert "fetched from checkpoint.remote" in found.message
     assert "equal to the one recorded at its commit" in found.message
 
