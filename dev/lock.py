@@ -1,4 +1,4 @@
-"""Update the lock files (`make lock`): `uv.lock`, and the locks of the bundle, overlays and conda-forge in `dev/locks/`.
+"""Update the lock files (`make lock`): `uv.lock`, and those of the bundle, overlays and conda-forge in `dev/locks/`.
 
 The locks hold file names and checksums but no download addresses, so they work with any mirror.
 """

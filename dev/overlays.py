@@ -44,16 +44,18 @@ def ensure_overlay(name: str) -> Path:
     """Return the folder of an overlay, installing it in the cache if necessary. Safe to call from several processes."""
     lock = _get_lock_path(name)
     version = hashlib.sha256(lock.read_bytes()).hexdigest()[:12]
-    folder = Paths.from_env(os.environ).root / "overlays" / f"{name}-{sys.implementation.cache_tag}-{version}"
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with (folder.parent / f"{name}.lock").open("w") as guard:
+    # The fork server takes a package outside of site-packages for the user's own code, and does not preload it.
+    parent = Paths.from_env(os.environ).root / "overlays" / "site-packages"
+    folder = parent / f"{name}-{sys.implementation.cache_tag}-{version}"
+    parent.mkdir(parents=True, exist_ok=True)
+    with (parent / f"{name}.lock").open("w") as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)
         if not folder.exists():
-            partial = folder.parent / f"{name}.partial"
+            partial = parent / f"{name}.partial"
             shutil.rmtree(partial, ignore_errors=True)
             command = [_UV, "pip", "install", "--quiet", "--python", sys.executable, "--target", str(partial),
                        "--no-deps", "--require-hashes", "--compile-bytecode", "--requirements", str(lock)]  # fmt: skip
-            subprocess.run(command, cwd=folder.parent, check=True)
+            subprocess.run(command, cwd=parent, check=True)
             partial.rename(folder)
     return folder
 
