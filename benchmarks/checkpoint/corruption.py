@@ -35,6 +35,7 @@ from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.lazy import read_tensors
+from disttrain_runtime.checkpoint.loading import BroadcastLoader, LazyLoader, Loader
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
     ExpectedCheckpoint,
@@ -45,8 +46,7 @@ from disttrain_runtime.checkpoint.manifest import (
     decode,
     encode,
 )
-from disttrain_runtime.checkpoint.opening import BroadcastLoader, LazyLoader, Loader
-from disttrain_runtime.checkpoint.restore import find_latest
+from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharded import make_draft_name
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.messages import AgentState, Restore
 from disttrain_operator.core import admission, group, program, progress, restore_check, script_health, standby, timing
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
@@ -405,7 +405,7 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
     is_undecided = current is not None and current.reason in ("Restarted", "Recovered")
     lost_in_failure = last.lost_steps if is_undecided and last is not None and last.source == "none" else None
     if restore.source == "none" and (lost := snapshot.job.status.resized_at_step or lost_in_failure):
-        message = _describe_start_over(snapshot, status, lost, restore.call)
+        message = _describe_start_over(snapshot, status, lost, restore)
         return set_job_condition(snapshot, status, kind, False, STARTED_OVER, message, now)
     if has_started_over(status) and restore.source != "none":  # A later incarnation, after a suspension or a resize.
         message = f"incarnation {status.incarnation} loaded a checkpoint"
@@ -415,11 +415,13 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
     return status
 
 
-def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, call: int) -> str:
+def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, restore: Restore) -> str:
     spec = snapshot.job.spec
-    subject = f"training call {call} of the program" if call > 1 else "the program"
+    subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
     if spec.claim is None:
         fix = "Set spec.checkpoint.volume to give it a place for checkpoints"
+    elif restore.skipped:
+        fix = f"It skipped {restore.skipped[0]}"
     elif program.is_managed(spec, status):
         fix = "No valid checkpoint had been saved yet"
     else:

@@ -8,12 +8,15 @@ incarnations from committing. A job's directory on the volume looks like this:
     checkpoints/step-00000040/    the files that `disttrain_contract.checkpoint_files` describes
     checkpoints/.writing-*/       drafts, which are never loaded
     checkpoints/.removing-*/      old checkpoints that are being deleted
+    checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips
     previous/before-<job UID>/    an earlier run, archived by `resume: Never`
 
-Start reading at `checkpointer`, which decides when to save and restore. To save, `saver` copies the state into shared
-memory (`buffers`) and passes it to a separate process (`writer_main`), which writes and commits it (`writer`). Frozen
-parameters (`frozen`) are stored once for all checkpoints (`sharing`). To restore, `opening` claims the directory and
-`restore` finds the newest valid checkpoint, of which the ranks of a sharded model read only their regions (`lazy`). The
-`remote` package copies checkpoints to and from object storage, and `framework` handles those that Trainer and Lightning
-write.
+Start reading at `store`, which claims the directory, finds the newest usable checkpoint (`search`), schedules saves and
+copies them to object storage (`remote`). It has a client for each format: `framework` for the checkpoints that Trainer
+and Lightning write, and `checkpointer` for the runtime's own.
+
+To save in the runtime's format, `saver` copies the state into shared memory (`buffers`) and passes it to a separate
+process (`writer_main`), which writes and commits it (`writer`). Frozen parameters are stored once for all checkpoints
+(`sharing`). `restore` verifies a checkpoint and `loading` passes it to the ranks, which read only their regions of a
+sharded model (`lazy`).
 """

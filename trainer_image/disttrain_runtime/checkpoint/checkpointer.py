@@ -8,50 +8,42 @@ commits the draft once the control flags show that no rank is still writing.
 from __future__ import annotations
 
 import logging
-import math
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint import emergency
 from disttrain_runtime.checkpoint.buffers import Constants
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
-from disttrain_runtime.checkpoint.opening import (
+from disttrain_runtime.checkpoint.fence import Fence
+from disttrain_runtime.checkpoint.loading import (
     BroadcastLoader,
     LazyLoader,
     Loader,
     Restored,
-    inherit_volume,
-    open_run,
-    record_run,
+    broadcast_checkpoint,
     repair,
-    restore,
 )
-from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
+from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
+from disttrain_runtime.checkpoint.search import SearchResult
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.state import CheckpointableState
-from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, describe_os_error, make_checkpoint_event
+from disttrain_runtime.checkpoint.store import MAX_SAVE_FRACTION, CheckpointStore
+from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, convert_os_errors, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.run_record import RunRecord, build_record
 from disttrain_runtime.serialization.tensor_file import write_full_model
-from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
+from disttrain_runtime.system.schedule import StepTime
 
 logger = logging.getLogger(__name__)
 
-MAX_SAVE_FRACTION = 0.1
-"""The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
 BEST_LONG_WAIT_SECONDS, BEST_SHORT_WAIT_SECONDS = 60.0, 0.5
 """How long the best evaluation waits for the previous save: at most, and when it has recently waited long."""
 
@@ -64,21 +56,18 @@ class Checkpointer:
     ) -> None:
         """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist."""
         self._config, self._state, self._reporter, self._heartbeat = config, state, reporter, heartbeat
-        checkpoint = config.run.checkpoint
-        self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
-        self._last_save = StepTime(0, 0.0)
+        self._store = CheckpointStore(config, reporter)
+        self._loaded_digest = ""
+        """The digest of the checkpoint that the current group has loaded, if it has loaded one."""
         self._saved_step = 0
         self._restored_step: int | None = None
         self._num_commits = 0
-        self._save_seconds = 0.0
-        """How long training waited for the last save."""
         self._sampling, self._fingerprint = state.sampling(), state.fingerprint()
         self._saver: Saver | None = None
         self._next_long_wait = 0.0
         """Before this time, the best evaluation gets only the short wait."""
         self._known_steps: set[int] | None = set()
         """The steps known to have been on the volume, or None if it has not answered yet. The best is still there."""
-        self._uploader = RemoteUploader(config, reporter)
         self._prepared = False
         self._shard_saver: Saver | None = None
         """Writes this rank's shard in a collective save, and never commits."""
@@ -88,7 +77,10 @@ class Checkpointer:
     def join(self, group: Group, identity: JobIdentity) -> None:
         """Attach to a new process group. Either `restore` or `resume` must follow."""
         self.wait_for_copy()  # A rollback or a load may overwrite what is being copied.
-        self._group, self._identity = group, identity
+        self._group = group
+        self._identity = identity
+        self._loaded_digest = ""
+        self._store.join(identity, is_rank_zero=group.is_rank_zero)
         if not group.is_rank_zero:
             self._drop_saver()
             self._sharded_save = None
@@ -103,13 +95,12 @@ class Checkpointer:
         if not self._group.is_rank_zero:
             return
         if self._saver is None and self._config.job_dir is not None:
-            self._make_saver(*inherit_volume(self._config.job_dir, self._holder), committed=None, rejected=frozenset())
-            # The previous rank zero may have died while saving, and its save is now fenced. So one is due at once.
-            self._last_save = StepTime(max(step - 1, 0), -math.inf)
+            self._make_saver(self._store.inherit(step), committed=None, rejected=())
         if self._saver is not None:
-            if self._saver.claim(self._holder) and self._known_steps is None:
+            if self._saver.claim(self._store.holder) and self._known_steps is None:
                 self._known_steps = self._saver.steps()
-            self._uploader.offer(self._saver.fence, self._saver.committed_step)
+            if self._saver.committed_step is not None:
+                self._store.upload(self._saver.committed_step)
         self._reporter.report_restore(Restore(step=step, source=source))
 
     def restore(self, now: float) -> int:
@@ -129,17 +120,24 @@ class Checkpointer:
                 "frozen weights and number of shards, or set spec.checkpoint.resume to Never to start at step 0"
             )
         if restored.state is not None:
+            self._loaded_digest = restored.message.digest
             self._state.load_checkpoint_state(restored.state)
             self._restored_step = restored.message.step
-        self._last_save, self._saved_step = StepTime(restored.message.step, now), restored.message.step
+        self._store.last_save = StepTime(restored.message.step, now)
+        self._saved_step = restored.message.step
         if self._group.is_rank_zero:
             self._reporter.report_restore(restored.message)
         return restored.message.step
 
+    def reject_loaded(self, reason: str) -> None:
+        """Make this job skip the checkpoint that the current group has loaded, if any. See `CheckpointStore.reject`."""
+        if self._loaded_digest:
+            self._store.reject(self._loaded_digest, reason)
+
     @property
     def fence(self) -> Fence | None:
         """Rank zero's claim on the job directory. It is None on other ranks and without a volume."""
-        return self._saver.fence if self._saver is not None else None
+        return self._store.fence
 
     def protect_best(self, best: Sequence[int] | None, step: int) -> None:
         """Keep retention from deleting the checkpoint with the best evaluation.
@@ -217,8 +215,8 @@ class Checkpointer:
         if self._saver is None:
             return False
         self._report_events(self._saver.poll())
-        self._uploader.poll()
-        if not self._is_due(step, now):
+        self._store.poll_uploads()
+        if not self._store.is_due(step, now):
             return False
         self._saver.expedite()
         return not self._is_busy
@@ -227,26 +225,23 @@ class Checkpointer:
         """Return the steps until the next step-based save, on rank zero. A postponed save may follow any step."""
         if self._saver is None:
             return None
-        if self._is_busy and self._is_due(step, now):
+        if self._is_busy and self._store.is_due(step, now):
             return 1
-        return self._schedule.steps_until(step)
+        return self._store.steps_until_due(step)
 
     @property
     def _is_busy(self) -> bool:
         return self._sharded_save is not None or (self._saver is not None and self._saver.is_busy)
 
-    def _is_due(self, step: int, now: float) -> bool:
-        return self._schedule.is_due(self._last_save, step, now, min_interval=self._save_seconds / MAX_SAVE_FRACTION)
-
     def save(self, step: int, now: float) -> None:
         """Start a save. Training waits only for a copy in memory. Collective if `is_collective`."""
-        self._last_save = StepTime(step, now)
+        self._store.last_save = StepTime(step, now)
         began = time.monotonic()
         if self.is_collective:
             self._save_shard(step)
         elif self._saver is not None:
             self._report_events(self._start_save(self._saver, step))
-        self._save_seconds = time.monotonic() - began
+        self._store.save_seconds = time.monotonic() - began
 
     def _start_save(self, saver: Saver, step: int, sharded: ShardedTarget | None = None) -> list[SaveEvent]:
         state = self._state
@@ -266,7 +261,7 @@ class Checkpointer:
 
     def _repair_shared_files(self) -> None:
         if self._config.job_dir is not None:
-            repair(Volume(self._config.job_dir), self._state.checkpoint_state(), self._get_constants())
+            repair(self._store.volume, self._state.checkpoint_state(), self._get_constants())
 
     def _save_shard(self, step: int) -> None:
         """Start writing this rank's shard. Rank zero commits later, in `commit_shards`."""
@@ -287,9 +282,9 @@ class Checkpointer:
         if self._config.job_dir is None or self._group.rank >= self._state.num_checkpoint_writers:
             return None
         if self._shard_saver is None:
-            volume, fence = Volume(self._config.job_dir), Fence(self._config.job_dir, self._holder)
-            self._shard_saver = Saver(volume, fence, keep=0, asynchronous=True, committed=None, rejected=())
-        self._shard_saver.set_holder(self._holder)
+            fence = Fence(self._config.job_dir, self._store.holder)
+            self._shard_saver = Saver(self._store.volume, fence, keep=0, asynchronous=True, committed=None, rejected=())
+        self._shard_saver.set_holder(self._store.holder)
         return self._shard_saver
 
     def _log_shard_problems(self, events: list[SaveEvent]) -> None:
@@ -382,9 +377,9 @@ class Checkpointer:
                 f"run the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
             )
         if self._state.is_sharded and self._group.is_rank_zero and self._config.job_dir is not None:
-            self._export_full_model(Volume(self._config.job_dir).path(step))
+            self._export_full_model(self._store.volume.path(step))
         self._heartbeat.enter(Phase.SAVING)
-        self._uploader.flush()
+        self._store.wait_for_uploads()
 
     def _export_full_model(self, checkpoint: Path) -> None:
         """Write the unsharded model next to the committed shards, for use in other programs."""
@@ -406,7 +401,7 @@ class Checkpointer:
             timeout = self._config.run.grace_seconds / 2  # The other half is for the save itself.
             event = emergency.save(
                 self._config.job_dir,
-                self._holder,
+                self._store.holder,
                 self._state.state_dict(),
                 self._build_metadata(step),
                 timeout,
@@ -427,59 +422,35 @@ class Checkpointer:
         """Whether saving needs all ranks, because rank zero does not have the complete state."""
         return self._state.has_rank_local_state or self._state.is_sharded
 
-    @property
-    def _holder(self) -> FenceHolder:
-        return FenceHolder(self._identity.job_uid, self._identity.incarnation)
-
-    @property
-    def _run_record(self) -> RunRecord:
-        return self._identity.record or build_record(self._identity.job_uid, self._config.run, {})
-
     def _open_and_restore(self) -> Restored:
         if self._config.job_dir is None:
             return Restored(Restore(step=0, source="none"))
         expected = ExpectedCheckpoint(job=self._identity.job, sampling=self._sampling, fingerprint=self._fingerprint)
         loader: Loader = (
-            LazyLoader(Volume(self._config.job_dir))
+            LazyLoader(self._store.volume)
             if self._state.is_sharded
             else BroadcastLoader(self._group, self._state.frozen_tensors())
         )
         if not self._group.is_rank_zero:
-            return restore(None, expected, self._group, loader)
-        run = self._run_record
-        volume, fence, archive = open_run(self._config.job_dir, self._holder, run, self._config.run.checkpoint.resume)
-        self._commit_orphaned_drafts(volume, fence)
-        self._uploader.open(run)
-        fetch = self._uploader.make_fetcher(fence, expected)
-        restored = restore(volume, expected, self._group, loader, fetch, lambda: record_run(volume, fence, run))
-        committed = restored.message.step if restored.state is not None else None
-        self._make_saver(volume, fence, committed, restored.rejected)
-        self._known_steps = {*volume.steps()} - restored.rejected
-        self._uploader.offer(fence, committed)
-        message = replace(restored.message, archive_path=str(archive or ""))
-        if restored.job_uid not in (None, self._identity.job_uid):
-            message = replace(message, inherited_path=str(volume.path(message.step)))
-        return replace(restored, message=message)
-
-    def _commit_orphaned_drafts(self, volume: Volume, fence: Fence) -> None:
-        began = time.monotonic()
-        try:
-            self._report_events(
-                [
-                    make_checkpoint_event(draft, self._identity.incarnation, began)
-                    for draft in commit_orphaned_drafts(volume, fence)
-                ]
-            )
-        except OSError as error:
-            raise StorageError(f"training was not started, because {describe_os_error(error, volume)}") from error
-
-    def _make_saver(self, volume: Volume, fence: Fence, committed: int | None, rejected: frozenset[int]) -> None:
+            return broadcast_checkpoint(SearchResult(), Restore(step=0, source="none"), self._group, loader)
         self._drop_saver()
-        self._uploader.open(self._run_record)
-        self._prepared, self._known_steps = False, None
+        volume = self._store.volume
+        fence = self._store.claim()
+        began = time.monotonic()
+        with convert_os_errors(volume):
+            for draft in commit_orphaned_drafts(volume, fence):
+                self._reporter.report_checkpoint(make_checkpoint_event(draft, self._identity.incarnation, began))
+        result, message = self._store.find(volume, expected, loader.verify)
+        self._make_saver(fence, message.step if result.verified is not None else None, result.rejected)
+        self._known_steps = {*volume.steps()} - result.rejected
+        return broadcast_checkpoint(result, message, self._group, loader)
+
+    def _make_saver(self, fence: Fence, committed: int | None, rejected: Collection[int]) -> None:
+        self._prepared = False
+        self._known_steps = None
         checkpoint = self._config.run.checkpoint
         self._saver = Saver(
-            volume,
+            self._store.volume,
             fence,
             keep=checkpoint.keep,
             asynchronous=checkpoint.asynchronous,
@@ -491,7 +462,6 @@ class Checkpointer:
         """Cancel any save in progress, because this is no longer rank zero or it is about to load a checkpoint."""
         if self._saver is not None:
             self._saver.close()
-            self._uploader.close()
         self._saver = None
 
     def _build_metadata(self, step: int) -> CheckpointMetadata:
@@ -508,8 +478,7 @@ class Checkpointer:
 
     def _report_events(self, events: list[SaveEvent]) -> None:
         for event in events:
-            self._reporter.report_checkpoint(event)
+            self._store.report_save(event)
             if isinstance(event, Checkpoint) and self._saver is not None:
                 self._num_commits += 1
                 self._known_steps = self._known_steps | {event.step} if self._known_steps is not None else None
-                self._uploader.offer(self._saver.fence, event.step, is_new=True)

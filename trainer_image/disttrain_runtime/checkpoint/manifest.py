@@ -36,6 +36,10 @@ class FrozenFileError(RejectedError):
     """A file of frozen parameters is damaged, which a model with the same parameters can repair."""
 
 
+class LoadFailedError(RejectedError):
+    """The files are intact, but loading them has not restored the state in an earlier incarnation of this job."""
+
+
 class UnreadableError(RejectedError):
     """A storage or memory failure prevents reading the checkpoint, which may be intact."""
 

@@ -1,7 +1,7 @@
-"""Finds the newest valid checkpoint on the volume and turns its files into a state dict.
+"""Verifies a checkpoint in the runtime's own format and turns its files into a state dict.
 
 Each file is read once and kept in memory, so the bytes that are loaded are exactly the bytes that were verified. For a
-sharded model, which may not fit into one rank, the tensors stay on the volume instead (see `lazy`). `opening` calls
+sharded model, which may not fit into one rank, the tensors stay on the volume instead (see `lazy`). `loading` calls
 this module on rank 0.
 """
 
@@ -30,7 +30,6 @@ from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
-    ForeignError,
     FrozenFileError,
     Manifest,
     RejectedError,
@@ -39,7 +38,7 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.slices import merge_shards
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE
-from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.serialization.frozen import FrozenTensors, select_equal
 from disttrain_runtime.serialization.structure import unflatten_state
@@ -54,28 +53,6 @@ class VerifiedCheckpoint:
     digest: str
     files: Mapping[str, bytes]
     """The contents of the files that were read. For a lazy checkpoint, a tensor file has its block digests instead."""
-
-
-@dataclass(frozen=True, slots=True)
-class SearchResult:
-    """The newest valid checkpoint, if any, and the newer ones that were skipped."""
-
-    verified: VerifiedCheckpoint | None
-    skipped: tuple[str, ...] = ()
-    """One message for each skipped checkpoint."""
-    rejected: frozenset[int] = frozenset()
-    """The steps of the skipped checkpoints."""
-    foreign: tuple[str, ...] = ()
-    """The messages about intact checkpoints of another job or task."""
-    unreadable: tuple[str, ...] = ()
-    """The messages about checkpoints that could not be read and may be intact."""
-    source: str = "volume"
-    is_repairable: bool = False
-    """Whether a checkpoint was skipped only because of its frozen parameters."""
-
-
-Verify = Callable[[Path, int, ExpectedCheckpoint], VerifiedCheckpoint]
-"""`verify` or `verify_lazily`."""
 
 
 def verify(
@@ -115,31 +92,6 @@ def verify_lazily(path: Path, step: int, expected: ExpectedCheckpoint) -> Verifi
         sizes = {entry.name: entry.bytes for entry in manifest.files}
         _check_model_tensors(assemble_lazily(path, files.items(), sizes), manifest.fingerprint)
     return VerifiedCheckpoint(manifest, digest, files)
-
-
-def find_latest(volume: Volume, expected: ExpectedCheckpoint, verify: Verify = verify) -> SearchResult:
-    """Try the checkpoints from newest to oldest and return the first valid one. Raises OSError if listing fails."""
-    skipped: list[str] = []
-    foreign: list[str] = []
-    unreadable: list[str] = []
-    rejected: set[int] = set()
-    is_repairable = False
-    for step in volume.steps():
-        try:
-            return SearchResult(
-                verify(volume.path(step), step, expected), tuple(skipped), frozenset(rejected), tuple(foreign)
-            )
-        except RejectedError as error:
-            skipped.append(f"step {step}: {error}")
-            rejected.add(step)
-            is_repairable |= isinstance(error, FrozenFileError)
-            if isinstance(error, ForeignError):
-                foreign.append(skipped[-1])
-            elif isinstance(error, UnreadableError):
-                unreadable.append(skipped[-1])
-    return SearchResult(
-        None, tuple(skipped), frozenset(rejected), tuple(foreign), tuple(unreadable), is_repairable=is_repairable
-    )
 
 
 def _select_frozen(files: Mapping[str, bytes], frozen: FrozenTensors) -> dict[str, dict[str, Tensor]]:

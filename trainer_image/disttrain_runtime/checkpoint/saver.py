@@ -119,11 +119,6 @@ class Saver:
         return self._writer.pid
 
     @property
-    def fence(self) -> Fence:
-        """The fence that guards this saver's commits."""
-        return self._fence
-
-    @property
     def latest_step(self) -> int | None:
         """The step of the most recent save, whether committed or still in progress."""
         if self._pending is not None:

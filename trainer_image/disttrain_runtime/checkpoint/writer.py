@@ -39,7 +39,7 @@ from disttrain_runtime.checkpoint.sharded import (
 from disttrain_runtime.checkpoint.sharing import FileWriter, count_linked_bytes
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.errors import FencedError
+from disttrain_runtime.errors import FencedError, StorageError
 from disttrain_runtime.system.durable import sync_directory, write_file
 from disttrain_runtime.system.wording import choose_wording, name_storage
 
@@ -238,6 +238,15 @@ _UNSUPPORTED_ERRNOS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 def classify_os_error(error: OSError) -> str:
     """Return the `CheckpointProblem` reason for an error of the volume."""
     return REASONS.get(error.errno or 0, "IOError")
+
+
+@contextmanager
+def convert_os_errors(volume: Volume) -> Iterator[None]:
+    """Turn an OSError before training into a StorageError that explains it."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(f"training was not started, because {describe_os_error(error, volume)}") from error
 
 
 def describe_os_error(error: OSError, volume: Volume) -> str:

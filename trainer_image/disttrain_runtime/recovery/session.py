@@ -46,6 +46,7 @@ from disttrain_runtime.errors import (
     LaunchError,
     PeerGoneError,
     RecoveryError,
+    StateMismatchError,
     TrainingStopped,
     WorkerError,
     is_peer_failure,
@@ -255,7 +256,13 @@ class TrainingSession:
         if not self._is_first_group and self._script_group is not None:
             self._script_group.recreate()
         self._is_first_group = False
-        result = self._client.train(self._join(named_checkpoint, read_step))
+        start = self._join(named_checkpoint, read_step)
+        try:
+            result = self._client.train(start)
+        except StateMismatchError as error:
+            if start.checkpoint is not None and self.checks.is_pending:
+                self.checkpoints.reject(start.checkpoint, str(error))
+            raise
         self.finish_steps()
         self._finish_saving()
         return result
@@ -435,6 +442,8 @@ class TrainingSession:
             message = json.dumps(asdict(self.checkpoints.restore(named_checkpoint, read_step)), default=str).encode()
         fields = json.loads(self.group.broadcast_bytes(message))
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
+        if checkpoint.changed_settings:
+            self.checks.add_unchecked(f"the effect of settings that have changed ({checkpoint.changed_settings})")
         return Start(step=checkpoint.step, checkpoint=checkpoint)
 
     def _transfer_state(self, sources: Mapping[int, int]) -> Start:

@@ -12,16 +12,16 @@ import pytest
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
-from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directory, hash_without_times
+from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.framework.files import ScriptCheckpoint, SourceChangedError, seal_draft
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
-from disttrain_runtime.errors import EntrypointError, FencedError, RunChangedError
+from disttrain_runtime.errors import EntrypointError, FencedError, InexactRecoveryError, RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
 
 pytestmark = pytest.mark.torch
 
-CALL = CallIdentity(framework="Trainer", model="m", settings="s", output_dir="out")
+CALL = CallIdentity(framework="Trainer", model="m", settings={"epochs": "4"}, output_dir="out")
 
 
 class Events(Reporter):
@@ -177,13 +177,15 @@ def record(position, *, is_finished=False, job_uid="a", **changes):
         pytest.param([record(1, is_finished=True), record(2, data=2)], record(1, data=2), 2, id="skip to known data"),
         pytest.param([record(1, is_finished=True), record(2, data=2)], record(1, data=3), 3, id="other position"),
         pytest.param([record(1)], record(1, data=2), 1, id="data that changes in each run"),
-        pytest.param([record(1)], record(1, settings="other"), 2, id="other settings"),
+        pytest.param([record(1)], record(1, settings={}), 1, id="generated setting"),
+        pytest.param([record(1)], record(1, settings={}, job_uid="b"), 2, id="other settings in another job"),
+        pytest.param([record(1, is_finished=True)], record(1, settings={}), 2, id="skip to other settings"),
         pytest.param([record(1)], record(1, model="other"), 2, id="other model"),
     ],
 )
 def test_chooses_the_directory_of_a_call(recorded, call, expected):
     records = {f"call-{r.position:04d}": r for r in recorded}
-    assert choose_directory([call], records, allow_changes=False) == f"call-{expected:04d}"
+    assert choose_directories([call], records, allow_changes=False) == [f"call-{expected:04d}"]
 
 
 def test_named_checkpoint_counts_only_when_the_call_first_begins(tmp_path):
@@ -248,7 +250,7 @@ def test_older_incarnation_cannot_commit(tmp_path):
 
 def test_resume_policy(tmp_path):
     start(tmp_path).save(40, is_finished=True)
-    longer = {"args": ("--epochs=8",), "call": replace(CALL, settings="more epochs")}
+    longer = {"args": ("--epochs=8",), "call": replace(CALL, settings={"epochs": "8"})}
 
     same = start(tmp_path, uid="b")
     assert same.events.last(Restore).inherited_path
@@ -301,3 +303,56 @@ def test_manifest_cannot_leave_its_directory(tmp_path, name):
     manifest, _ = decode((start(tmp_path).save(1) / "manifest.json").read_bytes())
     with pytest.raises(RejectedError, match="invalid file"):
         decode(encode(replace(manifest, files=(replace(manifest.files[0], name=name),)))[0])
+
+
+def test_restart_names_changed_settings(tmp_path):
+    start(tmp_path).save(10)
+    found = Rank(tmp_path, incarnation=2, call=replace(CALL, settings={**CALL.settings, "name": "x"})).restore()
+    assert (found.step, found.changed_settings) == (10, "name")
+
+
+def test_next_program_with_other_settings_does_not_continue_a_failed_one(tmp_path):
+    start(tmp_path).save(10)
+    assert Rank(tmp_path, call=replace(CALL, settings={})).restore().path is None
+
+
+def test_start_beside_other_checkpoints_says_why(tmp_path):
+    start(tmp_path).save(10)
+    rank = start(tmp_path, incarnation=2, call=replace(CALL, model="other"))
+    assert rank.events.last(Restore).skipped == (
+        "step 10 of call-0001: it belongs to another training call, which differs in the model",
+    )
+
+
+def test_rejected_checkpoint_is_skipped_and_kept(tmp_path):
+    first = start(tmp_path)
+    first.save(10)
+    rejected = first.save(20)
+    Rank(tmp_path, incarnation=2, rank=1).reject(Rank(tmp_path, incarnation=2).restore(), "head.weight differs")
+
+    restarted = Rank(tmp_path, incarnation=3)
+    assert restarted.restore().step == 10
+    assert restarted.events.last(Restore).skipped == ("step 20: it was rejected after loading: head.weight differs",)
+    restarted.save(25)
+    assert rejected.exists()
+
+
+def test_rejection_does_not_apply_to_a_new_save_of_the_step(tmp_path):
+    first = start(tmp_path)
+    first.save(10)
+    first.save(20)
+    first.reject(first.restore(), "head.weight differs")
+    start(tmp_path, incarnation=2).save(20)
+    assert Rank(tmp_path, incarnation=3).restore().step == 20
+
+
+@pytest.mark.parametrize("has_remote", [False, True])
+def test_job_fails_if_every_checkpoint_is_rejected(tmp_path, has_remote):
+    rank = start(tmp_path, remote=f"file://{tmp_path}/bucket" if has_remote else None)
+    rank.save(10)
+    rank.finish()
+    rank.reject(rank.restore(), "head.weight differs")
+    with pytest.raises(InexactRecoveryError, match=r"step 10: .*head\.weight differs.*Always.*step 0"):
+        rank.restore()
+    rank.begin_call(CALL)  # This stops the mirror process.
+    assert Rank(tmp_path, uid="corrected").restore().step == 10

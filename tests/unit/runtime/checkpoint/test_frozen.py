@@ -25,8 +25,9 @@ from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprin
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.restore import assemble, find_latest, verify
+from disttrain_runtime.checkpoint.restore import assemble, verify
 from disttrain_runtime.checkpoint.saver import Saver
+from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.checkpoint.writer import write_checkpoint
 from disttrain_runtime.strategies.snapshot import StateSnapshot

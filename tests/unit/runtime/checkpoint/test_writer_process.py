@@ -18,10 +18,10 @@ from disttrain_runtime.checkpoint import writer_main, writer_process
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode
-from disttrain_runtime.checkpoint.opening import open_volume
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
 from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
+from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, write_checkpoint
 from disttrain_runtime.checkpoint.writer_main import attempt

@@ -10,7 +10,7 @@ The script's own checkpoints are linked or copied into these directories (see `f
 deletes a file of the script, and the script's rotation never deletes a verified checkpoint.
 """
 
-from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
+from disttrain_runtime.checkpoint.framework.calls import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.checkpoint.framework.checkpoints import FrameworkCheckpoints, StartingPoint
 
-__all__ = ["CallIdentity", "FrameworkCheckpoints", "StartingPoint", "hash_description"]
+__all__ = ["CallIdentity", "FrameworkCheckpoints", "StartingPoint", "flatten_settings", "hash_description"]

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.paths import CALL_PREFIX
+from disttrain_runtime.serialization.digests import summarize_names
 
 CALL_RECORD = "call.json"
 _RANK_ARGUMENT = re.compile(r"--(local|node|machine)[-_]rank[= ]\d+")
@@ -24,13 +25,13 @@ _TIME = re.compile(r"\d{8,}([-_T]?\d+)*|\d+([-_:T]\d\d+){2,}|\d\d:\d\d")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallIdentity:
-    """What a call trains. `model` and `settings` must be the same in every process that runs the script."""
+    """What a call trains. `model` must be the same in every process that runs the script."""
 
     framework: str
     model: str
     """A hash of whatever must match for a checkpoint to be loadable, such as the names and shapes of the weights."""
-    settings: str
-    """A hash of the hyperparameters. It must not depend on the rank, the world size, the time or any path."""
+    settings: Mapping[str, str]
+    """The hyperparameters, from `flatten_settings`. They should not depend on the rank, the time or any path."""
     output_dir: str
     data: int = 0
     """A fingerprint of the training data. It may differ between ranks, and in a script that shuffles without a seed."""
@@ -61,6 +62,37 @@ def hash_description(description: object) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
+def flatten_settings(settings: Mapping[str, object], prefix: str = "") -> dict[str, str]:
+    """Return nested settings by their dotted names. Anything but a number is hashed, because it may be a secret."""
+    flat: dict[str, str] = {}
+    for name, value in settings.items():
+        if isinstance(value, Mapping):
+            flat |= flatten_settings(value, f"{prefix}{name}.")
+        else:
+            flat[f"{prefix}{name}"] = str(value) if isinstance(value, int | float | None) else hash_description(value)
+    return flat
+
+
+def list_changed_settings(old: CallIdentity, new: CallIdentity) -> list[str]:
+    """Return the names of the settings that differ."""
+    return sorted(name for name in {*old.settings, *new.settings} if old.settings.get(name) != new.settings.get(name))
+
+
+def describe_other_call(record: CallRecord, call: CallRecord) -> str:
+    """Return why `call` does not continue the call of `record`."""
+    old = record.identity
+    new = call.identity
+    is_changed = {
+        "the model": (old.framework, old.model) != (new.framework, new.model),
+        "the script's arguments": record.program != call.program,
+        "its position in the script": record.position != call.position,
+        "the data": old.data != new.data,
+        "the output directory": old.output_dir != new.output_dir,
+    }
+    names = summarize_names([*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])])
+    return f"it belongs to {'a finished' if record.is_finished else 'another'} training call, which differs in {names}"
+
+
 def remove_times(text: str) -> str:
     """Return the text without its dates and times."""
     return _TIME.sub("", text)
@@ -80,12 +112,16 @@ def find_used_directories(first_call: CallRecord, records: Mapping[str, CallReco
         name
         for name, record in records.items()
         if (record.job_uid, record.incarnation) == (first_call.job_uid, first_call.incarnation)
-        and (record.is_finished or record.program != first_call.program)
+        and (
+            record.is_finished
+            or record.program != first_call.program
+            or record.identity.settings != first_call.identity.settings
+        )
     )
 
 
 def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> int:
-    """Return how well a record fits a call, from 0 (it is of another call) to 3.
+    """Return how well a record fits a call, from 0 (it is of another call) to 4.
 
     Args:
         record: A record from the volume or from remote storage.
@@ -94,7 +130,7 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     """
     old, new = record.identity, call.identity
     if (old, record.program) == (new, call.program):
-        return 3
+        return 4
     if (old.framework, old.model, record.position) != (new.framework, new.model, call.position):
         return 0
     # Other data means another fold, or a fingerprint that changes in each run, which must not cost an unfinished call.
@@ -103,22 +139,25 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     # If the recorded call has finished, the script may have skipped it, and this one may be the next fold.
     # With other arguments, it may be an earlier fold of the shell line that has failed.
     is_same_program = record.program_without_times == call.program_without_times
-    if old.settings == new.settings and is_same_program and not record.is_finished:
-        return 2
+    if is_same_program and not record.is_finished:
+        if old.settings == new.settings:
+            return 3
+        if record.job_uid == call.job_uid:  # The same code has generated another value, such as the name of the run.
+            return 2
     return 1 if allow_changes and record.job_uid != call.job_uid else 0
 
 
-def choose_directory(
+def choose_directories(
     calls: Sequence[CallRecord], records: Mapping[str, CallRecord], *, allow_changes: bool, used: Collection[str] = ()
-) -> str:
-    """Return the directory for the last of this process's `calls`. Those in `used` belong to other programs."""
+) -> list[str]:
+    """Return the directory for each of this process's `calls`. Those in `used` belong to other programs."""
     taken = list(used)
     for call in calls:
         ratings = {n: rate_match(r, call, allow_changes=allow_changes) for n, r in records.items() if n not in taken}
         matches = sorted((name for name in ratings if ratings[name]), key=lambda name: (-ratings[name], name))
         names = (f"{CALL_PREFIX}{number:04d}" for number in itertools.count(call.position))
         taken.append(matches[0] if matches else next(n for n in names if n not in records and n not in taken))
-    return taken[-1]
+    return taken[len(used) :]
 
 
 def encode_call(record: CallRecord) -> bytes:

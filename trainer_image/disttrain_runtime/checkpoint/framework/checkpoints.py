@@ -8,7 +8,6 @@ is collective. The integration broadcasts what rank zero returns.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import sys
 import threading
@@ -19,40 +18,45 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
-from disttrain_runtime.checkpoint.checkpointer import MAX_SAVE_FRACTION
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.framework.calls import (
     CALL_RECORD,
     CallIdentity,
     CallRecord,
-    choose_directory,
+    choose_directories,
+    describe_other_call,
     encode_call,
     find_used_directories,
     hash_description,
     hash_without_times,
+    list_changed_settings,
     rate_match,
 )
 from disttrain_runtime.checkpoint.framework.files import (
     ScriptCheckpoint,
     SourceChangedError,
+    parse_call_record,
     read_call_records,
     seal_draft,
+    verify_checkpoint,
 )
-from disttrain_runtime.checkpoint.framework.search import CheckpointSearch, FoundCheckpoint
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, Manifest, RejectedError, Sampling
-from disttrain_runtime.checkpoint.opening import convert_os_errors, open_run, record_run, truncate_reasons
-from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, mark_verified
-from disttrain_runtime.checkpoint.remote.uploader import RemoteUploader
-from disttrain_runtime.checkpoint.volume import REMOVING, Volume
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
+from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
+from disttrain_runtime.checkpoint.search import truncate_reasons
+from disttrain_runtime.checkpoint.store import CheckpointStore
+from disttrain_runtime.checkpoint.volume import REMOVING, WRITING, Volume
 from disttrain_runtime.checkpoint.writer import (
     apply_retention,
     classify_os_error,
     commit_draft,
+    convert_os_errors,
     describe_os_error,
     make_checkpoint_event,
 )
@@ -60,9 +64,9 @@ from disttrain_runtime.checkpoint.writer_main import NICENESS
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.run_record import RunRecord, build_record
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
-from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
+from disttrain_runtime.system.schedule import StepTime
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +86,8 @@ class StartingPoint:
         is_verified: Whether `path` is a verified checkpoint of this call.
         world_size: The size of the group that wrote a verified checkpoint.
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
+        digest: The digest of a verified checkpoint's manifest.
+        changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
     """
 
     path: Path | None = None
@@ -89,6 +95,8 @@ class StartingPoint:
     is_verified: bool = False
     world_size: int | None = None
     is_finished: bool = False
+    digest: str = ""
+    changed_settings: str = ""
 
 
 class FrameworkCheckpoints:
@@ -100,9 +108,7 @@ class FrameworkCheckpoints:
 
     def __init__(self, config: WorkerConfig, reporter: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
         self._config, self._reporter, self._clock = config, reporter, clock
-        checkpoint = config.run.checkpoint
-        self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
-        self._uploader = RemoteUploader(config, reporter)
+        self._store = CheckpointStore(config, reporter)
         self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
@@ -112,14 +118,13 @@ class FrameworkCheckpoints:
         self._calls: list[CallRecord] = []
         self._used: frozenset[str] = frozenset()
         """The directories of earlier programs of the command."""
-        self._fence: Fence | None = None
-        self._save_seconds = self._stalled_seconds = 0.0
+        self._stalled_seconds = 0.0
         self._reset_call()
 
     def _reset_call(self) -> None:
         self._volume: Volume | None = None
         self._rejected: set[int] = set()
-        self._last_save = StepTime(0, self._clock())
+        self._store.last_save = StepTime(0, self._clock())
         self._has_failed = False
         self.committed_step: int | None = None
         """The latest step of the current call that this rank has committed or restored."""
@@ -132,14 +137,14 @@ class FrameworkCheckpoints:
     def begin_call(self, identity: CallIdentity) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order."""
         self.wait()
-        self._uploader.close()
+        self._store.stop_uploads()
         self._calls.append(
             CallRecord(
                 identity=identity,
                 position=len(self._calls) + 1,
                 program=hash_description(sys.argv),
                 program_without_times=hash_without_times(sys.argv),
-                job_uid=self._holder.job_uid,
+                job_uid=self._store.holder.job_uid,
             )
         )
         self._reset_call()
@@ -150,11 +155,7 @@ class FrameworkCheckpoints:
         self._calls[-1] = replace(self._calls[-1], incarnation=config.identity.incarnation)
         if not self._pending:
             self._drafts.clear()
-        if config.rank_info.rank != 0:
-            self._uploader.close()
-            self._fence = None
-        elif self._fence is not None:
-            self._fence = self._fence.with_holder(self._holder)
+        self._store.join(config.identity, is_rank_zero=config.rank_info.rank == 0)
 
     def set_data_fingerprint(self, data: int) -> None:
         """Replace the fingerprint of the current call by that of rank zero, so that all ranks use one directory."""
@@ -173,62 +174,64 @@ class FrameworkCheckpoints:
         Raises:
             RunChangedError: The checkpoints are from a different run.
             EntrypointError: The checkpoint from which the call first started is needed and is gone.
+            InexactRecoveryError: This job has failed to restore each of the checkpoints.
             StorageError: The volume or remote storage cannot be used.
             FencedError: A newer incarnation has claimed the volume.
         """
         self.wait()
-        job_dir, run = self._config.job_dir, self._run_record
-        if job_dir is None:
-            return self._start_unverified(named, read_step, Restore(step=0, source="none"))
-        root, fence, archive = open_run(job_dir, self._holder, run, self._config.run.checkpoint.resume)
-        self._fence = fence
-        with convert_os_errors(root):
-            if len(self._calls) == 1:
-                self._used = find_used_directories(self._calls[0], read_call_records(job_dir))
-            volume, recorded = self._locate_call()
-            self._volume = volume
-            volume.create()
-            sync_directory(root.checkpoints)
-            volume.recover_replaced()
-            self._uploader.open(run, volume.call)
-            search = CheckpointSearch(volume, self._expected)
-            found = search.find(self._uploader.make_fetcher(fence, self._expected), self._is_same_call)
-            record_run(root, fence, run)
-            start = self._make_starting_point(volume, found) if found is not None else None
-            first = _choose_first_start(recorded, named, self._holder.job_uid, allow_changes=self._allows_changes)
-            if found is None and named is None and first is not None and not first.exists():
-                raise EntrypointError(
-                    f"this training call first started from {first}, which no longer exists, and it has no verified "
-                    "checkpoint yet. Keep such checkpoints in $DISTTRAIN_JOB_DIR. Restore that one, or set "
-                    "spec.checkpoint.resume to Never to run the script from the beginning"
-                )
-            self._calls[-1] = replace(self._calls[-1], start=str(first.absolute()) if first is not None else None)
-            with fence.locked():
-                record = replace(self._calls[-1], is_finished=start is not None and start.is_finished)
-                replace_file(volume.checkpoints / CALL_RECORD, encode_call(record))
-                volume.sweep()
-        self._rejected = search.rejected
-        if found is None and named is not None and first != named.absolute():
-            search.skipped.append(f"{named}: this call wrote it, but it was never verified")
-        skipped = truncate_reasons(tuple(search.skipped))
-        message = Restore(step=0, source="none", skipped=skipped, archive_path=str(archive or ""))
-        message = replace(message, call=paths.parse_call_number(volume.checkpoints.name))
-        if found is None or start is None:
-            return self._start_unverified(first, read_step, message)
-        mark_verified(volume.path(start.step))
-        self.committed_step, self._last_save = start.step, StepTime(start.step, self._clock())
-        self._uploader.offer(fence, start.step)
-        inherited = str(start.path) if found.manifest.job_uid != self._holder.job_uid else ""
-        self._reporter.report_restore(
-            replace(message, step=start.step, source=found.source, digest=found.digest, inherited_path=inherited)
-        )
+        if self.is_enabled:
+            with convert_os_errors(self._store.volume):
+                start, message = self._find_starting_point(self._store.claim(), named)
+        else:
+            start = StartingPoint(path=named)
+            message = Restore(step=0, source="none")
+        if not start.is_verified and start.path is not None:
+            start = replace(start, step=read_step(start.path))
+            message = replace(message, step=start.step, source="script" if start.step else "none")
+        self.committed_step = start.step if start.is_verified else None
+        self._store.last_save = StepTime(start.step, self._clock())
+        self._reporter.report_restore(message)
         return start
 
-    def _start_unverified(self, path: Path | None, read_step: Callable[[Path], int], message: Restore) -> StartingPoint:
-        step = read_step(path) if path is not None else 0
-        self.committed_step, self._last_save = None, StepTime(step, self._clock())
-        self._reporter.report_restore(replace(message, step=step, source="script" if step else "none"))
-        return StartingPoint(path=path, step=step)
+    def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
+        root = self._store.volume
+        if len(self._calls) == 1:
+            self._used = find_used_directories(self._calls[0], read_call_records(root.job_dir))
+        volume, recorded = self._locate_call()
+        self._volume = volume
+        volume.create()
+        sync_directory(root.checkpoints)
+        volume.recover_replaced()
+        result, message = self._store.find(
+            volume, self._expected, verify_checkpoint, partial(self._verify_download, [])
+        )
+        self._rejected = result.rejected
+        skipped = [*_describe_torn_drafts(volume, message.step), *result.skipped]
+        first = _choose_first_start(recorded, named, fence.holder.job_uid, allow_changes=self._allows_changes)
+        if result.verified is not None:
+            start = self._make_starting_point(volume, result.verified)
+        elif named is None and first is not None and not first.exists():
+            raise EntrypointError(
+                f"this training call first started from {first}, which no longer exists, and it has no verified "
+                "checkpoint yet. Keep such checkpoints in $DISTTRAIN_JOB_DIR. Restore that one, or set "
+                "spec.checkpoint.resume to Never to run the script from the beginning"
+            )
+        else:
+            start = StartingPoint(path=first)
+            skipped += self._describe_other_calls()
+            if named is not None and first != named.absolute():
+                skipped.append(f"{named}: this call wrote it, but it was never verified")
+        self._calls[-1] = replace(self._calls[-1], start=str(first.absolute()) if first is not None else None)
+        with fence.locked():
+            record = replace(self._calls[-1], is_finished=start.is_finished)
+            replace_file(volume.checkpoints / CALL_RECORD, encode_call(record))
+            volume.sweep()
+        return start, replace(message, skipped=truncate_reasons(skipped), call=paths.parse_call_number(volume.call))
+
+    def reject(self, start: StartingPoint, reason: str) -> None:
+        """Make this job skip the checkpoint of `start`, if it has one. See `CheckpointStore.reject`. Any rank."""
+        if start.path is not None:
+            self._store.reject(start.digest, reason)
 
     def resume(self, step: int, source: str = "survivor") -> None:
         """Continue with state from surviving ranks, and fence older incarnations. Rank zero only.
@@ -236,11 +239,7 @@ class FrameworkCheckpoints:
         This does not wait for the volume, because a full or hanging disk is no reason to lose that state.
         """
         if self._config.job_dir is not None:
-            if self._fence is None:
-                self._fence = Fence(self._config.job_dir, self._holder, lazy_claim=True)
-                # The previous rank zero may have died while saving, and its save is now fenced. So one is due at once.
-                self._last_save = StepTime(max(step - 1, 0), -math.inf)
-            self._pending.append(self._executor.submit(_claim, self._fence))
+            self._pending.append(self._executor.submit(_claim, self._store.inherit(step)))
         self._reporter.report_restore(Restore(step=step, source=source))
 
     def is_due(self, step: int) -> bool:
@@ -252,13 +251,13 @@ class FrameworkCheckpoints:
         if not self.is_enabled:
             return False
         self.poll()
-        if self._pending and self._schedule.every_steps is None:
+        if self._pending and self._config.run.checkpoint.every_steps is None:
             return False
-        return self._schedule.is_due(self._last_save, step, self._clock(), self._save_seconds / MAX_SAVE_FRACTION)
+        return self._store.is_due(step, self._clock())
 
     def steps_until_due(self, step: int) -> int | None:
         """Return the number of steps to the next step-based save, or None if there is none."""
-        return self._schedule.steps_until(step) if self.is_enabled else None
+        return self._store.steps_until_due(step) if self.is_enabled else None
 
     def create_draft(self, step: int) -> Path | None:
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
@@ -273,7 +272,7 @@ class FrameworkCheckpoints:
             return None
         began = time.monotonic()
         self._wait_for_commits(MAX_PENDING_COMMITS - 1)
-        self._last_save = StepTime(step, self._clock())
+        self._store.last_save = StepTime(step, self._clock())
         try:
             volume = self._open_call()
             name = f"{step:08d}-{uuid.uuid4().hex[:8]}"
@@ -294,15 +293,15 @@ class FrameworkCheckpoints:
                 call may overwrite.
         """
         try:
-            fence = self._fence or Fence(self._open_call().job_dir, self._holder).adopt_claim()
+            fence = self._store.fence or Fence(self._open_call().job_dir, self._store.holder).adopt_claim()
             script = ScriptCheckpoint(source, draft, link=not is_finished) if source is not None else None
         except OSError as error:
             self.abandon(draft, step, error)
             return
         record = replace(self._calls[-1], is_finished=is_finished)
         if source is None:  # The script would have waited for its own save anyway.
-            self._save_seconds = time.monotonic() - self._drafts[draft]
-            self._stalled_seconds += self._save_seconds
+            self._store.save_seconds = time.monotonic() - self._drafts[draft]
+            self._stalled_seconds += self._store.save_seconds
         self._pending.append(self._executor.submit(self._commit, self._open_call(), fence, draft, step, record, script))
 
     def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
@@ -316,7 +315,7 @@ class FrameworkCheckpoints:
         """Report the commits and uploads that have ended. Raises FencedError."""
         while self._pending and self._pending[0].done():
             self._report(self._pending.popleft().result())
-        self._uploader.poll()
+        self._store.poll_uploads()
 
     def wait(self) -> bool:
         """Wait for all commits, and return whether the last save succeeded. Raises FencedError."""
@@ -326,7 +325,7 @@ class FrameworkCheckpoints:
     def finish(self) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage."""
         is_saved = self.wait()
-        self._uploader.flush()
+        self._store.wait_for_uploads()
         return is_saved
 
     def _wait_for_commits(self, remaining: int) -> None:
@@ -389,13 +388,10 @@ class FrameworkCheckpoints:
     def _report(self, event: Checkpoint | CheckpointProblem | None) -> None:
         if event is None:
             return
-        self._reporter.report_checkpoint(event)
+        self._store.report_save(event, self._volume.call if self._volume is not None else "")
         self._has_failed = isinstance(event, CheckpointProblem)
         if isinstance(event, Checkpoint):
             self.committed_step = event.step
-            if self._fence is not None:
-                self._uploader.open(self._run_record, self._open_call().call)
-                self._uploader.offer(self._fence, event.step, is_new=True)
 
     def _describe_problem(self, step: int, error: BaseException | str) -> CheckpointProblem:
         assert self._config.job_dir is not None
@@ -424,22 +420,55 @@ class FrameworkCheckpoints:
     def _locate_call(self) -> tuple[Volume, CallRecord | None]:
         assert self._config.job_dir is not None
         records = read_call_records(self._config.job_dir)
-        name = choose_directory(self._calls, records, allow_changes=self._allows_changes, used=self._used)
+        name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
         return Volume(self._config.job_dir, name), records.get(name)
 
-    def _is_same_call(self, record: CallRecord) -> bool:
-        return rate_match(record, self._calls[-1], allow_changes=self._allows_changes) > 0
+    def _describe_other_calls(self) -> list[str]:
+        """Say why the current call does not continue the checkpoints that could be taken for its own."""
+        job_dir = self._store.volume.job_dir
+        call = self._calls[-1]
+        records = read_call_records(job_dir)
+        own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)
+        return [
+            f"step {step} of {name}: {describe_other_call(record, call)}"
+            for name, record in sorted(records.items())
+            if name not in (*own, *self._used) and (record.position == call.position or not record.is_finished)
+            for step in Volume(job_dir, name).steps()[:1]
+        ]
 
-    def _make_starting_point(self, volume: Volume, found: FoundCheckpoint) -> StartingPoint:
-        step, record = found.manifest.step, found.record
-        # With `resume: Always`, a finished call continues if its settings have changed, as for more epochs.
-        is_finished = record.is_finished and record.identity.settings == self._calls[-1].identity.settings
+    def _verify_download(
+        self, finished_calls: list[CallIdentity], path: Path, step: int, expected: ExpectedCheckpoint
+    ) -> VerifiedCheckpoint:
+        """Verify a remote checkpoint, whose directory may have been that of another call on an earlier volume.
+
+        `finished_calls` collects the other calls that have finished, because their earlier checkpoints look unfinished.
+        """
+        try:
+            verified = verify_checkpoint(path, step, expected)
+        except RejectedError:
+            self._store.volume.discard(path)  # The next search would take it for a checkpoint of this call.
+            raise
+        record = parse_call_record(verified)
+        call = self._calls[-1]
+        if record.identity not in finished_calls and rate_match(record, call, allow_changes=self._allows_changes):
+            return verified
+        if record.is_finished:
+            finished_calls.append(record.identity)
+        self._store.volume.discard(path)
+        raise RejectedError(describe_other_call(record, call))
+
+    def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
+        record = parse_call_record(found)
+        changed = list_changed_settings(record.identity, self._calls[-1].identity)
         return StartingPoint(
-            path=volume.path(step),
-            step=step,
+            path=volume.path(found.manifest.step),
+            step=found.manifest.step,
             is_verified=True,
             world_size=found.manifest.world_size,
-            is_finished=is_finished,
+            # With `resume: Always`, a finished call continues if its settings have changed, as for more epochs.
+            is_finished=record.is_finished and not changed,
+            digest=found.digest,
+            changed_settings=summarize_names(changed),
         )
 
     @property
@@ -451,14 +480,11 @@ class FrameworkCheckpoints:
         fingerprint = Fingerprint(parameters=(), optimizer="")  # The record of the call identifies the model.
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=_NO_SAMPLING, fingerprint=fingerprint)
 
-    @property
-    def _holder(self) -> FenceHolder:
-        return FenceHolder(self._config.identity.job_uid, self._config.identity.incarnation)
 
-    @property
-    def _run_record(self) -> RunRecord:
-        identity = self._config.identity
-        return identity.record or build_record(identity.job_uid, self._config.run, {})
+def _describe_torn_drafts(volume: Volume, restored_step: int) -> list[str]:
+    steps = {int(path.name.removeprefix(WRITING).partition("-")[0]) for path in volume.list_drafts()}
+    newer = sorted((step for step in steps if step > restored_step), reverse=True)
+    return [f"step {step}: it is incomplete, because its save was interrupted" for step in newer]
 
 
 def _choose_first_start(

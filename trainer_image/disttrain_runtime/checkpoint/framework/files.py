@@ -16,12 +16,12 @@ from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
     ExpectedCheckpoint,
     FileEntry,
-    Manifest,
     RejectedError,
     UnreadableError,
     check,
 )
-from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
+from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 
@@ -97,20 +97,15 @@ def seal_draft(draft: Path, source: ScriptCheckpoint | None) -> tuple[FileEntry,
     return tuple(entries[name] for name in sorted(entries))
 
 
-def read_checkpoint(volume: Volume, step: int, expected: ExpectedCheckpoint) -> tuple[Manifest, str, CallRecord]:
-    """Return the manifest of a checkpoint, its digest and the record of the call. Raises RejectedError."""
-    with CheckpointReader(volume.path(step)) as reader:
-        manifest, digest = reader.read_manifest()
-        check(manifest, expected, step)
-        record = decode_call(reader.read(CALL_RECORD, at_most=MAX_BYTES))
-    if record is None:
-        raise RejectedError(f"{CALL_RECORD} cannot be read")
-    return manifest, digest, record
-
-
-def verify_files(path: Path, manifest: Manifest) -> None:
-    """Compare every file with its size and digest. Raises RejectedError."""
+def verify_checkpoint(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+    """Compare every file with its size and digest, and keep only the record of the call. Raises RejectedError."""
     with CheckpointReader(path) as reader:
+        manifest, manifest_digest = reader.read_manifest()
+        check(manifest, expected, step)
+        verified = VerifiedCheckpoint(
+            manifest, manifest_digest, {CALL_RECORD: reader.read(CALL_RECORD, at_most=MAX_BYTES)}
+        )
+        parse_call_record(verified)
         for entry in manifest.files:
             with reader.open_files([entry.name]) as (file,):
                 try:
@@ -121,6 +116,15 @@ def verify_files(path: Path, manifest: Manifest) -> None:
                 raise RejectedError(f"{entry.name} has {size} bytes instead of {entry.bytes}")
             if digest != entry.sha256:
                 raise RejectedError(f"{entry.name} does not match its digest")
+    return verified
+
+
+def parse_call_record(checkpoint: VerifiedCheckpoint) -> CallRecord:
+    """Return the record of the call that wrote a checkpoint. Raises RejectedError."""
+    record = decode_call(checkpoint.files[CALL_RECORD])
+    if record is None:
+        raise RejectedError(f"{CALL_RECORD} cannot be read")
+    return record
 
 
 def read_call_records(job_dir: Path) -> dict[str, CallRecord]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
+from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 
 NAME = "Lightning"
@@ -99,13 +99,13 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
     for name, owner in (("model", model), ("data", trainer.datamodule)):
         if owner is not None:
             attributes = {key: value for key, value in vars(owner).items() if key[0] != "_" and key != "training"}
-            settings[name] = [_select_settings(attributes), _select_settings(owner.hparams)]
+            settings[name] = {**_select_settings(attributes), "hparams": _select_settings(owner.hparams)}
     with suppress(AttributeError, TypeError, NotImplementedError):
         settings["samples"] = len(trainer.fit_loop._data_source.instance.dataset)
     return CallIdentity(
         framework=NAME,
         model=hash_description([type(model).__qualname__, shapes]),
-        settings=hash_description(settings),
+        settings=flatten_settings(settings),
         output_dir=str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir),
         data=fingerprint_data(_find_data(trainer, model)),
     )

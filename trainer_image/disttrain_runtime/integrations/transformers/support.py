@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
+from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
@@ -68,7 +68,7 @@ def _describe_call(trainer: Any) -> CallIdentity:
     return CallIdentity(
         framework=INTEGRATION,
         model=hash_description(weights),
-        settings=hash_description(settings),
+        settings=flatten_settings(settings),
         output_dir=str(trainer.args.output_dir),
         data=fingerprint_data(trainer.train_dataset),
     )

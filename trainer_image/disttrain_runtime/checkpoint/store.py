@@ -1,0 +1,268 @@
+"""`CheckpointStore`: what all checkpoint formats have in common.
+
+It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
+them. Its clients, `Checkpointer` and `FrameworkCheckpoints`, only write, verify and load their own files. Nothing here
+is collective.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError
+from disttrain_runtime.checkpoint.previous_run import (
+    archive_previous_run,
+    check_previous_run,
+    finish_archives,
+    write_record,
+)
+from disttrain_runtime.checkpoint.read_back import mark_verified
+from disttrain_runtime.checkpoint.remote.mirror import Mirror
+from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
+from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.writer import convert_os_errors
+from disttrain_runtime.config import JobIdentity, WorkerConfig
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.run_record import Action, RunRecord, build_record
+from disttrain_runtime.system.durable import replace_file, sync_directory
+from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
+
+MAX_SAVE_FRACTION = 0.1
+"""The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
+REJECTIONS = "rejected"
+"""The directory with one file for each checkpoint that a job has failed to restore. The file holds the reason."""
+_MAX_REASON_CHARS = 480
+"""Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
+
+
+class CheckpointStore:
+    """One rank's access to the volume and to remote storage, across process groups.
+
+    Call `join` in each group. Rank zero then calls `claim` and `find`, or `inherit` if survivors have the state.
+
+    Attributes:
+        fence: Rank zero's claim on the job's directory. It is None on other ranks and without a volume.
+        last_save: When the last save began, or training started. The client sets it.
+        save_seconds: How long training waited for the last save. The client sets it.
+    """
+
+    def __init__(self, config: WorkerConfig, reporter: Reporter) -> None:
+        self._config = config
+        self._reporter = reporter
+        self._identity = config.identity
+        checkpoint = config.run.checkpoint
+        self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
+        self._mirror: Mirror | None = None
+        self._archive: Path | None = None
+        self.fence: Fence | None = None
+        self.last_save = StepTime(0, 0.0)
+        self.save_seconds = 0.0
+
+    @property
+    def holder(self) -> FenceHolder:
+        """The job and the incarnation of the current process group."""
+        return FenceHolder(self._identity.job_uid, self._identity.incarnation)
+
+    @property
+    def volume(self) -> Volume:
+        """The checkpoint directory of a job that has a volume."""
+        assert self._config.job_dir is not None
+        return Volume(self._config.job_dir)
+
+    @property
+    def _run(self) -> RunRecord:
+        return self._identity.record or build_record(self._identity.job_uid, self._config.run, {})
+
+    # Ownership
+
+    def join(self, identity: JobIdentity, *, is_rank_zero: bool) -> None:
+        """Attach to a new process group."""
+        self._identity = identity
+        if not is_rank_zero:
+            self.stop_uploads()
+            self.fence = None
+        elif self.fence is not None:
+            self.fence = self.fence.with_holder(self.holder)
+
+    def claim(self) -> Fence:
+        """Apply the resume policy and take over the job's directory, so that no older incarnation can commit.
+
+        Raises:
+            RunChangedError: The checkpoints are from a different run. Nothing has been written.
+            StorageError: The volume cannot be used.
+            FencedError: A newer incarnation has claimed the volume.
+        """
+        self.stop_uploads()
+        job_dir = self.volume.job_dir
+        with convert_os_errors(self.volume):
+            action = check_previous_run(job_dir, self._run, self._config.run.checkpoint.resume)
+            volume, fence = open_volume(job_dir, self.holder)
+            finish_archives(job_dir, fence)
+            self._archive = archive_previous_run(volume, fence, self._run) if action is Action.ARCHIVE else None
+        self.fence = fence
+        return fence
+
+    def inherit(self, step: int) -> Fence:
+        """Return the fence for a rank zero that has the state of `step` from survivors.
+
+        The volume is not touched, because a full or hanging disk is no reason to lose that state. The client's writer
+        completes the claim in the background, and the next save reports any problem.
+        """
+        if self.fence is None:
+            self.fence = Fence(self.volume.job_dir, self.holder, lazy_claim=True)
+            # The previous rank zero may have died while saving, and its save is now fenced. So one is due at once.
+            self.last_save = StepTime(max(step - 1, 0), -math.inf)
+        return self.fence
+
+    # Restoring
+
+    def find(
+        self, volume: Volume, expected: ExpectedCheckpoint, verify: Verify, verify_download: Verify | None = None
+    ) -> tuple[SearchResult, Restore]:
+        """Find the newest usable checkpoint after `claim`, and make this run the owner of the checkpoints.
+
+        It raises the errors of `search.search` instead of starting at step 0 beside checkpoints that may be intact.
+
+        Args:
+            volume: The directory to search.
+            expected: What the checkpoint must match.
+            verify: Verifies one checkpoint of the client's format.
+            verify_download: Takes the place of `verify` for a checkpoint that comes from remote storage.
+
+        Returns:
+            The result, and the report about it.
+        """
+        assert self.fence is not None
+        mirror = self._open_mirror(volume.call)
+        fetch = partial(mirror.fetch, self.fence, expected) if mirror is not None else None
+        result = search(
+            volume, expected, fetch, partial(self._verify, verify), partial(self._verify, verify_download or verify)
+        )
+        with convert_os_errors(volume):
+            write_record(volume.job_dir, self.fence, self._run)
+        skipped = truncate_reasons(result.skipped)
+        message = Restore(step=0, source=result.source, skipped=skipped, archive_path=str(self._archive or ""))
+        if result.verified is None:
+            return result, message
+        manifest = result.verified.manifest
+        path = volume.path(manifest.step)
+        mark_verified(path)
+        self.upload(manifest.step, volume.call)
+        inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
+        return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
+
+    def reject(self, digest: str, reason: str) -> None:
+        """Make this job skip a checkpoint that it has failed to restore. Any rank may call this before it exits.
+
+        The checkpoint itself stays as it is, because corrected code may be able to load it.
+
+        Args:
+            digest: The digest of its manifest, which also identifies its copy in remote storage. It is empty for a
+                checkpoint that the script has chosen.
+            reason: What went wrong.
+
+        Raises:
+            InexactRecoveryError: A restart would load the same checkpoint again.
+        """
+        reason = reason[:_MAX_REASON_CHARS]
+        if not digest:
+            raise make_inexact_error(f"the checkpoint that the script names cannot be restored: {reason}")
+        path = self._locate_rejection(digest)
+        try:
+            path.parent.mkdir(exist_ok=True)
+            sync_directory(path.parent.parent)
+            with file_lock(path.with_name("lock")):
+                replace_file(path, reason.encode())
+        except OSError as error:
+            problem = f"the checkpoint can be neither restored nor marked as rejected ({error.strerror}): {reason}"
+            raise make_inexact_error(problem) from None
+
+    def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+        if (self.volume.checkpoints / REJECTIONS).exists():
+            with CheckpointReader(path) as reader:
+                rejection = self._locate_rejection(reader.read_manifest()[1])
+            if rejection.exists():
+                raise LoadFailedError(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
+        return verify(path, step, expected)
+
+    def _locate_rejection(self, digest: str) -> Path:
+        # A new job, or one that was edited while it was suspended, may have corrected code and tries again.
+        run = self._run
+        key = json.dumps([digest, run.job_uid, run.image, dict(run.env_hashes)], sort_keys=True)
+        return self.volume.checkpoints / REJECTIONS / f"{hashlib.sha256(key.encode()).hexdigest()[:32]}.txt"
+
+    # Saving
+
+    def is_due(self, step: int, now: float) -> bool:
+        """Return whether `spec.checkpoint` asks for a save after `step`."""
+        return self._schedule.is_due(self.last_save, step, now, min_interval=self.save_seconds / MAX_SAVE_FRACTION)
+
+    def steps_until_due(self, step: int) -> int | None:
+        """Return the number of steps to the next step-based save, or None if there is none."""
+        return self._schedule.steps_until(step)
+
+    def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
+        """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""
+        self._reporter.report_checkpoint(event)
+        if isinstance(event, Checkpoint):
+            self.upload(event.step, call, is_new=True)
+
+    # Remote storage. Without `spec.checkpoint.remote`, and on ranks other than zero, these methods do nothing.
+
+    def upload(self, step: int, call: str = "", *, is_new: bool = False) -> None:
+        """Start uploading a committed checkpoint if it is not there yet. This also retries an interrupted upload."""
+        if self.fence is not None and (mirror := self._open_mirror(call)) is not None:
+            self._report_uploads(mirror.offer(self.fence, step, is_new=is_new))
+
+    def poll_uploads(self) -> None:
+        """Report the uploads that have ended."""
+        if self._mirror is not None:
+            self._report_uploads(self._mirror.poll())
+
+    def wait_for_uploads(self) -> None:
+        """Wait for the last upload, at the end of training."""
+        if self._mirror is not None:
+            self._report_uploads(self._mirror.flush())
+
+    def stop_uploads(self) -> None:
+        """Cancel the upload in progress. Call this before uploading from the directory of another call."""
+        if self._mirror is not None:
+            self._mirror.close()
+            self._mirror = None
+
+    def _open_mirror(self, call: str) -> Mirror | None:
+        checkpoint = self._config.run.checkpoint
+        if self._mirror is None and checkpoint.remote is not None:
+            url = f"{checkpoint.remote.rstrip('/')}/{call}" if call else checkpoint.remote
+            job_dir = self.volume.job_dir
+            self._mirror = Mirror(url, job_dir, checkpoint.keep, run=self._run, resume=checkpoint.resume, call=call)
+        return self._mirror
+
+    def _report_uploads(self, events: list[RemoteCopy]) -> None:
+        for event in events:
+            self._reporter.report_remote_copy(event)
+
+
+def open_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:
+    """Create and claim the job's directory.
+
+    Raises:
+        StorageError: Nothing could be saved there. Failing now is better than training unprotected for hours.
+    """
+    volume = Volume(job_dir)
+    fence = Fence(job_dir, holder)
+    with convert_os_errors(volume):
+        volume.create()
+        fence.claim()
+        with fence.locked():
+            volume.recover_replaced()
+            volume.check_rename_support()
+    return volume, fence
