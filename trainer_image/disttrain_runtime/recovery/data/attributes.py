@@ -1,0 +1,388 @@
+"""Finds the state that loaders, datasets, samplers and collators keep in their attributes, and puts it back.
+
+That state consists of random generators, numbers that change, such as a count of passes, and short lists that are
+shuffled in place. Each is named by its path from the loader, which is the same in every process. A number that never
+changes is a setting, and is left alone. This is a guess, so `DataRecorder` verifies the batches that result from it.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import random
+import struct
+import sys
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from types import FunctionType, MethodType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
+
+from disttrain_runtime.recovery.data.digests import digest_contents
+from disttrain_runtime.recovery.rank_local import get_state
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+
+Values = dict[str, Any]
+"""By path: a number, a list, the state of a generator as a string, or None for a generator that is not created yet."""
+
+_MAX_OBJECTS = 1000
+_MAX_ITEMS = 64
+"""Longer containers hold samples, and are not searched."""
+_MAX_LIST_ITEMS = 4096
+_MAX_GENERATORS = 16
+_NUMBERS = (int, float)
+_PYTHON_WORDS = struct.Struct("=625I")
+_OTHER_MODULES = (
+    "accelerate.", "disttrain_runtime.", "logging.", "multiprocessing.", "concurrent.", "asyncio.", "threading.",
+    "queue.", "_io.", "fsspec.", "tqdm.", "torch.optim.", "torch.utils.data.dataloader.", "transformers.trainer.",
+    "transformers.trainer_callback.", "transformers.training_args.",
+    *(f"{package}.{part}." for package in ("lightning.pytorch", "pytorch_lightning")
+      for part in ("trainer", "callbacks", "loggers", "strategies")),
+)  # fmt: skip
+"""A dataset may refer to objects from these modules, but their state belongs to the training loop or the process."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Node:
+    path: str
+    value: Any
+    is_in_stream: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Slot:
+    """An attribute that holds a number, a generator, a list or None."""
+
+    owner: _Node
+    attributes: dict[str, Any]
+    name: str
+    default: Any = None
+
+    def read(self) -> Any:
+        return self.attributes.get(self.name, self.default)
+
+
+class LoaderAttributes:
+    """The changing attributes of everything that is reachable from a loader.
+
+    Args:
+        excluded: Objects whose state is restored by other means.
+    """
+
+    def __init__(self, excluded: Sequence[object] = ()) -> None:
+        self._excluded = excluded
+        self._slots: dict[str, _Slot] = {}
+        self._initial: Values = {}
+        self._epoch_start: Values = {}
+        self._references: dict[str, tuple[int, dict[str, int]]] = {}
+        self._constant: list[tuple[str, dict[str, Any], str, Any]] = []
+        self._changing: set[str] = set()
+        self._positions: set[str] = set()
+        """The numbers that a running iterator advances. They must not be set while it runs."""
+        self._caches: set[str] = set()
+        """The objects whose numbers may describe something that cannot be restored, such as the shard in memory."""
+
+    def find(self, loader: object) -> None:
+        """Search for the attributes. This takes about a millisecond, so it is not done in every step."""
+        self._slots = {}
+        num_generators = 0
+        for node in _walk(loader, self._excluded):
+            self._detect_cache(node)
+            for slot in _list_slots(node):
+                path = f"{node.path}.{slot.name}"
+                if _is_generator(slot.read()):
+                    num_generators += 1
+                    if num_generators > _MAX_GENERATORS:
+                        continue
+                    self._changing.add(path)
+                self._slots[path] = slot
+                if path not in self._initial:
+                    self._initial[path] = _encode(slot.read())
+        self._constant = [
+            (path, slot.attributes, slot.name, self._initial[path])
+            for path, slot in self._slots.items()
+            if not isinstance(self._initial[path], list)
+        ]
+
+    def _detect_cache(self, node: _Node) -> None:
+        references = _identify_references(node.value)
+        identity, earlier = self._references.get(node.path, (0, {}))
+        if identity == id(node.value) and earlier != references:
+            self._caches.add(node.path)
+        self._references[node.path] = (id(node.value), references)
+
+    @property
+    def has_generators(self) -> bool:
+        """Whether any object has a random generator of its own."""
+        return any(_is_generator(slot.read()) for slot in self._slots.values())
+
+    def start_epoch(self) -> None:
+        """Remember all values, because it is not known yet which of them the epoch will change."""
+        self._epoch_start = {path: _encode(slot.read()) for path, slot in self._slots.items()}
+        for path, value in self._epoch_start.items():
+            if _is_reordered(value, self._initial[path]):
+                self._changing.add(path)
+
+    def get_epoch_start(self) -> Values:
+        """Return the values that the changing attributes had at `start_epoch`."""
+        paths = sorted(self._changing & self._epoch_start.keys())
+        return {path: self._epoch_start[path] for path in paths if self._is_restorable(path, self._epoch_start[path])}
+
+    def capture(self) -> Values:
+        """Return the values that can be put back in the middle of an epoch."""
+        self._find_changes()
+        values: Values = {}
+        for path in sorted((self._changing - self._positions) & self._slots.keys()):
+            slot = self._slots[path]
+            if type(live := slot.read()) in _NUMBERS:
+                self._detect_cache(slot.owner)
+            if not isinstance(live, list) and self._is_restorable(path, value := _encode(live)):
+                values[path] = value
+        return values
+
+    def find_positions(self, before: Values) -> None:
+        """Learn which numbers an iterator advances, given what `capture` returned before it loaded a batch."""
+        self._find_changes()
+        for path in (self._changing - self._positions) & self._slots.keys():
+            slot = self._slots[path]
+            has_advanced = type(slot.read()) in _NUMBERS and slot.read() != before.get(path, self._initial[path])
+            if has_advanced and (slot.owner.is_in_stream or _is_sequential(slot.owner.value)):
+                self._positions.add(path)
+                before.pop(path, None)
+
+    def _find_changes(self) -> None:
+        for path, attributes, name, initial in self._constant:
+            if (value := attributes.get(name, initial)) is not initial and path not in self._changing:
+                are_numbers = type(value) in _NUMBERS and type(initial) in _NUMBERS
+                if value not in (initial, os.getpid()) if are_numbers else _is_generator(value):
+                    self._changing.add(path)
+
+    def restore_epoch_start(self, values: Values) -> None:
+        """Put back the result of `get_epoch_start`. What has changed only since then gets its initial value."""
+        self._find_changes()
+        for path, initial in self._initial.items():
+            if path not in values and (path in self._changing or isinstance(initial, list)):
+                self._write(path, initial)
+        self.restore(values)
+        self.start_epoch()
+
+    def restore(self, values: Values) -> None:
+        """Put back the result of `capture`, which may come from another process."""
+        self._changing.update(values)
+        for path, value in values.items():
+            self._write(path, value)
+
+    def _is_restorable(self, path: str, value: Any) -> bool:
+        if (slot := self._slots.get(path)) is None:
+            return False
+        if isinstance(value, str) or slot.owner.path not in self._caches:
+            return True
+        return value is not None and _is_sequential(slot.owner.value)  # A new pass rebuilds the rest.
+
+    def _write(self, path: str, value: Any) -> None:
+        if not self._is_restorable(path, value):
+            return
+        slot = self._slots[path]
+        live = slot.read()
+        if isinstance(value, str) and (live is None or _is_generator(live)):
+            slot.attributes[slot.name] = _restore_generator(live, value)
+        elif _is_reordered(value, live):
+            live[:] = value
+        elif (type(value) in _NUMBERS and type(live) in _NUMBERS) or (value is None and _is_generator(live)):
+            slot.attributes[slot.name] = value
+
+
+class LoadedStates:
+    """Calls `load_state_dict` on loaders, and makes them forget that state when it has served its purpose.
+
+    Many loaders only store the state, and apply it in `__iter__`. Some apply it again in the following epochs, either
+    always or unless their iterator was exhausted, which a loop that knows the length never does.
+    """
+
+    def __init__(self) -> None:
+        self._loads: list[tuple[Any, list[Any], list[_Slot]]] = []
+
+    def load(self, loader: Any, state: Any) -> None:
+        """Give the loader a copy of a state."""
+        state = copy.deepcopy(state)
+        unset = [
+            _Slot(node, vars(node.value), name, value)
+            for node in _walk(loader, ())
+            for name, value in _get_attributes(node.value).items()
+            if value is None or value is False
+        ]
+        parts = [node.value for node in _walk(state, ()) if isinstance(node.value, dict)]
+        loader.load_state_dict(state)
+        self._loads.append((loader, parts, [slot for slot in unset if slot.default is None or slot.read() is True]))
+
+    def forget(self, loaders: Sequence[object] | None = None, *, keep_position: bool) -> None:
+        """Clear the flags that loading has set, and the attributes that still hold a part of a loaded state.
+
+        Args:
+            loaders: The loaders that are about to start another pass. The default is all.
+            keep_position: Whether to keep those on which the loader's current state depends.
+        """
+        identities = {id(load[0]) for load in self._loads} if loaders is None else set(map(id, loaders))
+        loads = [load for load in self._loads if id(load[0]) in identities]
+        self._loads = [load for load in self._loads if id(load[0]) not in identities]
+        for loader, parts, slots in reversed(loads):
+            for slot in slots:
+                value = slot.read()
+                if value is True if slot.default is False else any(value is part for part in parts):
+                    before = digest_contents(get_state(loader)) if keep_position else None
+                    slot.attributes[slot.name] = slot.default
+                    if before is not None and not _has_state(loader, before):
+                        slot.attributes[slot.name] = value
+
+
+def _has_state(loader: Any, digest: int) -> bool:
+    with suppress(Exception):  # `state_dict` may need the attribute that was cleared.
+        return digest_contents(get_state(loader)) == digest
+    return False
+
+
+def _walk(root: object, excluded: Sequence[object]) -> Iterator[_Node]:
+    queue = deque([_Node("", root, is_in_stream=False)])
+    visited = {id(value) for value in (root, *excluded)}
+    while queue:
+        yield (node := queue.popleft())
+        is_in_stream = node.is_in_stream or IterableDataset in type(node.value).__mro__
+        for name, child in _list_children(node.value).items():
+            if len(visited) < _MAX_OBJECTS and id(child) not in visited and _is_searched(child):
+                visited.add(id(child))
+                queue.append(_Node(f"{node.path}.{name}", child, is_in_stream))
+
+
+def _is_searched(value: Any) -> bool:
+    kind: type = type(value)
+    if issubclass(kind, nn.Module):  # A transform has no parameters.
+        return next(value.parameters(), None) is None
+    if kind in (list, tuple, dict):
+        return bool(value)
+    return _is_searched_type(kind) or DataLoader in value.__class__.__mro__  # A wrapper may report another class.
+
+
+@cache
+def _is_searched_type(kind: type) -> bool:
+    if issubclass(kind, FunctionType | MethodType) or {Dataset, Sampler} & set(kind.__mro__):
+        return True
+    if kind.__module__ == "builtins" or issubclass(kind, type | type(sys) | Tensor) or _is_generator_type(kind):
+        return False
+    return not any(f"{base.__module__}.".startswith(_OTHER_MODULES) for base in kind.__mro__)
+
+
+def _list_children(value: Any) -> dict[str, Any]:
+    if type(value) in (list, tuple, dict):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return {str(key): item for key, item in items} if len(value) <= _MAX_ITEMS else {}
+    if isinstance(value, MethodType):
+        return {"self": value.__self__, "function": value.__func__}
+    if isinstance(value, partial):
+        return {"function": value.func, "args": value.args, "keywords": value.keywords}
+    if isinstance(value, FunctionType):
+        children = _list_global_generators(value)
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable is not assigned yet.
+                children[name] = cell.cell_contents
+        return children
+    children = dict(_get_attributes(value))
+    for name in ("__getitem__", "__iter__", "__call__"):
+        if isinstance(method := getattr(type(value), name, None), FunctionType):
+            children = _list_global_generators(method) | children
+    return children
+
+
+def _list_global_generators(function: FunctionType) -> dict[str, Any]:
+    scope = function.__globals__
+    return {name: scope[name] for name in function.__code__.co_names if _is_generator(scope.get(name))}
+
+
+def _get_attributes(value: Any) -> dict[str, Any]:
+    with suppress(AttributeError):
+        if isinstance(attributes := object.__getattribute__(value, "__dict__"), dict):
+            return attributes
+    return {}
+
+
+def _list_slots(node: _Node) -> Iterator[_Slot]:
+    attributes = _get_attributes(node.value)
+    defaults = {name: value for name, value in vars(type(node.value)).items() if type(value) in _NUMBERS}
+    for name, value in (defaults | attributes).items():
+        if value is None or type(value) in _NUMBERS or _is_generator(value) or _is_plain_list(value):
+            yield _Slot(node, attributes, name, defaults.get(name))
+    for name, value in (children := _list_children(node.value)).items():
+        if name not in attributes and _is_generator(value):  # A generator is restored in place, wherever it is.
+            yield _Slot(node, children, name)
+
+
+def _identify_references(value: Any) -> dict[str, int]:
+    """Return something that changes when an object replaces or fills one of its other attributes."""
+    return {
+        name: hash((id(item), len(item) if isinstance(item, list | dict | deque) else 0))
+        for name, item in _get_attributes(value).items()
+        if item is not None and type(item) not in _NUMBERS and not _is_generator(item)
+    }
+
+
+def _is_sequential(value: Any) -> bool:
+    kind = type(value)
+    return IterableDataset in kind.__mro__ or (hasattr(kind, "__iter__") and not hasattr(kind, "__getitem__"))
+
+
+def _is_plain_list(value: Any) -> bool:
+    return type(value) is list and 1 < len(value) <= _MAX_LIST_ITEMS and set(map(type, value)) <= {int, str}
+
+
+def _is_reordered(first: Any, second: Any) -> bool:
+    return _is_plain_list(first) and _is_plain_list(second) and first != second and Counter(first) == Counter(second)
+
+
+def _is_generator(value: Any) -> bool:
+    kind: type = type(value)
+    return _is_generator_type(kind) and value is not torch.default_generator
+
+
+@cache
+def _is_generator_type(kind: type) -> bool:
+    numpy = sys.modules.get("numpy.random")
+    return kind in (random.Random, torch.Generator, *((numpy.Generator, numpy.RandomState) if numpy else ()))
+
+
+def _encode(value: Any) -> Any:
+    if not _is_generator(value):
+        return copy.copy(value) if type(value) in _NUMBERS or _is_plain_list(value) else None
+    if isinstance(value, torch.Generator):
+        return f"torch {value.device.type} {to_bytes(value.get_state()).hex()}"
+    if isinstance(value, random.Random):
+        _, words, variate = value.getstate()
+        return f"python {json.dumps(variate)} {_PYTHON_WORDS.pack(*words).hex()}"
+    state = value.bit_generator.state if hasattr(value, "bit_generator") else value.get_state(legacy=False)
+    return f"numpy {type(value).__name__} {json.dumps(state, default=lambda array: array.tolist())}"
+
+
+def _restore_generator(generator: Any, encoded: str) -> Any:
+    """Set the state of a generator, or of a new one if it is None. A generator of another library stays as it is."""
+    library, detail, data = encoded.split(" ", 2)
+    if generator is not None and not _encode(generator).startswith(library):
+        return generator
+    if library == "torch":
+        return (generator or torch.Generator(detail)).set_state(from_bytes(bytes.fromhex(data)))
+    if library == "python":
+        generator = generator or random.Random()
+        generator.setstate((3, _PYTHON_WORDS.unpack(bytes.fromhex(data)), json.loads(detail)))
+        return generator
+    numpy = sys.modules["numpy"].random
+    state: Mapping[str, Any] = json.loads(data)
+    generator = generator or getattr(numpy, detail)(getattr(numpy, state["bit_generator"])())
+    if hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = state
+    else:
+        generator.set_state(state)
+    return generator

@@ -1,0 +1,339 @@
+"""`DataRecorder` records how a rank has loaded its latest batches, and loads them again after a recovery.
+
+The batch that follows a failure has never been seen, so it cannot be verified. The loader is therefore returned to a
+position just before the last completed step, and must yield that step's batches again. Loading may draw random numbers,
+and a loader may read one batch ahead, so the last two loads are repeated with the state that they had.
+
+A client calls `start_epoch`, puts `begin_load` and `end_load` around its loading, and keeps the result of `capture`
+with each sync point and checkpoint. After a recovery it calls `load`, `resume` and `finish_resume`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from disttrain_contract.compat import IntEnum
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.data.attributes import LoadedStates, LoaderAttributes, Values
+from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
+from disttrain_runtime.serialization.digests import summarize_names
+
+logger = logging.getLogger(__name__)
+
+MAX_RELOADED_BATCHES = 1000
+"""The most batches that are loaded again only to reproduce random augmentation."""
+MAX_REPLAYED_BATCHES = 20_000
+"""The most batches that are loaded again because a faster method has reached a wrong position."""
+_COMPARED_BATCHES = 2
+"""How many batches at the end of a load get a digest."""
+
+
+class Match(IntEnum):
+    """How a batch that was loaded again compares with the original, from best to worst."""
+
+    EQUAL = 0
+    UNKNOWN = 1
+    SAME_SAMPLES = 2
+    """A field that identifies the samples is equal, so the others differ by random augmentation."""
+    DIFFERENT = 3
+
+
+def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others: Sequence[Mapping[str, int]]) -> Match:
+    """Compare the digests of a batch's fields. A field that is the same in one of `others` identifies no samples."""
+    if not recorded:
+        return Match.UNKNOWN
+    equal = [name for name, digest in recorded.items() if live.get(name) == digest]
+    if len(equal) == len(recorded):
+        return Match.EQUAL
+    is_identified = others and any(all(other.get(name) != recorded[name] for other in others) for name in equal)
+    return Match.SAME_SAMPLES if is_identified else Match.DIFFERENT
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeMethod:
+    """A way to iterate over the current epoch: `open` returns an iterator whose next batch has the index `first`."""
+
+    first: int
+    open: Callable[[], Iterator[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """An iterator at the restored position, and the last two batches that it has yielded."""
+
+    iterator: Iterator[Any]
+    batches: list[Any]
+
+
+@dataclass(slots=True)
+class _Load:
+    """The index of the first of some batches, the state before they were loaded, and their digests."""
+
+    first: int = 0
+    rng: bytes = b""
+    values: Values = field(default_factory=dict)
+    digests: dict[str, int] = field(default_factory=dict)
+    unread: BatchDigests | None = None
+
+    def read_digests(self) -> dict[str, int]:
+        if self.unread is not None:
+            self.digests = self.unread.read()
+            self.unread = None
+        return self.digests
+
+
+class DataRecorder:
+    """The data position of one rank. It lives through all process groups of a training call.
+
+    Args:
+        checks: Receives the outcomes.
+        records_rng: Whether to record the global generators. A client that seeds them for each batch needs no record.
+        excluded: Objects that a loader may refer to, and whose state is restored by other means.
+
+    Attributes:
+        batches: How many batches of the current epoch have been loaded.
+        states: Loads the `state_dict` of a loader.
+    """
+
+    def __init__(self, checks: RecoveryChecks, *, records_rng: bool = True, excluded: Sequence[object] = ()) -> None:
+        self._checks = checks
+        self._records_rng = records_rng
+        self._excluded = excluded
+        self._attributes = LoaderAttributes(excluded)
+        self.states = LoadedStates()
+        self.batches = 0
+        self._loader: object = None
+        self._start = _Load()
+        self._next = _Load()
+        self._loads: list[_Load] = []
+        """The first load of the epoch and the last two."""
+        self._values: Values = {}
+        """The attributes at the latest `capture`."""
+        self._shortest_epoch = 0
+        self._missing_steps = ""
+        self._doubtful_steps = ""
+        self._is_live = False
+        """Whether the loader is in the recorded state, which it is not between `load` and `finish_resume`."""
+        self._has_iterated = False
+
+    # Recording
+
+    def start_epoch(self, loader: object, batches: int = 0) -> None:
+        """Record the state from which an epoch starts. Call this just before `iter(loader)`.
+
+        Args:
+            loader: The loader, or a list of loaders.
+            batches: How many batches the framework skips by itself.
+        """
+        self._loader = loader
+        self._attributes.find(loader)
+        if not self._is_live:  # The failure came before the first step, or the state is that of a finished run.
+            self._attributes.restore_epoch_start(self._start.values | self._values)
+        self._attributes.start_epoch()
+        self._start = _Load(rng=self._capture_rng())
+        self._loads = []
+        self.batches = batches
+        self._is_live = True
+        self._has_iterated = True
+
+    def begin_load(self) -> None:
+        """Record the state before one or more batches are loaded."""
+        self._next = _Load(self.batches, self._capture_rng(), self._attributes.capture())
+
+    def end_load(self, batches: Sequence[Any]) -> None:
+        """Record the batches that were loaded since `begin_load`. This does not wait for the device."""
+        if not batches:
+            return
+        if not self._loads:  # Some objects are created with the first batch.
+            self._attributes.find(self._loader)
+        self._attributes.find_positions(self._next.values)
+        self._next.unread = BatchDigests(batches[-_COMPARED_BATCHES:])
+        self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
+        self.batches += len(batches)
+
+    def _capture_rng(self) -> bytes:
+        return capture_rng() if self._records_rng else b""
+
+    def capture(self) -> bytes:
+        """Return the record, for `load` in any process. It holds no pickle."""
+        if self._is_live:
+            self._values = self._attributes.capture()
+            self._start.values = self._attributes.get_epoch_start()
+        parts: dict[bytes, int] = {}  # Most generators are the same in several loads, and are stored once.
+
+        def add(part: bytes) -> int:
+            return parts.setdefault(part, len(parts))
+
+        rows = []
+        for load in (self._start, _Load(values=self._values), *self._loads):
+            numbers = {path: value for path, value in load.values.items() if not isinstance(value, str)}
+            generators = {path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)}
+            rows.append([load.first, list(map(add, split_parts(load.rng))), numbers, generators, load.read_digests()])
+        header = [self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows]
+        return join_parts(json.dumps(header).encode(), *parts)
+
+    def has_changed(self) -> bool:
+        """Return whether an attribute has changed since `capture`."""
+        return self._attributes.capture() != self._values
+
+    # Resuming
+
+    def load(self, record: bytes) -> None:
+        """Take over the result of `capture`, or the initial state if `record` is empty. The loader is not touched."""
+        header, *parts = split_parts(record) or [b'[0, 0, "", "", []]']
+        self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows = json.loads(header)
+        loads = []
+        for first, rng, numbers, generators, digests in rows:
+            values = numbers | {path: parts[index].decode() for path, index in generators.items()}
+            loads.append(_Load(first, join_parts(*(parts[index] for index in rng)), values, digests))
+        self._start, latest, *self._loads = loads or [_Load(), _Load()]
+        self._values = latest.values
+        self._is_live = False
+
+    def move_to(self, batches: int) -> None:
+        """Let `resume` go to a position to which the recorded batches do not apply, as after a resize."""
+        self.batches = batches
+        self._loads = []
+        self._values = {}
+        self._shortest_epoch = 0
+        self._attributes = LoaderAttributes(self._excluded)
+
+    def count_skippable_batches(self, *, reads_ahead: bool) -> int:
+        """Return how many batches a `ResumeMethod` may leave out, given whether its iterator reads one batch ahead."""
+        repeated = self._loads[-2:] if reads_ahead else self._loads[-1:]
+        return max(0, (repeated[0].first if repeated else self.batches) - reads_ahead)
+
+    def resume(
+        self, group: Group, loader: object, methods: Sequence[ResumeMethod], *, is_dispatched: bool = False
+    ) -> Resumed:
+        """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
+
+        Args:
+            group: All ranks take the same method, because loaders may communicate.
+            loader: What is passed to `start_epoch`.
+            methods: The method to try first, and optionally another one for the case that its batches differ.
+            is_dispatched: Whether rank zero loads the batches of all ranks.
+
+        Raises:
+            RecoveryError: The position is wrong only in processes that have used their loader, so a restart may help.
+        """
+        self._loader = loader
+        rows = group.all_gather_ints([self._has_iterated, len(methods), self.batches - methods[-1].first])
+        has_iterated, num_methods, costs = zip(*rows, strict=True)
+        self._has_iterated = True
+        resumed, matches = self._try_method(group, methods[0])
+        worst = max(matches)
+        limit = MAX_REPLAYED_BATCHES if worst is Match.DIFFERENT else MAX_RELOADED_BATCHES
+        if worst > Match.UNKNOWN and min(num_methods) > 1 and max(costs) <= limit:
+            if group.is_rank_zero:
+                logger.info("the data loader yields other batches than before, so %d are loaded again", max(costs))
+            del resumed  # This ends its workers.
+            resumed, matches = self._try_method(group, methods[1])
+            if max(matches) > worst or max(matches) is Match.DIFFERENT:
+                del resumed
+                resumed, matches = self._try_method(group, methods[0])
+        wrong = [rank for rank, match in enumerate(matches) if match is Match.DIFFERENT]
+        if wrong and all(has_iterated[0 if is_dispatched else rank] for rank in wrong):
+            raise RecoveryError(
+                f"the data loader of rank {wrong[0]} does not yield batch {self.batches} of the epoch again, so the "
+                "ranks restart with new loaders"
+            )
+        self._report_position(matches[group.rank], self._digest_last_load(resumed))
+        return resumed
+
+    def _try_method(self, group: Group, method: ResumeMethod) -> tuple[Resumed, list[Match]]:
+        self._attributes.find(self._loader)
+        self._attributes.restore_epoch_start(self._start.values)
+        if self._start.rng:
+            restore_rng(self._start.rng)
+        iterator = method.open()
+        loads = {load.first: load for load in self._loads}
+        batches: deque[Any] = deque(maxlen=_COMPARED_BATCHES)
+        is_complete = True
+        for index in range(method.first, self.batches):
+            if (load := loads.get(index)) is not None:
+                self._attributes.restore(load.values)
+                if load.rng:
+                    restore_rng(load.rng)
+            try:
+                batches.append(next(iterator))
+            except StopIteration:
+                is_complete = False
+                break
+            if index == method.first:
+                self._attributes.find(self._loader)
+        resumed = Resumed(iterator, list(batches))
+        *others, recorded = [load.digests for load in self._loads] or [{}]
+        match = compare_batches(recorded, self._digest_last_load(resumed) if is_complete else {}, others)
+        return resumed, [Match(value) for value in group.all_gather_int(match)]
+
+    def _digest_last_load(self, resumed: Resumed) -> dict[str, int]:
+        return BatchDigests(resumed.batches[self._loads[-1].first - self.batches :]).read() if self._loads else {}
+
+    def _report_position(self, match: Match, live: Mapping[str, int]) -> None:
+        if match is Match.UNKNOWN:
+            self._checks.add_unchecked("the data position (there is no earlier batch to compare with)")
+        elif match is Match.DIFFERENT:
+            self._checks.add_not_restored(
+                f"the data position or the random augmentation (batch {self.batches} of the epoch differs when it is "
+                "loaded again)"
+            )
+        else:
+            self._checks.add_passed(Check.DATA_POSITION)
+            if names := [name for name, digest in self._loads[-1].digests.items() if live.get(name) != digest]:
+                self._checks.add_not_restored(f"the random augmentation of {summarize_names(names)}")
+
+    def finish_resume(self) -> None:
+        """Put back the attributes that have changed between the last load and `capture`."""
+        self._attributes.restore(self._values)
+        self._is_live = True
+
+    # The number of steps
+
+    def end_data(self, epoch: int, length: int | None) -> None:
+        """Record that the loader has no more batches in this epoch. Do not call this if the script ends the epoch.
+
+        Args:
+            epoch: The epoch, counted from 0.
+            length: The number of batches that the loader has announced, if any.
+        """
+        count = self.batches
+        earlier = self._shortest_epoch
+        self._shortest_epoch = min(count, earlier or count)
+        if not self._checks.has_restored or self._missing_steps:
+            return
+        if not count:
+            self._missing_steps = f"epoch {epoch} had no batches"
+        elif length is not None and count < min(length, earlier or length):
+            self._missing_steps = f"epoch {epoch} had {count} of {length} batches"
+        elif length is None and count < earlier:  # The length of a filtered or packed stream varies by itself.
+            self._doubtful_steps = f"epoch {epoch} had {count} batches, and the earlier ones at least {earlier}"
+
+    def check_step_count(self, step: int, planned_steps: int | None) -> None:
+        """Record whether the run has made all of its steps. `planned_steps` is None if the script asked to stop."""
+        missing = self._missing_steps
+        if not missing and planned_steps is not None and step < planned_steps:
+            missing = f"training ended at step {step} of {planned_steps}"
+        if missing:
+            self._checks.add_not_restored(f"the number of steps ({missing})")
+        elif self._doubtful_steps:
+            self._checks.add_unchecked(f"the number of steps ({self._doubtful_steps})")
+        else:
+            self._checks.add_passed(Check.STEP_COUNT)
+
+
+def order_methods(from_state: ResumeMethod, replay: ResumeMethod, loaders: Sequence[object]) -> list[ResumeMethod]:
+    """Return the methods for loaders with a `state_dict`, in the order in which they are tried.
+
+    The first batch of a worker follows from its initial state, so it says nothing about the states of the other workers.
+    """
+    num_workers = max(getattr(loader, "num_workers", 0) for loader in loaders)
+    return [replay, from_state] if from_state.first < num_workers else [from_state, replay]
