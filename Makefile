@@ -217,6 +217,10 @@ bench-trainer-recovery: setup ## compare the recovery of an unchanged Trainer sc
 bench-lightning-recovery: setup ## compare the recovery of an unchanged Lightning script with torchrun (15 minutes)
 	@$(PY) -m benchmarks.scripts.recovery lightning $(OPTIONS)
 
+.PHONY: bench-fallback-recovery
+bench-fallback-recovery: setup ## compare the recovery of a Trainer script on transformers 4.57 with torchrun (15 minutes)
+	@$(PY) -m benchmarks.scripts.recovery fallback $(OPTIONS)
+
 .PHONY: bench-script-throughput
 bench-script-throughput: setup ## compare the speed of a Trainer script without faults with torchrun (15 minutes)
 	@$(PY) -m benchmarks.scripts.throughput $(OPTIONS)

@@ -17,6 +17,7 @@ RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "checkpoint_run_time": "checkpoint.run_time",
     "edit_to_step": "startup.samples",
+    "fallback_recovery": "scripts.recovery",
     "goodput": "recovery.trace",
     "hang": "recovery.hang",
     "lightning_recovery": "scripts.recovery",

@@ -1,4 +1,7 @@
-"""`trainer_recovery` and `lightning_recovery`: the time from SIGKILL of one rank to the first new step.
+"""The time from SIGKILL of one rank to the first new step.
+
+`trainer_recovery` and `lightning_recovery` recover in process. The checks of a recovery are always on, so the first
+also gives `checked_recovery`. `fallback_recovery` uses transformers 4.57, where a survivor saves and all ranks restart.
 
 The systems take turns. In each turn one job runs and is killed several times, at the same points for both systems.
 """
@@ -13,7 +16,7 @@ from typing import Any
 from benchmarks.recovery.session import draw_faults, run_session
 from benchmarks.recovery.systems.base import RANKS, Run
 from benchmarks.report import Report
-from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish
+from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
 from benchmarks.scripts.systems import BASELINE, OURS, SCRIPTS, build_systems, order_pair
 from benchmarks.targets import is_met
 
@@ -22,7 +25,8 @@ TRIALS, TURNS = 20, 2
 EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench-recovery` at this size."""
 SETTLE_SECONDS = 3.0
-TARGET = "<= 0.1"
+TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2"}
+CHECKED_TARGET = "<= 0.05"
 
 
 def measure(framework: str, trials: int) -> list[Sample]:
@@ -44,15 +48,16 @@ def _select(samples: Sequence[Sample], name: str, key: str) -> list[float]:
     return [sample[key] for sample in samples if sample["arm"] == name]
 
 
-def summarize(samples: Sequence[Sample], framework: str) -> TargetResult:
+def summarize(samples: Sequence[Sample], framework: str, target: str = "") -> TargetResult:
     """Compare the medians. The target also requires that no trial of disttrain has lost a step."""
     seconds = {name: statistics.median(_select(samples, name, "new_at")) for name in (OURS, BASELINE)}
     lost = {name: sum(_select(samples, name, "recomputed")) for name in (OURS, BASELINE)}
     ratio = seconds[OURS] / seconds[BASELINE]
+    target = target or TARGETS[framework]
     return TargetResult(
         value=ratio,
-        target=TARGET,
-        met=is_met(ratio, TARGET) and lost[OURS] == 0,
+        target=target,
+        met=is_met(ratio, target) and lost[OURS] == 0,
         ours=f"{seconds[OURS]:.2f} s",
         baseline=f"{seconds[BASELINE]:.2f} s (torchrun)",
         n=len(_select(samples, OURS, "new_at")),
@@ -86,6 +91,8 @@ def main() -> None:
     result = summarize(samples, options.framework)
     name = f"{options.framework}_recovery"
     publish(name, samples, build_report(samples), result, is_full_run=options.trials == TRIALS)
+    if options.framework == "trainer" and options.trials == TRIALS:
+        record_result("checked_recovery", summarize(samples, "trainer", CHECKED_TARGET))
 
 
 if __name__ == "__main__":

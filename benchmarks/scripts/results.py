@@ -48,6 +48,11 @@ def publish(name: str, samples: Any, table: report.Report, result: TargetResult,
         print("This was not a full run, so nothing was recorded.")
         return
     report.write(name, samples, table)
+    record_result(name, result)
+
+
+def record_result(name: str, result: TargetResult) -> None:
+    """Write one row of the table of targets."""
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, capture_output=True, text=True, check=False
     ).stdout.strip()

@@ -11,21 +11,26 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import RANKS, Run, System, run_python
+from benchmarks.recovery.systems.base import RANKS, Run, System, run_python, source_path
 from benchmarks.recovery.systems.torchrun import Torchrun
+from dev.overlays import ensure_overlay
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
 
 OURS, BASELINE = "disttrain", "torchrun"
 SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
+SCRIPTS["fallback"] = SCRIPTS["trainer"]
 SHARED_ENV = {"CUDA_VISIBLE_DEVICES": "", "THP_MEM_ALLOC_ENABLE": "1"}
 """The agent turns on huge pages for its ranks, so torchrun gets them too."""
 
 
 def build_systems(framework: str) -> dict[str, System]:
-    """Return both systems for the script of "trainer" or "lightning", by name."""
+    """Return both systems for a key of `SCRIPTS`, by name."""
     script = SCRIPTS[framework]
-    return {OURS: LocalDisttrain(script), BASELINE: Torchrun([str(script)], SHARED_ENV)}
+    environment = dict(SHARED_ENV)
+    if framework == "fallback":
+        environment["PYTHONPATH"] = f"{ensure_overlay('transformers-4.57')}{os.pathsep}{source_path()}"
+    return {OURS: LocalDisttrain(script, environment), BASELINE: Torchrun([str(script)], environment)}
 
 
 def order_pair(index: int) -> tuple[str, str]:
@@ -38,8 +43,9 @@ class LocalDisttrain:
 
     name = OURS
 
-    def __init__(self, script: Path) -> None:
+    def __init__(self, script: Path, environment: Mapping[str, str]) -> None:
         self._script = script
+        self._environment = dict(environment)
 
     def find_missing_requirement(self) -> str | None:
         return None
@@ -55,7 +61,7 @@ class LocalDisttrain:
         (file := run.folder / "job.json").write_text(json.dumps(job))
         argv = ["-m", "disttrain.cli.main", "run", "--local", "-f", str(file), "--output-dir", str(run.folder / "job")]
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        environment = run.environment() | SHARED_ENV | {"PATH": path}
+        environment = run.environment() | self._environment | {"PATH": path}
         with run_python(argv, environment, run.folder / "disttrain.log") as child:
             yield _RunningJob(child, run.folder / "job" / STATE / JOB_FILE)
 

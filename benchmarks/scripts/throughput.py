@@ -1,6 +1,7 @@
 """`script_throughput`: the steps per second of an unchanged Trainer script without faults, relative to torchrun.
 
-Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints.
+Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints. The
+checks of a recovery are always on, so the same run also gives `checked_throughput`.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ import argparse
 import math
 import statistics
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from benchmarks.recovery.session import START_SECONDS, wait_until
 from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.report import Report
-from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish
+from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
 from benchmarks.scripts.systems import BASELINE, OURS, build_systems, order_pair
 
 Sample = dict[str, Any]
@@ -103,7 +105,13 @@ def main() -> None:
     options = parser.parse_args()
     samples = measure(options.pairs, options.steps)
     is_full_run = (options.pairs, options.steps) == (PAIRS, TIMED_STEPS)
-    publish("script_throughput", samples, build_report(samples), summarize(samples), is_full_run=is_full_run)
+    result = summarize(samples)
+    publish("script_throughput", samples, build_report(samples), result, is_full_run=is_full_run)
+    if is_full_run:
+        pairs = zip(_list_speeds(samples, OURS), _list_speeds(samples, BASELINE), strict=True)
+        median = statistics.median(ours / baseline for ours, baseline in pairs)
+        note = f"The median of the pairs of `script_throughput`. {result.note}"
+        record_result("checked_throughput", replace(result, value=median, met=median >= LIMIT, note=note))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
 
 from benchmarks.scripts import workload
@@ -32,6 +33,8 @@ def find_checkpoint(directory: Path, ranks: int) -> str | None:
 
 def main() -> None:
     """Train until the process is killed."""
+    # transformers 4.57 loads the optimizer to "cpu:0", which torch rejects, so torchrun could never resume.
+    torch.serialization.register_package(11, lambda _: None, lambda data, device: data if device == "cpu:0" else None)
     set_seed(0)
     config = GPT2Config(
         vocab_size=workload.VOCABULARY, n_positions=workload.LENGTH, n_embd=workload.get_width(),
