@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -18,7 +19,8 @@ import yaml
 
 from dev.access import environment, image
 from support.harness.cluster import Cluster
-from support.harness.local_run import CLI, SCRIPTS, build_environment
+from support.harness.local_run import CLI, SCRIPTS, build_environment, parse_digests
+from support.pretrained import download_vit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -109,6 +111,34 @@ def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) 
     (project.directory / "moved.py").rename(project.directory / "train.py")
     assert download(project.run("run", "--env=PAUSE=0", *line)) == disturbed
     assert len({job["spec"]["source"]["archive"]["sha256"] for job in cluster.list("dtj")}) == 1
+
+
+@pytest.mark.more
+def test_pretrained_vit_survives_deleted_pod_and_preemption(project: Project) -> None:
+    cluster = project.cluster
+    shutil.copy(SCRIPTS / "hf_vit.py", project.directory)
+    shutil.copytree(download_vit(), project.directory / "vit")
+    options = ["--workers=2", "--max-upload-size=500Mi", "--image", image("stock", environment())]
+    line = [*options, "--", "python", "hf_vit.py", "--model=vit"]
+
+    with project.start("run", "--env=PAUSE=4", *line) as process:
+        train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
+        project.wait_for(process, "1 steps are done")
+        cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
+        train.wait("RecoveryExact", timeout=300)
+        assert train.status["recovery"]["last"]["source"] == "survivor"
+        # A scheduler preempts pods by deleting them with their grace period.
+        cluster.kubectl("delete", "pod", *train.pods(), "--wait=false")
+        assert process.wait(400) == 0, project.output
+    disturbed = parse_digests(project.output)
+    recovery = train.status["recovery"]["last"]
+    assert recovery["source"] != "survivor"
+    assert 1 < recovery["restoredStep"] < 10
+    assert recovery["lostSteps"] == 0
+    assert train.condition("RecoveryExact")["status"] == "True"
+
+    assert len(disturbed) == 2
+    assert parse_digests(project.run("run", *line)) == disturbed
 
 
 @pytest.mark.more

@@ -1,8 +1,8 @@
 """Moves a `DistributedDataParallel` wrapper to a new process group.
 
-A survivor calls `release_ddp` when its group fails and `attach_ddp` in the next one. It keeps the wrapper object, so the
-references and hooks of the script stay valid. A replacement constructs its wrapper as usual. If a framework does that,
-both use `impose_bucket_layout(layout, skip_broadcast=True)`, in which neither communicates.
+A survivor calls `release_ddp` when its group fails and `attach_ddp` in the next one. It keeps the wrapper object, so
+the references and hooks of the script stay valid. A replacement constructs its wrapper as usual. If a framework does
+that, both use `impose_bucket_layout(layout, skip_broadcast=True)`, in which neither communicates.
 
 A new reducer uses provisional buckets in its first step and then rebuilds them. With three or more ranks, the order in
 which an element is summed depends on its position in its bucket. The first step after a recovery is therefore

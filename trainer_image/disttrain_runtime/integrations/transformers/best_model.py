@@ -1,16 +1,46 @@
-"""Keeps the best checkpoint on the volume in case `output_dir` is lost with its pod or a later call reuses it."""
+"""Checks and keeps the checkpoint that `load_best_model_at_end` loads.
+
+It is copied to the volume in case `output_dir` is lost with its pod or a later call reuses it.
+"""
 
 from __future__ import annotations
 
+import json
 import logging
 import shutil
 from pathlib import Path
 
+from torch import nn
+
+from disttrain_runtime.integrations.transformers.weights import has_adapters
+from disttrain_runtime.serialization.digests import digest_state, find_differences
+
 logger = logging.getLogger(__name__)
 
 DIRECTORY = "best-models"
+DIGESTS_FILE = "disttrain_best_model.json"
 KEPT_COPIES = 2
 """Training may resume from before the newest copy, and then find no better model."""
+
+
+def record_best_model(model: nn.Module, checkpoint: Path) -> None:
+    """Write the digests of the live weights into the checkpoint that has just been saved. A failure is logged."""
+    weights = model.state_dict(keep_vars=True)
+    if has_adapters(model):
+        weights = {name: value for name, value in weights.items() if getattr(value, "requires_grad", False)}
+    try:
+        (checkpoint / DIGESTS_FILE).write_text(json.dumps(digest_state(weights)))
+    except OSError as error:
+        logger.warning("the digests of the best model were not saved: %s", error)
+
+
+def compare_best_model(model: nn.Module, checkpoint: Path) -> list[str] | None:
+    """Return the names of the live weights that differ from the record, or None if the checkpoint has no record."""
+    try:
+        recorded = json.loads((checkpoint / DIGESTS_FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+    return find_differences(recorded, digest_state(model.state_dict()))
 
 
 class BestModelCopies:

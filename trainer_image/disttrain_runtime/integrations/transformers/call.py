@@ -25,8 +25,15 @@ from torch import Tensor
 from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.integrations.transformers.best_model import BestModelCopies
+from disttrain_runtime.integrations.transformers import weights
+from disttrain_runtime.integrations.transformers.best_model import (
+    BestModelCopies,
+    compare_best_model,
+    record_best_model,
+)
+from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import Start, TrainingSession
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 
 Method = Callable[..., Any]
@@ -93,10 +100,11 @@ class TrainerCall:
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
+            (trainer, "_load_from_checkpoint", self._load_weights),
             (trainer, "_load_rng_state", self._load_rng_state),
             (trainer, "_load_optimizer_and_scheduler", self._load_optimizer),
             (trainer, "_load_best_model", self._load_best_model),
-            (handler, "on_train_end", self._finish_before),
+            (handler, "on_train_end", self._on_train_end),
         ]
 
     def _find_named_checkpoint(self) -> Path | None:
@@ -129,6 +137,32 @@ class TrainerCall:
     def release_group(self) -> None:
         """Never called, like `state_dict`."""
 
+    def _load_weights(self, original: Method, checkpoint: str, *args: Any, **kwargs: Any) -> None:
+        """Load all weights of the checkpoint from which training resumes, and change nothing else."""
+        if self._is_sharded or self._has_finished:  # A subclass may also load its best model with this method.
+            original(checkpoint, *args, **kwargs)
+            return
+        model = self._trainer.model
+        path = Path(checkpoint)
+        rng = capture_rng()
+        flags = [(parameter, parameter.requires_grad) for parameter in model.parameters()]
+        with weights.convert_loaded_weights(model, path) as names:
+            # The trainer cannot load an adapter that `PreTrainedModel.add_adapter` has added.
+            if not (vars(model).get("_hf_peft_config_loaded") and (path / weights.OMITTED_WEIGHTS_FILE).exists()):
+                original(checkpoint, *args, **kwargs)
+        names.accepted |= weights.load_omitted_weights(model, path)
+        restore_rng(rng)
+        for parameter, flag in flags:
+            parameter.requires_grad_(flag)
+        is_named = self._start.checkpoint is not None and not self._start.checkpoint.is_verified
+        if is_named and (missing := names.find_missing(model, path)):
+            self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them")
+
+    def _report_not_restored(self, state: str, reason: str) -> None:
+        """Say in the status that the result differs from that of an undisturbed run."""
+        self._session.add_note(f"{state} could not be restored: {reason}")
+        self._session.checks.add_not_restored(f"{state} ({reason})")
+
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
         """Allow NumPy's arrays, which transformers before 4.47 saves but cannot load with a current torch."""
         numpy = sys.modules["numpy"]
@@ -151,10 +185,8 @@ class TrainerCall:
         assert checkpoint is not None
         saved = checkpoint.world_size or len(list(path.glob("rng_state*.pth"))) or world_size
         if saved != world_size and not checkpoint.is_finished:
-            self._session.add_note(
-                f"{path} was written by {saved} ranks and there are now {world_size}, so the Trainer repeats or skips "
-                "part of the data"
-            )
+            reason = f"{path} was written by {saved} ranks and there are now {world_size}"
+            self._report_not_restored("the data position", reason)
 
     @property
     def _is_restored_result(self) -> bool:
@@ -232,6 +264,12 @@ class TrainerCall:
         self._finish()
         return original(*args, **kwargs)
 
+    def _on_train_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._finish()
+        if self._trainer.args.load_best_model_at_end:  # It was checked after the report of the last step.
+            self._session.checks.publish(self._session.group)
+        return original(*args, **kwargs)
+
     def _finish(self) -> None:
         """Save the result before the best model replaces it, so that a later start does not train again."""
         if not self._has_finished:
@@ -264,11 +302,13 @@ class TrainerCall:
         copy = self._open_best_copies().find(step) if step and group.is_rank_zero else None
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
         self._best_copy = Path(name) if name else None
-        if step and not Path(state.best_model_checkpoint or "/-").exists():
+        # In a pod other than that of rank zero, the directory may hold nothing but the state of the generators.
+        required = "" if self._is_sharded else "trainer_state.json"
+        if step and not Path(state.best_model_checkpoint or "/-", required).exists():
             if name:
                 state.best_model_checkpoint = name
             elif self._start.step:
-                self._session.add_note(f"the best checkpoint, of step {step}, is lost, so the last model is the result")
+                self._report_not_restored("the best model", f"the checkpoint of step {step} is lost")
 
     def _load_best_model(self, original: Method) -> None:
         """Load the copy for a call that finished earlier, because the original may now be that of a later call."""
@@ -278,7 +318,24 @@ class TrainerCall:
             if self._is_restored_result and self._best_copy is not None:
                 state = self._trainer.state
                 patches.enter_context(patch_attribute(state, "best_model_checkpoint", str(self._best_copy)))
-            original()
+            if self._is_sharded:
+                original()
+            else:
+                self._load_and_check_best_model(original)
+
+    def _load_and_check_best_model(self, load: Method) -> None:
+        model = self._trainer.model
+        path = Path(self._trainer.state.best_model_checkpoint)
+        with weights.convert_loaded_weights(model, path) as names:
+            load()
+        missing = names.find_missing(model, path)
+        differences = compare_best_model(model, path)
+        if differences is None:
+            self._session.checks.add_unchecked("the best model")
+            differences = missing
+        if differences:
+            reason = f"after loading {path}, {summarize_names(differences)} differ from the weights of that step"
+            self._report_not_restored("the best model", reason)
 
     # Checkpoints
 
@@ -295,20 +352,32 @@ class TrainerCall:
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
         trainer, session = self._trainer, self._session
         source = Path(trainer._get_output_dir(trial=None), f"checkpoint-{trainer.state.global_step}")
-        if not self._can_use_script_checkpoints or session.job_dir is None:
+
+        def is_best() -> bool:
+            best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
+            return session.group.is_rank_zero and Path(best or "") == source
+
+        def save() -> None:
             original(*args, **kwargs)
+            if is_best() and not self._is_sharded:
+                record_best_model(trainer.model, source)
+
+        if not self._can_use_script_checkpoints or session.job_dir is None:
+            save()
         else:
             if session.group.is_rank_zero:
                 _break_hard_links(source)
             with session.save(source=source) as draft:
-                original(*args, **kwargs)
+                save()
+                if draft is not None:
+                    with session.catch_write_errors():
+                        self._write_omitted_weights(draft)
                 self._write_state(draft, after_script_save=True)
                 rng_file = source / f"rng_state_{session.group.rank}.pth"
                 if draft is not None and rng_file.exists():  # Rank zero may be in a pod that does not have it.
                     with session.catch_write_errors():
                         shutil.copyfile(rng_file, draft / rng_file.name)
-        is_best = trainer.args.load_best_model_at_end and Path(trainer.state.best_model_checkpoint or "") == source
-        if is_best and session.group.is_rank_zero and not self._is_on_volume(source):
+        if is_best() and not self._is_on_volume(source):
             self._open_best_copies().add(source)
 
     def _save(self, *, is_finished: bool = False) -> None:
@@ -331,6 +400,12 @@ class TrainerCall:
             for name, value in _OWN_SAVE_ARGUMENTS.items():
                 patches.enter_context(patch_attribute(trainer.args, name, value))
             type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
+        self._write_omitted_weights(draft)
+
+    def _write_omitted_weights(self, draft: Path) -> None:
+        trainer = self._trainer
+        if trainer.args.process_index == 0 and not self._is_sharded:
+            weights.save_omitted_weights(trainer.model, trainer.optimizer, draft)
 
     def _move_trainer_files(self, draft: Path) -> None:
         """Move the files out of the `checkpoint-N` directory that the trainer has created in the draft."""
