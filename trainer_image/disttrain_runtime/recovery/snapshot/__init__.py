@@ -1,0 +1,13 @@
+"""Rolls back and carries the training state that a framework's own checkpoint does not know about.
+
+Such state is whatever changes and is reachable from the model, the loss, the trainer and its callbacks: an average of
+the weights, a teacher, a queue of negatives, a counter. Read from the top down:
+
+- `carried`: `CarriedState`, which the engine and the session use. It knows which values differ between ranks.
+- `tracker`: finds the entries that change, copies them at each sync point and rolls them back.
+- `watchers`: notice changes cheaply, without copying what stays the same.
+- `encoding`: an entry as JSON and tensors, without pickle.
+- `graph`: walks the objects, and names each by a path that is the same in every process.
+- `kinds`: which objects hold training state, and how their contents are read and written.
+- `adapters`: state that is reached through methods instead of attributes, including `register_state`.
+"""

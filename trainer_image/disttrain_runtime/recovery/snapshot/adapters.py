@@ -1,0 +1,127 @@
+"""State that is reached through methods instead of attributes, and the objects that a script has registered."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from disttrain_runtime.errors import UsageError
+from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, classify
+
+_registered: dict[str, object] = {}
+
+
+def register_state(**objects: object) -> None:
+    """Add objects to the state that is saved and recovered. Call this on every rank, before training starts.
+
+    This is needed only for state that cannot be reached from the model, the loss, the trainer or its callbacks, or that
+    the job's status names as not restored. A later call replaces an object of the same name.
+
+    Example:
+        register_state(average=average, statistics=statistics)
+
+    Args:
+        **objects: Modules, tensors, dicts, lists, random number generators, instances of the script's own classes, or
+            any objects with `state_dict` and `load_state_dict`.
+
+    Raises:
+        UsageError: An object cannot be restored in place.
+    """
+    for name, value in objects.items():
+        is_stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+        if not is_stateful and classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE, Kind.FOREIGN):
+            raise UsageError(
+                f"register_state() cannot restore {name} in place, because its type is {type(value).__name__}. Keep a "
+                "number in a dict, and wrap anything else in an object with state_dict() and load_state_dict()"
+            )
+        _registered[name] = StateDict(value) if is_stateful and not isinstance(value, nn.Module) else value
+
+
+def get_registered_state() -> Mapping[str, object]:
+    """Return what the script has passed to `register_state`."""
+    return _registered
+
+
+class StateDict(Adapter):
+    """An object that is saved through its `state_dict`."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+
+    @override
+    def read(self) -> Any:
+        return self.owner.state_dict()
+
+    @override
+    def write(self, state: Any) -> None:
+        self.owner.load_state_dict(state)
+
+
+class ModuleExtraState(Adapter):
+    """The result of a module's `get_extra_state`."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+
+    @override
+    def read(self) -> Any:
+        return self._module.get_extra_state()
+
+    @override
+    def write(self, state: Any) -> None:
+        self._module.set_extra_state(state)
+
+
+class Modes(Adapter):
+    """Whether each module is in training mode, and which parameters training has frozen or unfrozen."""
+
+    def __init__(self, modules: Sequence[nn.Module], parameters: Sequence[Tensor]) -> None:
+        self._modules = modules
+        self._parameters = [(parameter, parameter.requires_grad) for parameter in parameters]
+        self._changed: set[int] = set()
+
+    @override
+    def read(self) -> Any:
+        self._changed.update(i for i, (p, initial) in enumerate(self._parameters) if p.requires_grad != initial)
+        return {
+            "training": "".join(["1" if module.training else "0" for module in self._modules]),
+            "frozen": [i for i in sorted(self._changed) if not self._parameters[i][0].requires_grad],
+            "unfrozen": [i for i in sorted(self._changed) if self._parameters[i][0].requires_grad],
+        }
+
+    @override
+    def write(self, state: Any) -> None:
+        for module, flag in zip(self._modules, state["training"], strict=False):
+            module.training = flag == "1"
+        flags = dict.fromkeys(state["frozen"], False) | dict.fromkeys(state["unfrozen"], True)
+        self._changed = set(flags)
+        for index, (parameter, initial) in enumerate(self._parameters):
+            if parameter.requires_grad != flags.get(index, initial):
+                parameter.requires_grad_(flags.get(index, initial))
+
+
+class ExternalParameters(Adapter):
+    """The gradients and the optimizer state of parameters that are trained but are not part of the model.
+
+    DDP does not average their gradients, so they differ between ranks, and `model.zero_grad()` does not clear them.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], get_optimizers: Callable[[], Sequence[Optimizer]]) -> None:
+        self._parameters = parameters
+        self._get_optimizers = get_optimizers
+
+    @override
+    def read(self) -> Any:
+        return [(p.grad, [optimizer.state.get(p) for optimizer in self._get_optimizers()]) for p in self._parameters]
+
+    @override
+    def write(self, state: Any) -> None:
+        for parameter, (gradient, moments) in zip(self._parameters, state, strict=True):
+            parameter.grad = gradient
+            for optimizer, values in zip(self._get_optimizers(), moments, strict=True):
+                if values is not None:
+                    optimizer.state[parameter] = values

@@ -1,0 +1,327 @@
+"""`CarriedState`: gives a new process the tracked state of the rank that it replaces.
+
+Most entries are equal on all ranks, so any survivor can supply them. To know which are not, the ranks exchange a row
+before the optimizer step. It has a checksum of each entry, and the values of those that differ between ranks, up to a
+limit. An entry that differs and is not in the row exists only in the checkpoints that its own rank has written.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields, replace
+from typing import Any
+
+import torch
+import xxhash
+
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.snapshot.encoding import Encoded
+from disttrain_runtime.recovery.snapshot.tracker import MODES, SMALL_BYTES, StateRoots, StateTracker
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, copy_to_host
+from disttrain_runtime.serialization.digests import flatten_to_bytes, summarize_names
+from disttrain_runtime.system.buffers import view_bytes
+
+logger = logging.getLogger(__name__)
+
+MAX_TABLE_BYTES = 8 * 1024 * 1024
+"""The most that all ranks together send in one step, unless that leaves a rank less than `_MIN_ROW_BYTES`."""
+_MIN_ROW_BYTES = 512 * 1024
+_TINY_BYTES = 256
+"""An entry of this size is always sent, because it may begin to differ in any step."""
+_MAX_CONSTANT_BYTES = 16 * 1024 * 1024
+"""The total size of the constants that are carried in case the script computes others when it runs again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Export:
+    """The tracked state of one rank.
+
+    Attributes:
+        entries: What training has changed.
+        checksums: Those of the constants, which are the tensors that training has not changed.
+        constants: The values of the smaller constants.
+        not_restored: Descriptions of what no checkpoint can hold.
+        missing: The entries that only the rank itself could have supplied.
+    """
+
+    entries: dict[str, Encoded] = field(default_factory=dict)
+    checksums: dict[str, str] = field(default_factory=dict)
+    constants: dict[str, Encoded] = field(default_factory=dict)
+    not_restored: list[str] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the fields as nested strings and uint8 tensors, without copying contiguous tensors."""
+        state = {item.name: getattr(self, item.name) for item in fields(self)}
+        for name in ("entries", "constants"):
+            state[name] = {key: [e.text, *map(flatten_to_bytes, e.tensors)] for key, e in state[name].items()}
+        return state
+
+    @classmethod
+    def from_state_dict(cls, state: Mapping[str, Any]) -> Export:
+        """Invert `state_dict`."""
+        values = dict(state)
+        for name in ("entries", "constants"):
+            values[name] = {key: Encoded(text, tensors) for key, (text, *tensors) in state[name].items()}
+        return cls(**values)
+
+
+def checksum_entries(entries: Mapping[str, Encoded]) -> dict[str, str]:
+    """Return a checksum of each entry."""
+    checksums = compute_checksums([entry.tensors for entry in entries.values()])
+    pairs = zip(entries.items(), checksums, strict=True)
+    return {key: xxhash.xxh3_64_hexdigest((entry.text + checksum).encode()) for (key, entry), checksum in pairs}
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    checksums: dict[str, str]
+    values: dict[str, Encoded]
+    failures: list[str]
+
+    def encode(self) -> bytes:
+        index = {key: [entry.text, len(entry.tensors)] for key, entry in self.values.items()}
+        tensors = copy_to_host([tensor for entry in self.values.values() for tensor in entry.tensors])
+        body = join_parts(json.dumps([index, self.failures]).encode(), *(bytes(view_bytes(t)) for t in tensors))
+        return join_parts(json.dumps(self.checksums).encode(), body)
+
+    @classmethod
+    def decode(cls, data: bytes) -> _Row:
+        checksums, body = split_parts(data)
+        parts = iter(split_parts(body))
+        index, failures = json.loads(next(parts))
+        values = {key: Encoded(text, [from_bytes(next(parts)) for _ in range(n)]) for key, (text, n) in index.items()}
+        return cls(json.loads(checksums), values, failures)
+
+
+class CarriedState:
+    """The tracked state of this rank, and what it knows about that of the others.
+
+    An error while tracking never fails the script. It ends the tracking, and the next recovery reports that.
+
+    Attributes:
+        tracker: None before `track`, and after an error.
+        rows: The row of each rank for the last sync point, or an empty list.
+        constant_rows: The checksums of each rank's constants, as JSON.
+        rank_local_keys: The entries that have differed between ranks.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self.tracker: StateTracker | None = None
+        self.rows: list[bytes] = []
+        self.constant_rows: list[bytes] = []
+        self.rank_local_keys: set[str] = set()
+        self._problem = "it is not tracked"
+        self._compared_keys: set[str] = set()
+        self._updated_keys: set[str] = set()
+        """The entries that change between the exchange and the sync point, so that a row has an outdated value."""
+        self._sent: dict[str, str] = {}
+        self._num_examined = 0
+
+    @contextmanager
+    def _guard(self) -> Iterator[None]:
+        try:
+            yield
+        except RecoveryError:
+            raise
+        except Exception as error:
+            self.tracker = None
+            self._problem = f"tracking it failed with {type(error).__name__}: {str(error)[:200]}"
+            logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
+
+    def track(self, roots: StateRoots) -> None:
+        """Start tracking. The current state of the objects must be what any process has before it trains."""
+        with self._guard():
+            self.tracker = StateTracker(roots, self._device)
+
+    # Steps
+
+    def before_update(self) -> None:
+        """Find what the step has changed so far."""
+        if self.tracker is not None:
+            with self._guard():
+                self.tracker.before_update()
+
+    def share_constants(self, group: Group) -> None:
+        """Tell the other ranks which constants this rank has. Collective."""
+        self.constant_rows = group.all_gather_bytes(json.dumps(self._list_constants()).encode())
+
+    def pack_row(self, world_size: int) -> bytes:
+        """Return this rank's row, after `before_update`. It is empty if nothing is tracked."""
+        if self.tracker is not None:
+            with self._guard():
+                entries, failures = self.tracker.encode(at_sync_point=False, abridge=True)
+                self._sent = checksum_entries(entries)
+                room = max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES)
+                return _Row(self._sent, self._select_values(entries, room), failures).encode()
+        return b""
+
+    def _select_values(self, entries: Mapping[str, Encoded], room: int) -> dict[str, Encoded]:
+        values = {}
+        for size, key in sorted((entry.nbytes, key) for key, entry in entries.items() if not entry.is_abridged):
+            limit = _TINY_BYTES if key in self._compared_keys else SMALL_BYTES
+            if size <= room and (size <= limit or key in self.rank_local_keys) and key not in self._updated_keys:
+                values[key] = entries[key]
+                room -= size
+        return values
+
+    def set_rows(self, rows: Sequence[bytes]) -> None:
+        """Keep the rows of a step that has completed, and learn from them which entries differ between ranks."""
+        self.rows = list(rows)
+        tables = [json.loads(table) for table in {split_parts(row)[0] for row in rows if row}]
+        for table in tables:
+            self._compared_keys.update(table)
+            self.rank_local_keys.update(key for key, _ in table.items() ^ tables[0].items())
+
+    def capture(self) -> None:
+        """Make the current state the sync point."""
+        if (tracker := self.tracker) is None:
+            return
+        with self._guard():
+            tracker.capture()
+            num_local = len(self.rank_local_keys)
+            if self._sent and num_local and (tracker.is_full_check_due or num_local != self._num_examined):
+                self._num_examined = num_local
+                self._updated_keys |= self._find_updated(self._sent, at_sync_point=False)
+            self._sent = {}
+
+    def _find_updated(self, sent: Mapping[str, str], *, at_sync_point: bool) -> set[str]:
+        assert self.tracker is not None
+        entries, _ = self.tracker.encode(at_sync_point=at_sync_point, abridge=True)
+        return {key for key, checksum in checksum_entries(entries).items() if sent.get(key) != checksum}
+
+    def can_move_sync_point(self) -> bool:
+        """Return whether the rows are still valid after code that has run since `capture`, such as callbacks."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                if local := self.rank_local_keys - {MODES}:
+                    models = tuple(f"{name}{separator}" for name in tracker.roots.models for separator in ".:=")
+                    if not all(key.startswith(models) for key in local):
+                        return False
+                count = len(tracker.keys)
+                # A new entry may differ between the ranks, so the code is repeated if it can be undone.
+                return bool(tracker.find_lost(is_full=False, with_weights=False)) or len(tracker.keys) == count
+        return True
+
+    def find_lost(self, *, with_weights: bool = True) -> list[str]:
+        """Return what `roll_back` could not undo."""
+        if self.tracker is not None:
+            with self._guard():
+                return self.tracker.find_lost(with_weights=with_weights)
+        return [f"untracked state ({self._problem})"]
+
+    def roll_back(self, *, with_weights: bool = True) -> None:
+        """Return to the last sync point. Raises RecoveryError if that is impossible."""
+        self._sent = {}
+        if self.tracker is not None:
+            with self._guard():
+                self.tracker.restore(with_weights=with_weights)
+                return
+        raise RecoveryError(f"the state of the last step cannot be restored, because {self._problem}")
+
+    # Other processes
+
+    def export(self, *, at_sync_point: bool) -> Export:
+        """Return this rank's state, as it is now or as it was at the last sync point. Tensors are not copied."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                lost = tracker.find_lost(with_weights=False)
+                entries, failures = tracker.encode(at_sync_point=at_sync_point)
+                checksums = self._list_constants()
+                constants, _ = tracker.encode(at_sync_point=False, keys=self._select_constants(tracker, checksums))
+                return Export(
+                    entries=entries,
+                    checksums=checksums,
+                    constants=constants,
+                    not_restored=[*failures, *tracker.list_untracked(), *(lost if at_sync_point else ())],
+                    unchecked=["the attributes of a sharded model"] if tracker.roots.is_sharded else [],
+                )
+        return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
+
+    def _list_constants(self) -> dict[str, str]:
+        if (tracker := self.tracker) is None:
+            return {}
+        weights = tracker.list_paths(tracker.roots.list_weights().values())
+        return {path: checksum for path, checksum in tracker.constants.checksums.items() if path not in weights}
+
+    @staticmethod
+    def _select_constants(tracker: StateTracker, paths: Mapping[str, str]) -> Iterator[str]:
+        # The masks and tables of a model follow from its configuration.
+        derived = tracker.list_paths(buffer for model in tracker.roots.models.values() for buffer in model.buffers())
+        room = _MAX_CONSTANT_BYTES
+        for size, path in sorted((tracker.count_bytes(path), path) for path in paths.keys() - derived):
+            if (room := room - size) >= 0:
+                yield path
+
+    def derive_exports(self, own: Export, own_rank: int, *, at_sync_point: bool) -> list[Export]:
+        """Return the state of every rank at the last sync point, from this rank's export and from `rows`."""
+        if self.tracker is None or not all(self.rows):
+            unknown = replace(own, missing=["untracked state"])
+            return [own if rank == own_rank else unknown for rank in range(len(self.rows))]
+        rows = [_Row.decode(row) for row in self.rows]
+        updated = self._find_updated(rows[own_rank].checksums, at_sync_point=at_sync_point)
+        exports = []
+        for rank, row in enumerate(rows):
+            entries = dict(own.entries)
+            missing = []
+            for key in sorted({key for key, _ in row.checksums.items() ^ rows[own_rank].checksums.items()}):
+                if key not in row.checksums:
+                    entries.pop(key, None)
+                elif key in row.values and key not in updated:
+                    entries[key] = row.values[key]
+                else:
+                    missing.append(self.tracker.describe(key))
+            checksums = json.loads(self.constant_rows[rank]) if len(self.constant_rows) == len(rows) else own.checksums
+            constants = {path: value for path, value in own.constants.items() if checksums.get(path) == own.checksums[path]}
+            failures = list(dict.fromkeys([*own.not_restored, *row.failures]))
+            exports.append(
+                replace(own, entries=entries, checksums=checksums, constants=constants, not_restored=failures, missing=missing)
+            )
+        return exports
+
+    def load(self, export: Export, checks: RecoveryChecks) -> None:
+        """Put the state of another process in place, compare the live objects with it, and record the outcome."""
+        problems = list(export.not_restored)
+        if export.missing:
+            problems.append(f"each rank's own value of {summarize_names(export.missing)}")
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                if names := self._load_and_compare(tracker, export):
+                    problems.append(summarize_names(names))
+        self.report(replace(export, not_restored=problems), checks)
+
+    def report(self, export: Export, checks: RecoveryChecks) -> None:
+        """Record what a restored or rolled back state lacks."""
+        unchecked = export.unchecked if self.tracker is not None else self.export(at_sync_point=False).unchecked
+        for problem in export.not_restored:
+            checks.add_not_restored(problem)
+        for description in unchecked:
+            checks.add_unchecked(description)
+        if not export.not_restored and not unchecked:
+            checks.add_passed(Check.OTHER_STATE)
+
+    def _load_and_compare(self, tracker: StateTracker, export: Export) -> list[str]:
+        def list_other_constants() -> list[str]:
+            own = self._list_constants()
+            return [path for path, checksum in export.checksums.items() if own.get(path, checksum) != checksum]
+
+        constants = {path: export.constants[path] for path in list_other_constants() if path in export.constants}
+        names = tracker.load(export.entries, constants)
+        live, _ = tracker.encode(at_sync_point=False, keys=export.entries.keys() & tracker.keys)
+        differing = [key for key, entry in live.items() if key != MODES and not _has_same_tensors(entry, export.entries[key])]
+        return [*names, *map(tracker.describe, [*differing, *list_other_constants()])]
+
+
+def _has_same_tensors(first: Encoded, second: Encoded) -> bool:
+    if len(first.tensors) != len(second.tensors):
+        return False
+    pairs = zip(map(flatten_to_bytes, first.tensors), map(flatten_to_bytes, second.tensors), strict=True)
+    return all(torch.equal(a, b.to(a.device)) for a, b in pairs)

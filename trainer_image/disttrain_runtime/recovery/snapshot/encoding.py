@@ -1,0 +1,313 @@
+"""Encodes values as JSON and tensors for another process that runs the same script.
+
+An object that existed before training is named by its path. A newer one is described by its class and its contents.
+Unlike pickle, decoding imports nothing and calls no function that the data names.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import random
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path, PurePath
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_script_function, list_slots
+from disttrain_runtime.recovery.snapshot.kinds import (
+    SCALAR_TYPES,
+    Kind,
+    classify,
+    classify_type,
+    replace_items,
+    write_generator,
+)
+from disttrain_runtime.recovery.snapshot.watchers import list_parts
+from disttrain_runtime.serialization.digests import flatten_to_bytes
+from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.system.buffers import view_bytes
+
+_MAX_SCALARS = 2048
+_MAX_ITEMS = 256
+_ABRIDGED_ITEMS = 32
+"""Where the time per step matters, a longer container is represented by its length and this many of its last items."""
+
+
+class EncodingError(Exception):
+    """A value cannot be rebuilt in another process. The message is the name of its type."""
+
+    def __init__(self, value: object) -> None:
+        super().__init__(type(value).__name__)
+        kind = classify(value)
+        self.is_resource = kind is Kind.RESOURCE or (kind is Kind.FUNCTION and not is_script_function(value))
+
+
+@dataclass(slots=True)
+class Encoded:
+    """A value as JSON text, and the dense tensors to which the text refers by index."""
+
+    text: str = ""
+    tensors: list[Tensor] = field(default_factory=list)
+    is_abridged: bool = False
+    """Whether parts are left out, so that the value can be compared but not decoded."""
+
+    @property
+    def nbytes(self) -> int:
+        return len(self.text) + sum(tensor.nbytes for tensor in self.tensors)
+
+
+class Encoder:
+    """Encodes several named values. An object that two of them share is shared again after decoding.
+
+    Args:
+        graph: The objects that the other process has too.
+        read: Returns the contents of a mutable object, either now or at the last sync point.
+        weight_views: The path of each parameter by `identify_view`, to recognize `parameter.data`.
+        abridge: Whether to shorten long containers.
+    """
+
+    def __init__(
+        self,
+        graph: ObjectGraph,
+        read: Callable[[Any], Any],
+        weight_views: Mapping[Hashable, str],
+        *,
+        abridge: bool = False,
+    ) -> None:
+        self._graph = graph
+        self._read = read
+        self._weight_views = weight_views
+        self._abridge = abridge
+        self._labels: dict[int, tuple[str, object]] = {}
+        """The label of each new object. The reference keeps its ID from being used again."""
+
+    def encode(self, name: str, value: Any) -> Encoded:
+        """Encode a value. Raises EncodingError."""
+        self._name = name
+        self._first_label = len(self._labels)
+        self._result = Encoded()
+        try:
+            self._result.text = json.dumps(self._encode(value))
+        except (EncodingError, RecursionError) as error:
+            self._labels = dict(islice(self._labels.items(), self._first_label))
+            raise (error if isinstance(error, EncodingError) else EncodingError(value)) from None
+        return self._result
+
+    def _encode(self, value: Any) -> Any:
+        if type(value) in SCALAR_TYPES:
+            return value
+        if value is MISSING:
+            return ["missing"]
+        kind = classify(value)
+        if kind is Kind.VALUE:
+            return _encode_value(value)
+        if kind is Kind.TUPLE:
+            return ["tuple", _name_class(type(value)), self._encode_items(value, is_set=isinstance(value, frozenset))]
+        if id(value) in self._graph.paths:
+            return ["path", self._graph.paths[id(value)]]
+        if id(value) in self._labels:
+            return ["label", self._labels[id(value)][0]]
+        self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
+        return ["new", *self._encode_new(value, kind)]
+
+    def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
+        if kind is Kind.TENSOR and type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided:
+            if (path := self._weight_views.get(identify_view(value))) is not None:
+                return ["weight", path]
+            flags = [not value.is_cpu, type(value) is nn.Parameter, value.is_leaf and value.requires_grad]
+            return ["tensor", self._add_tensors(self._read(value)), str(value.dtype), list(value.shape), *flags]
+        if kind is Kind.ARRAY and value.dtype.kind not in "OVT":
+            return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
+        if kind is Kind.GENERATOR:
+            is_on_device = isinstance(value, torch.Generator) and value.device.type != "cpu"
+            return ["generator", _name_class(type(value)), is_on_device, self._encode(self._read(value))]
+        if kind is Kind.CONTAINER:
+            option = value.default_factory if isinstance(value, defaultdict) else None
+            option = self._encode(value.maxlen if isinstance(value, deque) else option)
+            items = self._encode_items(self._read(value), is_set=isinstance(value, set))
+            return ["container", _name_class(type(value)), option, items]
+        if kind is Kind.OBJECT and not hasattr(type(value), "__del__"):
+            return ["object", _name_class(type(value)), self._encode_items(self._read(value))]
+        raise EncodingError(value)
+
+    def _add_tensors(self, tensors: list[Tensor]) -> int | None:
+        self._result.tensors += tensors
+        return len(self._result.tensors) - 1 if tensors else None
+
+    def _encode_items(self, items: Any, *, is_set: bool = False) -> Any:
+        if isinstance(items, dict):
+            return {"keys": self._encode_list(list(items), are_keys=True), "values": self._encode_list([*items.values()])}
+        return self._encode_list(sorted(items, key=repr) if is_set else list(items), are_keys=is_set)
+
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+        is_flat = SCALAR_TYPES.issuperset(map(type, items[:_MAX_SCALARS] if self._abridge else items))
+        if self._abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
+            self._result.is_abridged = True
+            return [len(items), *self._encode_list(items[-_ABRIDGED_ITEMS:], are_keys=are_keys)]
+        if are_keys:  # `id(parameter)` is a common key, and differs in another process.
+            paths = self._graph.paths
+            return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
+        return items if is_flat else [self._encode(item) for item in items]
+
+
+def _encode_value(value: Any) -> list[Any]:
+    if isinstance(value, enum.Enum):
+        return ["enum", _name_class(type(value)), value.name]
+    if isinstance(value, type):
+        return ["class", _name_class(value)]
+    if type(value).__module__ == "numpy":
+        return ["number", value.dtype.str, value.tobytes().hex()]
+    if isinstance(value, range):
+        return ["range", value.start, value.stop, value.step]
+    if isinstance(value, torch.device):
+        return ["device", value.type]
+    if isinstance(value, bytes):
+        return ["bytes", value.hex()]
+    if isinstance(value, torch.dtype | PurePath):
+        return ["dtype" if isinstance(value, torch.dtype) else "file", str(value)]
+    raise EncodingError(value)
+
+
+def _name_class(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+class Decoder:
+    """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`."""
+
+    def __init__(self, graph: ObjectGraph, device: torch.device) -> None:
+        self._graph = graph
+        self._device = device
+        self._labeled: dict[str, Any] = {}
+        self._decoders: dict[str, Callable[..., Any]] = {
+            "missing": lambda: MISSING,
+            "path": graph.objects.__getitem__,
+            "id": lambda path: id(graph.objects[path]),
+            "weight": lambda path: graph.objects[path].detach(),
+            "label": self._labeled.__getitem__,
+            "class": self._find_class,
+            "enum": lambda name, member: self._find_class(name).__members__[member],
+            "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
+            "range": range,
+            "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
+            "bytes": bytes.fromhex,
+            "dtype": _find_dtype,
+            "file": Path,
+            "tuple": self._decode_tuple,
+            "new": self._decode_new,
+            "tensor": self._decode_tensor,
+            "array": self._decode_array,
+            "generator": self._decode_generator,
+        }
+
+    def decode(self, name: str, encoded: Encoded) -> Any:
+        """Return a value that shares no memory with `encoded`.
+
+        Raises:
+            LookupError: It refers to an object or a class that this process does not have.
+        """
+        self._name = name
+        self._tensors = encoded.tensors
+        self._num_labels = 0
+        return self._decode(json.loads(encoded.text))
+
+    def _decode(self, node: Any) -> Any:
+        return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
+
+    def _decode_items(self, items: Any) -> Any:
+        if isinstance(items, dict):
+            return dict(zip(self._decode_items(items["keys"]), self._decode_items(items["values"]), strict=True))
+        return [self._decode(item) for item in items]
+
+    def _decode_new(self, tag: str, *fields: Any) -> Any:
+        label = f"{self._name}#{self._num_labels}"
+        self._num_labels += 1
+        if tag == "container":
+            self._labeled[label] = self._create_container(fields[0], self._decode(fields[1]))
+            replace_items(self._labeled[label], self._decode_items(fields[2]))
+        elif tag == "object":
+            self._labeled[label] = self._create_object(fields[0])
+            write_attributes(self._labeled[label], self._decode_items(fields[1]))
+        else:
+            self._labeled[label] = self._decoders[tag](*fields)
+        return self._labeled[label]
+
+    def _create_container(self, name: str, option: Any) -> Any:
+        cls = self._find_class(name)
+        base: Any = next(b for b in (defaultdict, OrderedDict, dict, deque, list, set) if issubclass(cls, b))
+        container = base.__new__(cls)
+        base.__init__(container, *{defaultdict: (option,), deque: ((), option)}.get(base, ()))
+        return container
+
+    def _create_object(self, name: str) -> Any:
+        cls = self._find_class(name)
+        if classify_type(cls) not in (Kind.OBJECT, Kind.FOREIGN) or hasattr(cls, "__del__"):
+            raise LookupError(name)
+        return cls() if name == "types:SimpleNamespace" else object.__new__(cls)
+
+    def _decode_tuple(self, name: str, items: list[Any]) -> Any:
+        cls = self._find_class(name)
+        values = self._decode_items(items)
+        return cls(values) if cls in (frozenset, torch.Size) else tuple.__new__(cls, values)
+
+    def _decode_tensor(
+        self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, is_parameter: bool, is_trained: bool
+    ) -> Tensor:
+        tensor = torch.empty(shape, dtype=_find_dtype(dtype), device=self._device if is_on_device else "cpu")
+        if index is not None:
+            flatten_to_bytes(tensor).copy_(flatten_to_bytes(self._tensors[index]))
+        return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
+
+    def _decode_array(self, index: int | None, dtype: str, shape: list[int]) -> Any:
+        data = view_bytes(self._tensors[index]) if index is not None else b""
+        return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
+
+    def _decode_generator(self, name: str, is_on_device: bool, encoded_state: Any) -> Any:
+        state = self._decode(encoded_state)
+        generator: Any = random.Random()
+        if isinstance(state, Tensor):
+            generator = torch.Generator(self._device if is_on_device else "cpu")
+        elif name.startswith("numpy"):
+            module = sys.modules["numpy"].random
+            generator = module.default_rng() if isinstance(state, dict) else module.RandomState()
+        write_generator(generator, state)
+        return generator
+
+    def _find_class(self, name: str) -> Any:
+        module, _, qualified_name = name.partition(":")
+        found: Any = sys.modules.get(module)
+        for part in qualified_name.split("."):
+            found = getattr(found, "__dict__", {}).get(part)
+        if isinstance(found, type):
+            return found
+        # A class that a function defines can be found only through another instance.
+        return {_name_class(type(value)): type(value) for value in self._graph.by_kind[Kind.OBJECT].values()}[name]
+
+
+def _find_dtype(name: str) -> torch.dtype:
+    dtype = vars(torch)[name.removeprefix("torch.")]
+    if not isinstance(dtype, torch.dtype):
+        raise LookupError(name)
+    return dtype
+
+
+def read_attributes(value: object) -> dict[str, Any]:
+    """Return the attributes of an object, including its slots."""
+    slots = {name: getattr(value, name) for name in list_slots(type(value)) if hasattr(value, name)}
+    return {**getattr(value, "__dict__", {}), **slots}
+
+
+def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
+    """Load the result of `read_attributes`, without running the object's own code."""
+    slots = list_slots(type(value))
+    if hasattr(value, "__dict__"):
+        replace_items(vars(value), {name: item for name, item in attributes.items() if name not in slots})
+    for name in attributes.keys() & slots:
+        object.__setattr__(value, name, attributes[name])

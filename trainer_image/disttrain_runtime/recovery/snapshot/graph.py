@@ -1,0 +1,269 @@
+"""Walks the objects that are reachable from some roots, and names each by a path such as `trainer.teacher.weight`.
+
+Every process runs the same script, so a path names the corresponding object in all of them. The walk follows attributes
+and items and, in the script's own code, also closures, class attributes and the global variables that it uses.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import types
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor, nn
+
+from disttrain_runtime.recovery.snapshot.adapters import ModuleExtraState
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, is_script_module
+
+MISSING: Any = object()
+"""The value of a variable that does not exist."""
+_MEMBER_TABLES = ("_parameters", "_buffers", "_modules")
+_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_MODULE_INTERNALS = frozenset({*vars(nn.Module()), "forward", "_original_forward", "_compiled_call_impl"})
+_MAX_ITEMS = 256
+_MAX_TENSOR_ITEMS = 16_384
+_MAX_TOTAL_ITEMS = 50_000
+"""A container beyond these limits holds data. It is not entered, so that the work per step does not grow with it."""
+_MIN_ADDRESS = 1 << 32
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scope:
+    """Named variables: the attributes of an object, a module's table of buffers, a closure or a global variable.
+
+    Attributes:
+        path: The prefix of the variables' paths.
+        owner: A dict of the variables, or an object that has them as attributes.
+        names: The variables, unless they are all items of the dict.
+        ignored: The variables that are restored by other means.
+        is_script: Whether the user's own code defines the owner.
+    """
+
+    path: str
+    owner: Any
+    names: Collection[str] | None = None
+    ignored: Collection[str] = ()
+    is_script: bool = True
+
+    def get(self, name: str) -> Any:
+        if isinstance(self.owner, dict):
+            return self.owner.get(name, MISSING)
+        with suppress(AttributeError, ValueError):  # An empty cell raises ValueError.
+            return getattr(self.owner, name)
+        return MISSING
+
+    def set(self, name: str, value: Any) -> None:
+        if self.get(name) is value:
+            return
+        if isinstance(self.owner, dict) and value is MISSING:
+            del self.owner[name]
+        elif isinstance(self.owner, dict):
+            self.owner[name] = value
+        elif value is MISSING:
+            delattr(self.owner, name)
+        else:
+            setattr(self.owner, name, value)
+
+    def read(self) -> dict[str, Any]:
+        """Return all variables, including the ignored ones."""
+        return dict(self.owner) if self.names is None else {name: self.get(name) for name in self.names}
+
+    def format_path(self, name: str) -> str:
+        """Return the path of a variable."""
+        is_single = isinstance(self.owner, types.CellType) or (isinstance(self.owner, dict) and self.names is not None)
+        return self.path if is_single else f"{self.path.partition(':')[0]}.{name}"
+
+
+class ObjectGraph:
+    """The objects that were reachable when `add` was called.
+
+    Attributes:
+        objects: Each object by its path.
+        paths: The path of each object by its ID.
+        scopes: The variables of the objects that were entered.
+        by_kind: The objects of each kind by their path, without the excluded ones.
+        data: The paths of the containers that are too large to be entered.
+    """
+
+    def __init__(self, excluded: Mapping[str, object], ignored: Mapping[str, Collection[str]]) -> None:
+        """Name the `excluded` objects without entering them. `ignored` has attributes by the path of their owner."""
+        self.objects: dict[str, Any] = {}
+        self.paths: dict[int, str] = {}
+        self.scopes: dict[str, Scope] = {}
+        self.by_kind: dict[Kind, dict[str, Any]] = {kind: {} for kind in Kind}
+        self.data: set[str] = set()
+        self._ignored = ignored
+        self._visited: set[object] = set()
+        self._num_items = 0
+        for path, value in excluded.items():
+            if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
+                self._name(path, value)
+
+    def add(self, roots: Mapping[str, object]) -> None:
+        """Walk from each root in turn. A root is entered whichever library it belongs to."""
+        named = []
+        for path, root in roots.items():
+            if (kind := classify(root)) is not Kind.VALUE and id(root) not in self.paths:
+                is_forced = kind in (Kind.RESOURCE, Kind.FOREIGN) and hasattr(root, "__dict__")
+                named.append((self._name(path, root), root, Kind.OBJECT if is_forced else kind))
+        for first in named:
+            queue = deque([first])
+            while queue:
+                path, value, kind = queue.popleft()
+                self.by_kind[kind][path] = value
+                for child_path, child in self._enter(path, value, kind):
+                    is_new = id(child) not in self.paths and child is not MISSING
+                    if is_new and (child_kind := classify(child)) is not Kind.VALUE:
+                        queue.append((self._name(child_path, child), child, child_kind))
+
+    def remove(self, path: str) -> None:
+        """Forget an object, so that its memory can be freed."""
+        value = self.objects.pop(path)
+        del self.paths[id(value)]
+        self.by_kind[classify(value)].pop(path, None)
+
+    def list_modules(self) -> dict[str, nn.Module]:
+        """Return the modules that were entered."""
+        return {path: value for path, value in self.by_kind[Kind.OBJECT].items() if isinstance(value, nn.Module)}
+
+    def _name(self, path: str, value: object) -> str:
+        while path in self.objects:
+            path += "'"
+        self.objects[path] = value
+        self.paths[id(value)] = path
+        return path
+
+    def _enter(self, path: str, value: Any, kind: Kind) -> Iterable[tuple[str, Any]]:
+        if kind is Kind.OBJECT:
+            return self._enter_object(path, value)
+        if kind is Kind.FUNCTION:
+            return self._enter_function(path, value)
+        return self._enter_container(path, value) if kind in (Kind.CONTAINER, Kind.TUPLE) else ()
+
+    def _enter_container(self, path: str, container: Any) -> Iterator[tuple[str, Any]]:
+        first = next(iter(container.values() if isinstance(container, dict) else container), None)
+        limit = _MAX_TENSOR_ITEMS if isinstance(first, Tensor | nn.Module) else _MAX_ITEMS
+        if len(container) > limit or (limit == _MAX_ITEMS and self._num_items > _MAX_TOTAL_ITEMS):
+            self.data.add(path)
+        elif not isinstance(container, set | frozenset):  # The order of a set differs between processes.
+            self._num_items += len(container)
+            items = list(container.items() if isinstance(container, dict) else enumerate(container))
+            for position, (key, item) in enumerate(items):
+                is_stable = type(key) is str or (type(key) is int and key < _MIN_ADDRESS)
+                if type(item) not in SCALAR_TYPES:
+                    yield f"{path}[{key!r}]" if is_stable else f"{path}[#{position}]", item
+
+    def _enter_object(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
+        is_script = is_script_module(type(value).__module__)
+        ignored = self._ignored.get(path, ())
+        if isinstance(value, nn.Module):
+            ignored = {*ignored, *_MODULE_INTERNALS} if ignored else _MODULE_INTERNALS
+            yield from self._enter_module(path, value)
+        if hasattr(value, "__dict__"):
+            yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script))
+        if slots := list_slots(type(value)):
+            yield from self._add_scope(Scope(f"{path}:slots", value, slots, ignored, is_script))
+        for cls in type(value).__mro__ if is_script else ():
+            if is_script_module(cls.__module__) and self._visit(cls):
+                yield from self._enter_class(cls)
+
+    def _enter_module(self, path: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
+        for name in _MEMBER_TABLES:
+            if isinstance(table := vars(module).get(name), dict):
+                yield from self._add_scope(Scope(f"{path}:{name}", table))
+        for index, hook in enumerate(list_script_hooks(module)):
+            yield f"{path}.hooks[{index}]", hook
+        if type(module).set_extra_state is not nn.Module.set_extra_state:
+            yield f"{path}.get_extra_state()", ModuleExtraState(module)
+
+    def _enter_class(self, cls: type) -> Iterator[tuple[str, Any]]:
+        variables = []
+        for name, member in list(vars(cls).items()):
+            if isinstance(member, types.FunctionType | staticmethod | classmethod):
+                if name != "__init__":  # It has already run, and often refers to the data.
+                    yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
+            elif not name.startswith(("__", "_abc_")) and not hasattr(type(member), "__get__"):
+                variables.append(name)
+        if variables:
+            yield from self._add_scope(Scope(f"{cls.__qualname__}:{cls.__module__}", cls, variables))
+
+    def _enter_function(self, path: str, function: Any) -> Iterator[tuple[str, Any]]:
+        if isinstance(function, functools.partial):
+            yield from ((f"{path}.{name}", getattr(function, name)) for name in ("func", "args", "keywords"))
+        elif isinstance(function, types.MethodType):
+            yield from ((f"{path}.{name}", getattr(function, name)) for name in ("__self__", "__func__"))
+        elif isinstance(function, types.FunctionType):
+            yield f"{path}.__wrapped__", vars(function).get("__wrapped__")
+            if not is_script_module(module := function.__globals__.get("__name__")):
+                return
+            yield f"{path}.__defaults__", function.__defaults__
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+                if self._visit(id(cell)):
+                    yield from self._add_scope(Scope(f"{path}.{name}", cell, ("cell_contents",)))
+            for name in _list_globals(function.__code__, function.__globals__):
+                if self._visit((module, name)):
+                    yield from self._add_scope(Scope(f"{module}.{name}", function.__globals__, (name,)))
+
+    def _add_scope(self, scope: Scope) -> Iterator[tuple[str, Any]]:
+        self.scopes[scope.path if scope.names is None else f"{scope.path}:variables"] = scope
+        for name, value in scope.read().items():
+            if name not in scope.ignored and type(value) not in SCALAR_TYPES:
+                yield scope.format_path(name), value
+
+    def _visit(self, key: object) -> bool:
+        """Return whether this is the first visit."""
+        is_first = key not in self._visited
+        self._visited.add(key)
+        return is_first
+
+
+def list_slots(cls: type) -> list[str]:
+    """Return the attributes that instances keep outside their `__dict__`."""
+    members = (item for base in cls.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
+    return [name for name, member in members if isinstance(member, types.MemberDescriptorType)]
+
+
+def list_script_hooks(module: nn.Module) -> list[Any]:
+    """Return the forward and backward hooks that the user's own code has given a module."""
+    hooks = [hook for name in _HOOK_TABLES for hook in vars(module).get(name, {}).values()]
+    return [hook for hook in hooks if is_script_function(hook)]
+
+
+def is_script_function(function: Any) -> bool:
+    """Return whether the user's own code defines a callable."""
+    if isinstance(function, functools.partial):
+        return is_script_function(function.func)
+    return is_script_module(getattr(function, "__module__", None))
+
+
+def list_assigned_attributes(cls: type) -> set[str]:
+    """Return the attributes that the methods of a framework's class and of its bases assign to."""
+    names = set()
+    for member in (member for base in cls.__mro__ for member in vars(base).values()):
+        function = member.fset if isinstance(member, property) else member
+        while isinstance(function, types.FunctionType):
+            code = function.__code__
+            extension = 0
+            # `dis.get_instructions` would take a tenth of a second for the Trainer, in the middle of a recovery.
+            for operation, argument in zip(code.co_code[::2], code.co_code[1::2], strict=True):
+                if operation == dis.opmap["STORE_ATTR"]:
+                    names.add(code.co_names[extension | argument])
+                extension = (extension | argument) << 8 if operation == dis.EXTENDED_ARG else 0
+            function = vars(function).get("__wrapped__")
+    return names
+
+
+def _list_globals(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[str]:
+    for instruction in dis.get_instructions(code):
+        name = instruction.argval
+        is_read = instruction.opname == "LOAD_GLOBAL" and name in variables
+        if instruction.opname == "STORE_GLOBAL" or (is_read and not isinstance(variables[name], types.ModuleType)):
+            yield name
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _list_globals(constant, variables)

@@ -1,0 +1,565 @@
+"""`StateTracker`: finds what training changes, copies it at each sync point and rolls it back. It never communicates.
+
+An entry is a variable that was assigned to, or an object that was changed in place, since the tracker was created. Only
+entries are copied, sent and saved, because another process gets everything else by running the script.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.recovery.snapshot import kinds
+from disttrain_runtime.recovery.snapshot.adapters import ExternalParameters, Modes, StateDict, get_registered_state
+from disttrain_runtime.recovery.snapshot.encoding import (
+    Decoder,
+    Encoded,
+    Encoder,
+    EncodingError,
+    read_attributes,
+    write_attributes,
+)
+from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, Scope, is_script_function, list_script_hooks
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify
+from disttrain_runtime.recovery.snapshot.watchers import ConstantWatcher, ItemWatcher, WeightWatcher, have_same_items
+from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
+from disttrain_runtime.serialization.frozen import identify_view
+
+SMALL_BYTES = 64 * 1024
+"""The size up to which a tensor is copied in advance, so that even its first change can be undone."""
+MODES = "training modes"
+_MAX_DEVICE_BYTES = 256 * 1024 * 1024
+"""Copies beyond this total are kept in host memory, so that they do not take the room that training needs."""
+_MAX_ARRAY_BYTES = 256 * 1024 * 1024
+"""A larger array, or tensor outside a module, is data. It may be mapped from a file, so it is never read."""
+_MAX_FULL_CHECK_INTERVAL = 256
+_MAX_FIXED_LIST = 32
+"""A longer list whose items come and go is a log or a queue. Its items are not expected to change in place."""
+_SEPARATOR = "="
+"""Joins a scope and a variable in the key of an entry."""
+_MUTABLE = frozenset({Kind.CONTAINER, Kind.OBJECT, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.ADAPTER})
+_OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", "_opt_called")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateRoots:
+    """Where the training state of a program can be found.
+
+    Attributes:
+        models: The modules whose parameters and persistent buffers the client itself saves and loads, by name.
+        objects: Further objects to search, by names that are the same in every process.
+        get_optimizers: Returns the optimizers whose state dicts the client itself saves and loads.
+        excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
+        ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
+        is_sharded: Whether the models are sharded. They are then not entered.
+        has_modes: Whether `module.training` and `requires_grad` are part of the state.
+    """
+
+    models: Mapping[str, nn.Module]
+    objects: Mapping[str, object] = field(default_factory=dict)
+    get_optimizers: Callable[[], Sequence[Optimizer]] = tuple
+    excluded: Mapping[str, object] = field(default_factory=dict)
+    ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
+    is_sharded: bool = False
+    has_modes: bool = True
+
+    def list_weights(self) -> dict[str, Tensor]:
+        """Return the parameters and the persistent buffers of the models. No hook runs."""
+        weights: dict[str, Tensor] = {}
+        for name, model in self.models.items():
+            weights.update(model.named_parameters(name))
+            for prefix, module in model.named_modules(prefix=name):
+                for key, buffer in module._buffers.items():
+                    if buffer is not None and key not in module._non_persistent_buffers_set:
+                        weights[f"{prefix}.{key}"] = buffer
+        return weights
+
+
+def _build_graph(roots: StateRoots) -> ObjectGraph:
+    registered = get_registered_state()
+    excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
+    excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
+    ignored = dict(roots.ignored)
+    late: dict[str, object] = {}
+    optimizers = list(roots.get_optimizers())
+    for index, optimizer in enumerate(optimizers):  # A wrapper adds the optimizers inside it to this list.
+        name = f"optimizers[{index}]"
+        optimizers += [v for v in vars(optimizer).values() if isinstance(v, Optimizer) and v not in optimizers]
+        tables = [key for key in vars(optimizer) if key.startswith("_optimizer_") and key.endswith("_hooks")]
+        hooks = [hook for key in tables for hook in vars(optimizer)[key].values() if is_script_function(hook)]
+        late[f"{name}.hooks"] = tuple(hooks)
+        ignored[name] = (*_OPTIMIZER_INTERNALS, *tables)
+        (late if kinds.is_script_module(type(optimizer).__module__) else excluded)[name] = optimizer
+    if roots.is_sharded:
+        excluded |= {path: m for name, model in roots.models.items() for path, m in model.named_modules(prefix=name)}
+        excluded |= roots.list_weights()
+    graph = ObjectGraph(excluded, ignored)
+    graph.add({**roots.models, **roots.objects, **late})
+    graph.add(registered)
+    graph.add(roots.list_weights())  # TorchScript keeps them outside its attributes.
+    return graph
+
+
+class StateTracker:
+    """Tracks the objects that are reachable from some roots. Create it when they are set up, before the first step.
+
+    In each step, call `before_update` before the optimizer changes the weights, and `capture` at the sync point.
+
+    Attributes:
+        constants: Watches the tensors and arrays that have not changed.
+    """
+
+    def __init__(self, roots: StateRoots, device: torch.device) -> None:
+        self.roots = roots
+        self._device = device
+        self._graph = _build_graph(roots)
+        self._entries: dict[str, tuple[Scope, str] | None] = {}
+        """The scope and the name of each variable, or None for an object whose key is its path."""
+        self._resource_owners: set[Scope] = set()
+        self._logs: set[int] = set()
+        self._num_steps = 0
+
+        # The state at the last sync point.
+        self._saved: dict[int, tuple[Any, Any]] = {}
+        self._saved_variables: dict[str, Any] = {}
+        self._saved_keys: list[str] = []
+        self._lost: list[str] = []
+        """The entries whose first change was found too late to be undone."""
+        self._is_capture_full = True
+
+        self._watch_tensors()
+        self._watch_containers()
+        self.capture()
+
+    def _watch_tensors(self) -> None:
+        graph = self._graph
+        roots = self.roots
+        parameters = [] if roots.is_sharded else [p for model in roots.models.values() for p in model.parameters()]
+        weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
+        self._weights = WeightWatcher(weights)
+        views = ((identify_view(part), path) for path, p in weights.items() for part in list_dense_parts(p))
+        self._weight_views: dict[Hashable, str] = dict(views)
+        self._weight_storages = {address for parameter in parameters for address in _list_storages(parameter)}
+        groups = [] if roots.is_sharded else [g for o in roots.get_optimizers() for g in o.param_groups]
+        if external := [p for group in groups for p in group["params"] if graph.paths.get(id(p)) not in weights]:
+            adapter = ExternalParameters(external, roots.get_optimizers)
+            graph.add({"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter})
+            self._entries |= {graph.paths[id(parameter)]: None for parameter in external}
+        modules = list(graph.list_modules().values())
+        if roots.has_modes:
+            graph.add({MODES: Modes(modules, parameters)})
+        self._entries |= dict.fromkeys([*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]])
+        members = {id(t) for module in modules for t in (*module._parameters.values(), *module._buffers.values())}
+        values = {
+            path: value
+            for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()
+            if path not in weights and path not in self._entries and self._has_own_values(value)
+            if id(value) in members or _count_bytes(value) <= _MAX_ARRAY_BYTES
+        }
+        self.constants = ConstantWatcher(values)
+        self._initial = {path: _copy_contents(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
+
+    def _has_own_values(self, value: Any) -> bool:
+        if isinstance(value, Tensor):
+            return self._weight_storages.isdisjoint(_list_storages(value))
+        return bool(value.dtype.kind not in "OT")
+
+    def _watch_containers(self) -> None:
+        graph = self._graph
+        containers = graph.by_kind[Kind.CONTAINER]
+        self._seen = {path: scope.read() for path, scope in graph.scopes.items()}
+        self._initial |= {path: kinds.copy_items(container) for path, container in containers.items()}
+        self._polled = {path for path, scope in graph.scopes.items() if scope.names is not None}
+        """The scopes that are compared one by one, because they are no dicts or change in most steps."""
+        self._items = ItemWatcher(
+            {path: scope.owner for path, scope in graph.scopes.items() if scope.names is None}
+            | {path: container for path, container in containers.items() if path not in graph.data}
+        )
+        self._foreign = {path: _summarize_object(value) for path, value in graph.by_kind[Kind.FOREIGN].items()}
+        self._num_hooks = {path: len(list_script_hooks(module)) for path, module in graph.list_modules().items()}
+
+    # Finding changes
+
+    @property
+    def keys(self) -> Collection[str]:
+        """The keys of the entries so far."""
+        return self._entries.keys()
+
+    @property
+    def is_full_check_due(self) -> bool:
+        """Whether values are compared in the current step: in steps 0, 1, 2, 4, 8 and so on after a restore."""
+        steps = self._num_steps
+        return steps & (steps - 1) == 0 or steps % _MAX_FULL_CHECK_INTERVAL == 0
+
+    def before_update(self) -> None:
+        """Find what has changed since the last sync point, while the optimizer has not touched the weights."""
+        self.find_changes(is_full=self.is_full_check_due)
+        self._find_changed_weights(is_full=False)
+        self._num_steps += 1
+
+    def _find_changed_weights(self, *, is_full: bool) -> None:
+        for path in self._weights.find_changed(is_full=is_full):
+            self._add_object(path)
+
+    def find_changes(self, *, is_full: bool) -> None:
+        """Add an entry for everything but the weights that has changed for the first time."""
+        graph = self._graph
+        changed = self._items.find_changed()
+        busy = [path for path in changed if path not in graph.scopes]
+        for path in (*busy, *self.constants.find_changed(is_full=False)):
+            self._add_object(path)
+        for path in self._polled:
+            self._compare_scope(path)
+        scopes = [path for path in changed if path in graph.scopes and self._compare_scope(path)]
+        self._polled.update(scopes)
+        self._items.remove([*busy, *scopes])
+        data = [path for path in graph.data if path in self._initial]
+        for path in data:
+            if len(graph.objects[path]) != len(self._initial[path]):
+                self._add_object(path)
+        if is_full:  # What only this check finds may have changed before the last sync point.
+            found = [p for p in data if p in self._initial and not have_same_items(graph.objects[p], self._initial[p])]
+            for path in (*found, *self.constants.find_changed(is_full=True)):
+                self._add_object(path, is_recent=self._is_capture_full)
+
+    def _compare_scope(self, path: str) -> bool:
+        """Add entries for a scope's new values, and return whether more than a module's mode has changed."""
+        scope = self._graph.scopes[path]
+        before = self._seen[path]
+        now = scope.read()
+        if have_same_items(before, now):
+            return False
+        self._seen[path] = now
+        names = [name for name in before | now if before.get(name, MISSING) is not now.get(name, MISSING)]
+        for name in names:
+            key = f"{path}{_SEPARATOR}{name}"
+            if key not in self._entries and self._is_state(scope, name, now.get(name, MISSING)):
+                self._entries[key] = (scope, name)
+                self._saved_variables[key] = before.get(name, MISSING)
+        return names != ["training"]
+
+    def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
+        if name in scope.ignored:
+            return False
+        kind = classify(value)
+        if kind is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths:
+            self._resource_owners.add(scope)
+            return False
+        # A library's private flag records what this process has done, such as installing hooks on first use.
+        return scope.is_script or not (type(value) is bool and name.startswith("_"))
+
+    def _add_object(self, path: str, *, is_recent: bool = True) -> None:
+        if path in self._entries:
+            return
+        self._entries[path] = None
+        value = self._graph.objects[path]
+        initial = self._initial.pop(path, None)
+        if initial is not None and is_recent:
+            self._saved[id(value)] = (value, initial)
+        else:
+            self._lost.append(path)
+
+    # Sync points
+
+    @torch.no_grad()
+    def capture(self) -> None:
+        """Make the current state the one to which `restore` returns."""
+        is_full = self.is_full_check_due
+        self.find_changes(is_full=is_full)
+        if is_full and self._num_steps:
+            self._forget_unreachable()
+        self._weights.record(is_full=is_full)
+        self._is_capture_full = is_full
+        self._lost = []
+        self._saved_keys = list(self._entries)
+        self._saved_variables = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry}
+        previous = self._saved
+        self._saved = {}
+        self._device_bytes = 0
+        pending = list(self._saved_variables.values())
+        for key in self._entries.keys() - self._saved_variables.keys():
+            pending += self._save(self._graph.objects[key], previous)
+        while pending:  # The objects that training has created.
+            value = pending.pop()
+            kind = classify(value)
+            if kind is Kind.TUPLE:
+                pending += value
+            elif kind in _MUTABLE and id(value) not in self._graph.paths and id(value) not in self._saved:
+                pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
+
+    def _save(self, value: Any, previous: Mapping[int, tuple[Any, Any]]) -> Iterable[Any]:
+        """Copy the contents of one object, and return the objects in it that need a copy too."""
+        _, earlier = previous.get(id(value), (None, None))
+        if isinstance(value, Tensor):
+            self._saved[id(value)] = (value, self._copy_parts(list_dense_parts(value), earlier or []))
+            return ()
+        contents = _copy_contents(value)
+        self._saved[id(value)] = (value, contents)
+        if classify(value) not in (Kind.CONTAINER, Kind.OBJECT):
+            return ()
+        if isinstance(value, list | deque) and len(value) > _MAX_FIXED_LIST and earlier:
+            if id(value) in self._logs or not have_same_items(earlier, contents):
+                self._logs.add(id(value))
+                return contents[-1:]
+        else:
+            self._logs.discard(id(value))
+        items = contents.values() if isinstance(contents, dict) else contents
+        return () if SCALAR_TYPES.issuperset(map(type, items)) else items
+
+    def _copy_parts(self, parts: list[Tensor], reusable: list[Tensor]) -> list[Tensor]:
+        if [(t.shape, t.dtype) for t in parts] != [(t.shape, t.dtype) for t in reusable]:
+            is_too_large = self._device_bytes + sum(part.nbytes for part in parts) > _MAX_DEVICE_BYTES
+            with torch.inference_mode(False):
+                reusable = [torch.empty_like(part, device="cpu" if is_too_large else None) for part in parts]
+        self._device_bytes += sum(target.nbytes for target in reusable if not target.is_cpu)
+        return [target.copy_(part) for target, part in zip(reusable, parts, strict=True)]
+
+    def _forget_unreachable(self) -> None:
+        """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
+        if not self.constants.checksums or not self._entries.keys() - {MODES}:
+            return
+        reachable = _build_graph(self.roots)
+        if reachable.data - self._graph.data:  # A container has grown so large that it was not searched.
+            return
+        replaced = [path for path in self.constants.checksums if id(self._graph.objects[path]) not in reachable.paths]
+        self.constants.remove(replaced)
+        for path in replaced:
+            self._graph.remove(path)
+            self._initial.pop(path, None)
+
+    def find_lost(self, *, is_full: bool = True, with_weights: bool = True) -> list[str]:
+        """Return what has changed since the last sync point and has no copy."""
+        self.find_changes(is_full=is_full)
+        if with_weights:
+            self._find_changed_weights(is_full=is_full)
+        return self._lost
+
+    def restore(self, *, with_weights: bool = True) -> None:
+        """Return to the last sync point, in place.
+
+        Args:
+            with_weights: False if the caller has its own copy of the parameters.
+
+        Raises:
+            RecoveryError: Something has changed that was not captured. Nothing is restored then.
+        """
+        if lost := self.find_lost(with_weights=with_weights):
+            raise RecoveryError(f"the interrupted step has changed {summarize_names(lost)}, which cannot be undone")
+        # An adapter may assign to attributes, so it comes first.
+        for value, contents in sorted(self._saved.values(), key=lambda item: classify(item[0]) is not Kind.ADAPTER):
+            _write_contents(value, _copy_nested(contents) if isinstance(value, kinds.Adapter) else contents)
+        for key, value in self._saved_variables.items():
+            scope, name = self._parse_variable(key)
+            if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
+                scope.set(name, value)
+
+    # Other processes
+
+    def read_tensor(self, tensor: Tensor, *, at_sync_point: bool) -> list[Tensor]:
+        """Return the dense parts of a tensor, as they are now or as they were at the last sync point."""
+        parts: list[Tensor] = self._read_saved(tensor) if at_sync_point else list_dense_parts(tensor)
+        return parts
+
+    def _read_saved(self, value: Any) -> Any:
+        return self._saved[id(value)][1] if id(value) in self._saved else _read_contents(value)
+
+    def list_weights(self, *, at_sync_point: bool) -> dict[str, Tensor]:
+        """Return `StateRoots.list_weights`, with the buffers that were in place at the last sync point if asked."""
+        weights = self.roots.list_weights()
+        for key, value in self._saved_variables.items() if at_sync_point else ():
+            if (name := self.describe(key)) in weights and isinstance(value, Tensor):
+                weights[name] = value
+        return weights
+
+    def encode(
+        self, *, at_sync_point: bool, abridge: bool = False, keys: Iterable[str] | None = None
+    ) -> tuple[dict[str, Encoded], list[str]]:
+        """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
+        read = self._read_saved if at_sync_point else _read_contents
+        encoder = Encoder(self._graph, read, self._weight_views, abridge=abridge)
+        encoded = {}
+        failures = []
+        for key in sorted(keys if keys is not None else self._saved_keys if at_sync_point else self._entries):
+            scope, name = self._entries.get(key) or (None, "")
+            if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
+                parts = read(tensor)
+                encoded[key] = Encoded(json.dumps([[str(part.dtype), *part.shape] for part in parts]), parts)
+                continue
+            if scope is None:
+                value = read(self._graph.objects[key])
+            else:
+                value = self._saved_variables[key] if at_sync_point else scope.get(name)
+            if scope in self._resource_owners and scope.is_script and type(value) in (bool, int):
+                # It may say that a file is already open, which would be wrong in another process.
+                failures.append(f"{self.describe(key)} (its owner opened a resource during training)")
+                continue
+            try:
+                encoded[key] = encoder.encode(key, value)
+            except EncodingError as error:
+                if not error.is_resource or (scope is not None and scope.is_script):
+                    failures.append(f"{self.describe(key)} (a {error} cannot be copied)")
+        return encoded, failures
+
+    def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
+        """Put the entries and constants of another process in place, and return the names of those that do not fit."""
+        self.constants.accept([p for t in self.roots.list_weights().values() if (p := self._graph.paths.get(id(t)))])
+        decoder = Decoder(self._graph, self._device)
+        failures = []
+        for key, encoded in (*constants.items(), *sorted(entries.items())):
+            try:
+                self._load_entry(key, encoded, decoder, is_constant=key not in entries)
+            except (LookupError, TypeError, ValueError, AttributeError):
+                failures.append(self.describe(key))
+        self.constants.remove(self._entries)
+        self.constants.accept(constants)
+        for path in self._initial.keys() & self.constants.checksums.keys():
+            self._initial[path] = _copy_contents(self._graph.objects[path])
+        self._forget_unreachable()
+        self.restart_checks()
+        return failures
+
+    def restart_checks(self) -> None:
+        """Capture the state after a restore, and compare values in the next steps as a new process does."""
+        self._num_steps = 0
+        self.capture()
+
+    def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
+        if key not in self._graph.objects:
+            scope, name = self._parse_variable(key)
+            value = decoder.decode(key, encoded)
+            scope.set(name, value)
+            self._entries[key] = (scope, name)
+            return
+        target = self._graph.objects[key]
+        if isinstance(target, Tensor):
+            parts = []
+            for (dtype, *shape), data in zip(json.loads(encoded.text), encoded.tensors, strict=True):
+                data = flatten_to_bytes(data)
+                aligned = data.clone() if data.storage_offset() else data
+                parts.append(aligned.view(vars(torch)[dtype.removeprefix("torch.")]).view(shape))
+            _write_contents(target, parts)
+        else:
+            _write_contents(target, decoder.decode(key, encoded))
+        if not is_constant:
+            self._entries[key] = None
+            self._initial.pop(key, None)
+
+    def _parse_variable(self, key: str) -> tuple[Scope, str]:
+        path, _, name = key.rpartition(_SEPARATOR)
+        return self._graph.scopes[path], name
+
+    def describe(self, key: str) -> str:
+        """Return the name of an entry for a message."""
+        path, _, name = key.rpartition(_SEPARATOR)
+        scope = self._graph.scopes.get(path)
+        return (scope.format_path(name) if scope else key.replace(_SEPARATOR, ".")).removeprefix("__main__.")
+
+    def list_paths(self, values: Iterable[object]) -> set[str]:
+        """Return the paths of those objects that existed before training."""
+        return {self._graph.paths[id(value)] for value in values if id(value) in self._graph.paths}
+
+    def count_bytes(self, path: str) -> int:
+        """Return the size of a tensor or an array."""
+        return _count_bytes(self._graph.objects[path])
+
+    def list_untracked(self) -> list[str]:
+        """Describe the objects that change during training, but whose state cannot be read."""
+        graph = self._graph
+        found = [f"the position of the iterator {self.describe(path)}" for path in graph.by_kind[Kind.ITERATOR]]
+        for path, value in graph.by_kind[Kind.FOREIGN].items():
+            if _summarize_object(value) != self._foreign[path]:
+                found.append(f"{self.describe(path)} (a {type(value).__name__} has no state_dict)")
+        modules = graph.list_modules().items()
+        if hooked := [path for path, module in modules if len(list_script_hooks(module)) != self._num_hooks[path]]:
+            found.append(f"the hooks of {summarize_names(hooked)}")
+        return found
+
+
+def _read_contents(value: Any) -> Any:
+    """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
+    return _READERS.get(classify(value), read_attributes)(value)
+
+
+_READERS: dict[Kind, Callable[[Any], Any]] = {
+    Kind.TENSOR: list_dense_parts,
+    Kind.ARRAY: lambda array: array.view(),
+    Kind.CONTAINER: kinds.copy_items,
+    Kind.GENERATOR: kinds.read_generator,
+    Kind.ADAPTER: lambda adapter: adapter.read(),
+}
+
+
+def _copy_contents(value: Any) -> Any:
+    contents = _read_contents(value)
+    return _copy_nested(contents) if classify(value) in (Kind.TENSOR, Kind.ARRAY, Kind.ADAPTER) else contents
+
+
+def _copy_nested(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return value.detach().clone()
+    if isinstance(value, dict):
+        copied = copy.copy(value)
+        kinds.replace_items(copied, {key: _copy_nested(item) for key, item in value.items()})
+        return copied
+    return type(value)(map(_copy_nested, value)) if type(value) in (list, tuple) else copy.deepcopy(value)
+
+
+def _write_contents(value: Any, contents: Any) -> None:
+    kind = classify(value)
+    if kind is Kind.TENSOR:
+        _write_tensor(value, contents)
+    elif kind is Kind.ARRAY:
+        if value.flags.writeable:
+            sys.modules["numpy"].copyto(value, contents)
+    elif kind is Kind.CONTAINER:
+        if not have_same_items(value, contents):
+            kinds.replace_items(value, contents)
+    elif kind is Kind.GENERATOR:
+        kinds.write_generator(value, contents)
+    elif kind is Kind.ADAPTER:
+        value.write(contents)
+    else:
+        write_attributes(value, contents)
+
+
+def _write_tensor(tensor: Tensor, parts: list[Tensor]) -> None:
+    targets = list_dense_parts(tensor)
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        if [(t.shape, t.dtype) for t in targets] == [(t.shape, t.dtype) for t in parts]:
+            for target, part in zip(targets, parts, strict=True):
+                if 0 not in target.stride() or target.numel() == 1:  # An expanded view cannot be written to.
+                    target.data.copy_(part)
+        elif type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:  # It was resized.
+            tensor.data = parts[0].to(tensor.device, copy=True) if parts else tensor.new_empty(0)
+        else:
+            raise ValueError("the tensor has another layout")
+
+
+def _list_storages(tensor: Tensor) -> list[int]:
+    return [part.untyped_storage().data_ptr() for part in list_dense_parts(tensor)]
+
+
+def _count_bytes(value: Any) -> int:
+    return sum(part.nbytes for part in list_dense_parts(value)) if isinstance(value, Tensor) else int(value.nbytes)
+
+
+def _summarize_object(value: object) -> dict[str, object]:
+    """Return the numbers, arrays and lengths in the attributes of an object that is not entered."""
+    summary: dict[str, object] = {}
+    for name, item in read_attributes(value).items():
+        kind = classify(item)
+        if kind in (Kind.VALUE, Kind.ARRAY, Kind.TENSOR):
+            summary[name] = repr(item)
+        elif kind is Kind.CONTAINER and "cache" not in name:
+            summary[name] = len(item)
+    return summary

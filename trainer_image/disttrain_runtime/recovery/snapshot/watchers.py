@@ -1,0 +1,194 @@
+"""Notices which objects have changed, at a small cost per step and without copying those that stay the same.
+
+A quick check compares the identity of attributes and the version counters of tensors. A write through `.data` or NumPy
+advances no counter, so a full check also compares the values. It runs in the first steps, then at growing intervals,
+and always before the state is saved or rolled back.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Collection, Mapping, Sequence
+from itertools import chain, compress
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
+from disttrain_runtime.system.buffers import view_bytes
+
+_SAMPLES_PER_WEIGHT = 16
+_SAMPLED_BYTES = 4096
+
+
+def list_parts(value: Any) -> list[Tensor]:
+    """Return the memory of a tensor or of a NumPy array as dense tensors."""
+    if isinstance(value, Tensor):
+        return list_dense_parts(value)
+    return [torch.frombuffer(bytearray(value.tobytes()), dtype=torch.uint8)] if value.nbytes else []
+
+
+def compute_checksums(groups: Sequence[Sequence[Tensor]]) -> list[str]:
+    """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
+    summaries = [[part if part.is_cpu else _summarize(flatten_to_bytes(part)) for part in group] for group in groups]
+    fetched = iter(copy_to_host([summary for group in summaries for summary in group]))
+    checksums = []
+    for group in summaries:
+        digest = xxhash.xxh3_64()
+        for _ in group:
+            digest.update(view_bytes(next(fetched)))
+        checksums.append(digest.hexdigest())
+    return checksums
+
+
+def _summarize(data: Tensor) -> Tensor:
+    if len(data) <= _SAMPLED_BYTES:
+        return data
+    aligned = data.clone() if data.storage_offset() % 8 else data
+    total = aligned[: len(data) // 8 * 8].view(torch.int64).sum(0, keepdim=True)
+    return torch.cat([total.view(torch.uint8), data[-8:], data[:: len(data) // _SAMPLED_BYTES | 1]])
+
+
+def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return contiguous CPU tensors with the same bytes, waiting for the device only once."""
+    remote = [flatten_to_bytes(tensor) for tensor in tensors if not tensor.is_cpu]
+    fetched = iter(torch.split(_concatenate(remote).cpu(), [len(data) for data in remote]) if remote else ())
+    return [tensor.contiguous() if tensor.is_cpu else next(fetched) for tensor in tensors]
+
+
+def _concatenate(vectors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([vector.to(vectors[0].device) for vector in vectors])
+
+
+def have_same_items(first: Any, second: Any) -> bool:
+    """Return whether two dicts, or two other containers, hold the very same objects."""
+    if len(first) != len(second) or not all(map(operator.is_, first, second)):
+        return False
+    return not isinstance(first, dict) or all(map(operator.is_, first.values(), second.values()))
+
+
+class ItemWatcher:
+    """Finds the containers in which an item was replaced, added or removed, in about 30 ns per item."""
+
+    def __init__(self, containers: Mapping[str, Any]) -> None:
+        self._views = {path: dict.values(c) if isinstance(c, dict) else c for path, c in containers.items()}
+        self._record()
+
+    def _record(self) -> None:
+        self._lengths = list(map(len, self._views.values()))
+        self._items = list(chain.from_iterable(self._views.values()))
+
+    def find_changed(self) -> list[str]:
+        """Return the containers that have changed since the last call."""
+        items = chain.from_iterable(self._views.values())
+        if list(map(len, self._views.values())) == self._lengths and all(map(operator.is_, items, self._items)):
+            return []
+        changed = []
+        offset = 0
+        for (path, view), length in zip(self._views.items(), self._lengths, strict=True):
+            if not have_same_items(view, self._items[offset : offset + length]):
+                changed.append(path)
+            offset += length
+        self._record()
+        return changed
+
+    def remove(self, paths: Collection[str]) -> None:
+        """Stop watching containers. Call this right after `find_changed`."""
+        if paths:
+            for path in paths:
+                self._views.pop(path, None)
+            self._record()
+
+
+def _read_versions(values: Collection[Any]) -> list[int]:
+    return [value._version if isinstance(value, Tensor) and not value.is_inference() else 0 for value in values]
+
+
+class ConstantWatcher:
+    """Finds the tensors and arrays that no longer have their initial values.
+
+    Attributes:
+        checksums: The initial checksum of each one that is still watched.
+    """
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = dict(values)
+        self._versions = dict(zip(values, _read_versions(values.values()), strict=True))
+        self.checksums = self._compute(list(values))
+
+    def _compute(self, paths: Sequence[str]) -> dict[str, str]:
+        return dict(zip(paths, compute_checksums([list_parts(self._values[path]) for path in paths]), strict=True))
+
+    def find_changed(self, *, is_full: bool) -> list[str]:
+        """Return those that have changed, and stop watching them."""
+        versions = dict(zip(self._values, _read_versions(self._values.values()), strict=True))
+        written = compress(versions, map(operator.ne, versions.values(), self._versions.values()))
+        checksums = self._compute(list(versions if is_full else written))
+        self._versions = versions
+        changed = [path for path, checksum in checksums.items() if checksum != self.checksums[path]]
+        self.remove(changed)
+        return changed
+
+    def accept(self, paths: Collection[str]) -> None:
+        """Take the current values as the initial ones."""
+        self.checksums |= self._compute([path for path in paths if path in self._values])
+
+    def remove(self, paths: Collection[str]) -> None:
+        """Stop watching some of them."""
+        for path in paths:
+            if path in self._values:
+                del self._values[path], self._versions[path], self.checksums[path]
+
+
+class WeightWatcher:
+    """Finds the parameters that change between one optimizer step and the next, as those of a momentum encoder do.
+
+    The others need no copy, because they keep their value until the next step completes.
+    """
+
+    def __init__(self, weights: Mapping[str, Tensor]) -> None:
+        self._weights = weights
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self.record(is_full=True)
+
+    def record(self, *, is_full: bool) -> None:
+        """Remember the weights after an optimizer step. Only a full record waits for the device."""
+        self._versions = _read_versions(self._weights.values())
+        self._checksums = self._compute_checksums() if is_full else None
+        self._samples = self._read_samples()
+
+    def find_changed(self, *, is_full: bool) -> list[str]:
+        """Return the weights that have changed since `record`."""
+        if self._checksums is not None:
+            return list(compress(self._weights, map(operator.ne, self._checksums, self._compute_checksums())))
+        flags = list(map(operator.ne, self._versions, _read_versions(self._weights.values())))
+        if is_full and self._views:
+            differs = (self._read_samples().nan_to_num() != self._samples.nan_to_num()).cpu()
+            rows = torch.split(differs, [len(view) for view in self._views])
+            flags = [flag or bool(row.any()) for flag, row in zip(flags, rows, strict=True)]
+        return list(compress(self._weights, flags))
+
+    def _compute_checksums(self) -> list[str]:
+        return compute_checksums([list_dense_parts(weight) for weight in self._weights.values()])
+
+    def _read_samples(self) -> Tensor:
+        addresses = [weight.data_ptr() if type(weight) is torch.nn.Parameter else 0 for weight in self._weights.values()]
+        if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
+            self._addresses = addresses
+            self._views = [_view_samples(weight) for weight in self._weights.values()]
+            self._has_one_device = len({view.device for view in self._views}) == 1
+        if not self._views:
+            return torch.empty(0)
+        return torch.cat(self._views) if self._has_one_device else _concatenate(self._views)
+
+
+def _view_samples(weight: Tensor) -> Tensor:
+    for part in list_dense_parts(weight):
+        # Unlike `view(-1)`, this also works for channels_last weights.
+        flat = part.as_strided((part.numel() if 0 not in part.stride() else 1,), (1,))
+        flat = flat.view(torch.uint8) if flat.element_size() == 1 else flat  # float8 cannot be promoted.
+        return flat[:: len(flat) // _SAMPLES_PER_WEIGHT | 1]
+    return torch.empty(0)
