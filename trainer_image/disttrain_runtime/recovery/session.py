@@ -19,7 +19,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -27,6 +27,7 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Instrumentation, RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.emergency import EMERGENCY_LOCK
@@ -51,6 +52,7 @@ from disttrain_runtime.errors import (
     WorkerError,
     is_peer_failure,
 )
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import AgentConnection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.progress import ProgressTracker
@@ -59,8 +61,10 @@ from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
@@ -120,8 +124,6 @@ class _SyncPoint:
     locals: list[bytes]
     """What each rank passed to `before_update`."""
     revision: int = 0
-    versions: list[int] = field(default_factory=list)
-    """The version counters of the parameters, which show a change after the snapshot."""
 
 
 def connect_for_training(world_size: int | None = None) -> AgentConnection | None:
@@ -149,7 +151,8 @@ def _get_checkpoints(connection: AgentConnection) -> FrameworkCheckpoints:
 class TrainingSession:
     """Recovers, saves, stops and reports one training call. Create it only if `connect_for_training` succeeds.
 
-    For each optimizer step the client calls `begin_step`, `before_update`, `end_step` and `run_sync_point`.
+    The client calls `track_state` when its objects are set up, and `confirm_restore` when it has loaded a state.
+    For each optimizer step it calls `begin_step`, `before_update`, `end_step` and `run_sync_point`.
 
     Attributes:
         step: The number of completed steps.
@@ -196,7 +199,11 @@ class TrainingSession:
         self._loss: float | None = None
         self._stopping_rank = -1
         self._sync_point: _SyncPoint | None = None
-        self._parameters: Sequence[Tensor] | None = None
+        self._state = CheckedState(self._device, self._runtime.config.identity.job_uid, self.checks)
+        self._start = Start(step=0)
+        self._is_restore_confirmed = False
+        self._captures_each_step = False
+        self._rows: list[bytes] = []
         self._locals: list[bytes] = []
         self._flags = ControlFlags()
         self._write_error: Exception | None = None
@@ -370,10 +377,11 @@ class TrainingSession:
         """Return to the last completed step, and return its number."""
         point = self._sync_point
         assert point is not None
-        if self._is_updating or (self._parameters is not None and self._read_versions() != point.versions):
+        if self._is_updating:
             raise RecoveryError("the group failed while the weights were between two optimizer steps")
+        self._state.roll_back(self.group.rank)
         self._client.release_group()
-        self._parameters, self.step = None, point.step
+        self.step = point.step
         return point.step
 
     def handle_failure(self, error: BaseException) -> None:
@@ -395,6 +403,9 @@ class TrainingSession:
             return
         self.heartbeat.enter(Phase.SAVING)
         checkpoints.wait()
+        if missing := self._state.describe_missing():
+            logger.warning("this rank cannot save step %d alone, because %s", point.step, missing)
+            return
         marker, saved = self.job_dir / _EMERGENCY_MARKER, f"{identity.job_uid} {identity.incarnation} {point.step}"
         with file_lock(self.job_dir / EMERGENCY_LOCK):
             if checkpoints.committed_step == point.step or (marker.exists() and marker.read_text() == saved):
@@ -403,6 +414,7 @@ class TrainingSession:
                 self._write_error = None
                 with self.catch_write_errors():
                     self.write_without_group(draft, point.snapshot, point.locals)
+                    self._state.write_all_ranks(draft)
                 self._commit(draft, self._write_error)
                 if checkpoints.finish():
                     marker.write_text(saved)
@@ -430,7 +442,11 @@ class TrainingSession:
         start = self._transfer_state(plan.sources) if plan else self._find_checkpoint(named_checkpoint, read_step)
         destroy_groups()
         self.checks.set_restored_step(start.step)
-        self.step, self._flags, self._has_checked_replicas = start.step, ControlFlags(), plan is not None
+        self._start = start
+        self._is_restore_confirmed = False
+        self.step = start.step
+        self._flags = ControlFlags()
+        self._has_checked_replicas = False
         self.heartbeat.enter(Phase.STARTING, start.step)
         self.progress = ProgressTracker(group, self.heartbeat, self._runtime.clock)
         self.progress.report_next_step(start.step)
@@ -456,10 +472,14 @@ class TrainingSession:
             received = recv_state(group, sources[group.rank], self._signal_transfer)
             point = _SyncPoint(**received["point"], locals=[to_bytes(local) for local in received["locals"]])
             state, self.layout = received["state"], received["layout"]
+            self._state.receive(received["tracked"])
         assert point is not None
         for dst_rank in (rank for rank, source in sources.items() if source == group.rank):
+            if self.checkpoints.is_enabled and (missing := self._state.describe_missing([dst_rank])):
+                raise RecoveryError(missing)
             fields = {name: getattr(point, name) for name in ("step", "snapshot", "revision")}
             message: dict[str, Any] = {"point": fields, "state": self._client.state_dict(), "layout": self.layout}
+            message["tracked"] = self._state.pack_transfer(dst_rank)
             message["locals"] = [from_bytes(local) for local in point.locals]
             with convert_to_recovery_error("the training state cannot be sent"):
                 send_state(message, group, dst_rank, self._signal_transfer)
@@ -469,20 +489,47 @@ class TrainingSession:
         local = point.locals[group.rank]
         return Start(step=point.step, snapshot=point.snapshot, state=state, local=local, layout=self.layout)
 
+    def track_state(self, roots: StateRoots, *, captures_each_step: bool = False) -> None:
+        """Carry the state that is reachable from `roots`. Call this after the set-up hooks, before `confirm_restore`.
+
+        A survivor calls it again only if those hooks have run again and have replaced its objects.
+
+        Args:
+            roots: The model, the optimizers and the other objects.
+            captures_each_step: Whether the client uses `save(at_sync_point=True)` even without `keeps_snapshots`.
+        """
+        self._captures_each_step = captures_each_step
+        self._state.track(roots, self.group.world_size)
+
     def confirm_restore(self) -> None:
-        """Record that the client has loaded a survivor's state, so that this rank can survive the next failure."""
+        """Restore the tracked state, and compare the weights and the optimizers with those that were recorded.
+
+        Call this after every load, from memory or from a checkpoint. It does not communicate.
+
+        Raises:
+            StateMismatchError: The load has not reached the live objects.
+        """
+        checkpoint = self._start.checkpoint
+        self._is_restore_confirmed = True
         if self._received is not None:
-            self._sync_point, self._received = self._received, None
-            self._sync_point.versions = self._read_versions()
+            self._state.confirm_transfer()
+            self._sync_point = self._received
+            self._received = None
             self._announce()
+        elif checkpoint is not None and checkpoint.path is not None:
+            self._state.confirm_checkpoint(
+                checkpoint.path,
+                self.group.rank,
+                is_resized=checkpoint.world_size != self.group.world_size,
+                allows_changes=self._runtime.config.run.checkpoint.resume == ResumePolicy.ALWAYS,
+            )
+
+    def find_lost_state(self) -> list[str]:
+        """Return what has changed since the last sync point and cannot be undone, which rules out saving that point."""
+        return self._state.carried.find_lost()
 
     def _signal_transfer(self) -> None:
         self.heartbeat.enter(Phase.STATE_TRANSFER)
-
-    def _read_versions(self) -> list[int]:
-        if self._parameters is None:
-            self._parameters = self._client.parameters()
-        return [parameter._version for parameter in self._parameters]
 
     # Steps
 
@@ -509,12 +556,20 @@ class TrainingSession:
         if group.is_rank_zero:
             is_report_due = self.progress.is_report_due(step, self._runtime.clock())
             flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
-        messages = group.all_gather_bytes(
-            _FLAGS.pack(*flags.to_ints()) + (local if self._keeps_snapshots else b""), "step"
+        carried = self._state.carried
+        if self._keeps_snapshots or self._captures_each_step:
+            carried.before_update()
+        if not carried.constant_rows:
+            carried.share_constants(group)
+        own = (local, carried.pack_row(group.world_size)) if self._keeps_snapshots else (b"", b"")
+        messages = list(
+            map(split_parts, group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step"))
         )
-        requests = [_FLAGS.unpack_from(message) for message in messages]
+        requests = [_FLAGS.unpack(packed_flags) for packed_flags, _, _ in messages]
         self._flags = ControlFlags.from_ints([max(values) for values in zip(*requests, strict=True)])
-        self._locals, self._is_updating = [message[_FLAGS.size :] for message in messages], True
+        self._locals = [local for _, local, _ in messages]
+        self._rows = [row for _, _, row in messages]
+        self._is_updating = True
         self.heartbeat.enter(Phase.UPDATING)
 
     def end_step(self, step: int, snapshot: Mapping[str, Any]) -> None:
@@ -525,17 +580,21 @@ class TrainingSession:
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
         self.step, self._is_updating = step, False
+        if self._keeps_snapshots or self._captures_each_step:
+            self._state.carried.set_rows(self._rows)
+            self._state.carried.capture()
         if self._keeps_snapshots:
             is_first = self._sync_point is None
-            self._sync_point = _SyncPoint(step, snapshot, self._locals, versions=self._read_versions())
+            self._sync_point = _SyncPoint(step, snapshot, self._locals)
             if is_first:
                 self._announce()
         self.heartbeat.enter(Phase.COORDINATING, step)
 
     def set_snapshot(self, snapshot: Mapping[str, Any]) -> None:
-        """Replace the snapshot of the last step with a later one. The weights may have changed in between."""
-        if (point := self._sync_point) is not None:
-            point.snapshot, point.versions = snapshot, self._read_versions()
+        """Replace the snapshot of the last step with a later one, unless rank-local state may have changed."""
+        if (point := self._sync_point) is not None and self._state.carried.can_move_sync_point():
+            self._state.carried.capture()
+            point.snapshot = snapshot
             point.revision = min(point.revision + 1, _MAX_SNAPSHOTS_PER_STEP - 1)
 
     def run_sync_point(self) -> ControlFlags:
@@ -543,17 +602,34 @@ class TrainingSession:
         flags, self._flags = self._flags, ControlFlags()
         if flags.report or flags.stop:
             self._report(is_final=bool(flags.stop))
-        if self._keeps_snapshots and not self._has_checked_replicas:
+        if not self._has_checked_replicas:
             self._check_replicas()
         if self.checks.is_pending:
-            self.checks.publish(self.group)
+            self._publish_checks()
         self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
         return flags
 
     def _check_replicas(self) -> None:
-        if len(set(self.group.all_gather_int(digest_tensors(self._client.parameters())[0]))) > 1:
-            self.disable_snapshots("the weights differ between the ranks")
+        """Compare the parameters of the ranks, after the first step in a group and at the end. Collective."""
+        parameters = self._client.parameters()
+        if not parameters or self.group.world_size == 1:
+            return
+        were_equal = self._state.are_replicas_equal
+        self._state.are_replicas_equal = len(set(self.group.all_gather_int(digest_tensors(parameters)[0]))) == 1
+        if self._state.are_replicas_equal:
+            self.checks.add_passed(Check.REPLICAS)
+            return
+        self.disable_snapshots("the weights differ between the ranks")
+        if were_equal and self.checks.is_pending and self._start.checkpoint is None:
+            raise RecoveryError("the weights differ between the ranks after the first new step")
+        if were_equal:
+            self.checks.add_not_restored(f"equal weights on all ranks (they differ after step {self.step})")
+
+    def _publish_checks(self) -> None:
+        if not self._is_restore_confirmed:
+            self.checks.add_unchecked("the state in a checkpoint that has no digests")
+        self.checks.publish(self.group)
 
     def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
         """Add the values that the framework has logged at `step` to the job's history. This does not communicate."""
@@ -583,7 +659,8 @@ class TrainingSession:
         """Report the last step. From here on a failure restarts all ranks, so the weights may change. Collective."""
         if not self._has_finished_steps:
             self._report(is_final=True)
-            self.checks.publish(self.group)
+            self._check_replicas()
+            self._publish_checks()
             self._has_finished_steps = True
             self._end_recovery()
             self.heartbeat.enter(Phase.BETWEEN_STEPS)
@@ -591,7 +668,9 @@ class TrainingSession:
     # Checkpoints
 
     @contextmanager
-    def save(self, *, source: Path | None = None, is_finished: bool = False) -> Iterator[Path | None]:
+    def save(
+        self, *, source: Path | None = None, is_finished: bool = False, at_sync_point: bool = False
+    ) -> Iterator[Path | None]:
         """Yield a directory for the checkpoint of the current step, and commit it after the block. Collective.
 
         The directory is None if there is no usable volume. A checkpoint that fails is reported, and training continues.
@@ -599,6 +678,7 @@ class TrainingSession:
         Args:
             source: Where the script's own save, inside the block, writes. Its errors are the script's and propagate.
             is_finished: Whether this is the result of the call.
+            at_sync_point: Whether the client resumes from the last `end_step`, and not from the present moment.
         """
         group, checkpoints, phase = self.group, self.checkpoints, self.heartbeat.phase
         if not checkpoints.is_enabled:
@@ -610,6 +690,10 @@ class TrainingSession:
         self._write_error = None
         with self.catch_write_errors() if source is None else ExitStack():
             yield draft
+        if draft is not None:
+            write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
+            with self.catch_write_errors():
+                write_record(draft)
         has_failed = group.all_gather_int(self._write_error is not None)
         if draft is not None and group.is_rank_zero:
             problem = f"rank {has_failed.index(True)} could not write its files" if any(has_failed) else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -57,45 +56,3 @@ def test_position_and_end_follow_a_new_batch_size():
     assert data.convert_position(data.DataPosition(batches=12), old, new).batches == 8
     assert data.plan_remaining_training(position, new, step=17, max_steps=-1, epochs=3) == (17 + 3 + 4, 3)
     assert data.plan_remaining_training(position, new, step=17, max_steps=25, epochs=3) == (25, 4)
-
-
-@pytest.mark.more
-def test_replacement_gets_only_what_training_has_changed():
-    from disttrain_runtime.integrations.transformers.attributes import AttributeState
-
-    class Callback:
-        def __init__(self, rank, model):
-            self.rank, self.count, self.losses, self.file, self.model = rank, 0, [], object(), model
-
-    model = nn.Linear(1, 1)
-    survivor, replacement = Callback(0, model), Callback(1, nn.Linear(1, 1))
-    survivor_state, replacement_state, losses = (
-        AttributeState(survivor),
-        AttributeState(replacement),
-        replacement.losses,
-    )
-    survivor.count, survivor.losses = 1, [0.5]
-    survivor_state.take_snapshot()
-    survivor.count += 1
-    survivor.losses.append(0.25)
-    survivor_state.roll_back()
-
-    exported = survivor_state.export(model)
-    replacement_state.load(exported, torch.device("cpu"))
-    assert (replacement.rank, replacement.count, losses) == (1, 1, [0.5])
-    assert exported["values"].keys() == {"count", "losses"}
-    assert not exported["modules"]
-
-
-@pytest.mark.more
-def test_export_does_not_ask_a_sharded_model_for_its_state():
-    from disttrain_runtime.integrations.transformers.attributes import AttributeState
-
-    model, calls = nn.Sequential(nn.Linear(1, 1)), []
-    teacher = nn.ModuleDict({"_fsdp_wrapped_module": nn.Linear(1, 1)})
-    for module in (model[0], teacher):  # FSDP1 gathers the shards in such a hook.
-        module.register_state_dict_pre_hook(lambda *_: calls.append("collective"))
-    callback = SimpleNamespace(model=model, layer=model[0], teacher=teacher, average=nn.Linear(1, 1))
-
-    assert AttributeState(callback).export(model)["modules"].keys() == {"average"}
-    assert not calls

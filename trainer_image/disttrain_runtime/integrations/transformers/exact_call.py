@@ -26,11 +26,10 @@ from typing_extensions import override
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.stall import Phase
 from disttrain_runtime.integrations.transformers import data
-from disttrain_runtime.integrations.transformers.attributes import AttributeState, is_custom, track_attributes
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
+from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
 from disttrain_runtime.recovery.rank_state import (
-    ModuleBuffers,
     capture_rng,
     export_weights,
     from_bytes,
@@ -90,8 +89,6 @@ class _Resume:
     snapshot: Mapping[str, Any]
     local: bytes
     layout: BucketLayout | None
-    attributes: Mapping[str, Any] | None
-    """The exported attributes, or None on a survivor that keeps its own."""
 
 
 class _Batches:
@@ -113,8 +110,6 @@ class ExactTrainerCall(TrainerCall):
         self._resume: _Resume | None = None
         self._is_survivor = self._is_repeating = self._has_layout = self._is_epoch_ending = False
         self._is_exhausted = self._is_resized = False
-        self._attributes: dict[str, AttributeState] = {}
-        self._buffers: ModuleBuffers | None = None
         self._train_begin_log = CollectiveLog()
         self._requires_grad: list[bool] = []
         self._position = DataPosition()
@@ -163,15 +158,14 @@ class ExactTrainerCall(TrainerCall):
 
     def _read_resume(self, start: Start) -> _Resume | None:
         if start.snapshot is not None:
-            attributes = start.state["attributes"] if start.state is not None else None
-            return _Resume(snapshot=start.snapshot, local=start.local, layout=start.layout, attributes=attributes)
+            return _Resume(snapshot=start.snapshot, local=start.local, layout=start.layout)
         checkpoint = start.checkpoint
         if checkpoint is None or checkpoint.path is None or not checkpoint.is_verified:
             return None
         if (saved := read_state_file(checkpoint.path)) is None:
             return None
         local = to_bytes(saved["locals"][self._session.group.rank % len(saved["locals"])])
-        return _Resume(snapshot=saved["snapshot"], local=local, layout=saved["layout"], attributes=saved["attributes"])
+        return _Resume(snapshot=saved["snapshot"], local=local, layout=saved["layout"])
 
     @override
     def _check_world_size(self, path: Path) -> None:
@@ -183,10 +177,8 @@ class ExactTrainerCall(TrainerCall):
         trainer, scaler = self._trainer, self._trainer.accelerator.scaler
         return {
             "weights": export_weights(trainer.model),
-            "requires_grad": [parameter.requires_grad for parameter in self.parameters()],
             "optimizer": trainer.optimizer.state_dict(),
             "scaler": scaler.state_dict() if scaler is not None else None,
-            "attributes": self._export_attributes(),
         }
 
     @override
@@ -197,11 +189,6 @@ class ExactTrainerCall(TrainerCall):
         trainer.model.zero_grad()
         if (scaler := trainer.accelerator.scaler) is not None and scaler.is_enabled():
             scaler._per_optimizer_states.clear()  # It would remember that the dropped gradients were unscaled.
-        for attributes in self._attributes.values():
-            attributes.roll_back()
-
-    def _export_attributes(self) -> dict[str, Any]:
-        return {name: attributes.export(self._trainer.model) for name, attributes in self._attributes.items()}
 
     # Entering the loop
 
@@ -297,7 +284,7 @@ class ExactTrainerCall(TrainerCall):
         ddp = find_ddp(self._trainer.model_wrapped)
         if obstacle := log.obstacle or (find_attach_obstacle(ddp) if ddp is not None else None):
             self._session.limit(obstacle)
-        self._attributes, self._buffers = track_attributes(self._trainer), ModuleBuffers(self._trainer.model)
+        self._session.track_state(find_state_roots(self._trainer, is_sharded=self._is_sharded))
         return control
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -379,34 +366,24 @@ class ExactTrainerCall(TrainerCall):
             if start.state is not None:
                 self._load_state(start.state)
             if start.snapshot is not None:
-                self._restore_from_memory(snapshot, resume.local)
-            for name, attributes in self._attributes.items():
-                if resume.attributes is None:
-                    attributes.roll_back()
-                elif name in resume.attributes:
-                    attributes.load(resume.attributes[name], trainer.args.device)
-                attributes.take_snapshot()
-        rng, self._epoch_rng, self._step_rng, sums, _ = split_parts(resume.local)
+                self._restore_from_memory(snapshot)
+        rng, self._epoch_rng, self._step_rng, sums = split_parts(resume.local)
         restore_rng(rng)
         loss, trainer.current_flos = _SUMS.unpack(sums)
         trainer._tr_loss.fill_(loss)
         vars(trainer).update(snapshot["losses"])
         vars(trainer.control).update(snapshot["control"])
-        if trainer.model.training != snapshot["is_training"]:
-            trainer.model.train(snapshot["is_training"])
         self._grad_norm, self._learning_rate = snapshot["grad_norm"], snapshot["learning_rate"]
         self._session.confirm_restore()
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return self._reconsider_end(Stage(snapshot["stage"]), snapshot["max_steps"])
 
-    def _restore_from_memory(self, snapshot: Mapping[str, Any], local: bytes) -> None:
+    def _restore_from_memory(self, snapshot: Mapping[str, Any]) -> None:
         """Restore the small things that a checkpoint has in the trainer's own files."""
         trainer = self._trainer
         trainer.lr_scheduler.load_state_dict(copy.deepcopy(snapshot["scheduler"]))
         for group, rate in zip(trainer.optimizer.param_groups, snapshot["learning_rates"], strict=True):
             group["lr"] = copy.deepcopy(rate)
-        assert self._buffers is not None
-        self._buffers.restore(split_parts(local)[-1])
 
     def _reconsider_end(self, stage: Stage, earlier_max_steps: int) -> Stage:
         """Continue a run that had finished if it now has more steps, and end one that now has fewer."""
@@ -422,7 +399,6 @@ class ExactTrainerCall(TrainerCall):
     def _load_state(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         load_weights(trainer.model, state["weights"])
-        self._set_requires_grad(state["requires_grad"])
         trainer.optimizer.load_state_dict(state["optimizer"])
         if state["scaler"] is not None:
             trainer.accelerator.scaler.load_state_dict(state["scaler"])
@@ -457,15 +433,14 @@ class ExactTrainerCall(TrainerCall):
             # With two ranks, a sum does not depend on the order.
             session.layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
         self._has_layout, self._learning_rate = True, self._trainer._get_learning_rate()
-        self._local = self._capture_local(with_buffers=True) if session.keeps_snapshots else b""
+        self._local = self._capture_local() if session.keeps_snapshots else b""
         session.before_update(self._local)
         return control
 
-    def _capture_local(self, *, with_buffers: bool) -> bytes:
+    def _capture_local(self) -> bytes:
         trainer = self._trainer
         sums = _SUMS.pack(float(trainer._tr_loss), trainer.current_flos)
-        buffers = self._buffers.capture() if with_buffers and self._buffers is not None else b""
-        return join_parts(capture_rng(), self._epoch_rng, self._step_rng, sums, buffers)
+        return join_parts(capture_rng(), self._epoch_rng, self._step_rng, sums)
 
     @override
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -500,8 +475,6 @@ class ExactTrainerCall(TrainerCall):
         if not self._session.keeps_snapshots:
             return {}
         trainer = self._trainer
-        for attributes in self._attributes.values():
-            attributes.take_snapshot()
         return self._describe_loop(stage) | {
             "state": {name: copy.copy(getattr(trainer.state, name)) for name in _STATE_FIELDS},
             "scheduler": copy.deepcopy(trainer.lr_scheduler.state_dict()),
@@ -522,7 +495,6 @@ class ExactTrainerCall(TrainerCall):
             "max_steps": trainer.state.max_steps,
             "control": control,
             "losses": {name: getattr(trainer, name) for name in _LOSS_ATTRIBUTES},
-            "is_training": trainer.model.training,
             "grad_norm": self._grad_norm,
             "learning_rate": self._learning_rate,
         }
@@ -530,7 +502,7 @@ class ExactTrainerCall(TrainerCall):
     @override
     def _write_state(self, draft: Path | None, *, after_script_save: bool) -> None:
         session = self._session
-        locals_ = session.group.all_gather_bytes(self._capture_local(with_buffers=False))
+        locals_ = session.group.all_gather_bytes(self._capture_local())
         stage = Stage.EPOCH if self._is_epoch_ending else Stage.STEP if after_script_save else Stage.CALLBACKS
         if self._grad_norm is not None:  # On all ranks, because reading the norm of sharded gradients may communicate.
             self._grad_norm = float(self._grad_norm)
@@ -543,7 +515,6 @@ class ExactTrainerCall(TrainerCall):
             "snapshot": {**loop, "grad_norm": float(loop["grad_norm"]) if loop["grad_norm"] is not None else None},
             "locals": [from_bytes(local) for local in locals_],
             "layout": self._session.layout,
-            "attributes": self._export_attributes(),
         }
         write_state_file(draft, saved)
 
@@ -551,7 +522,7 @@ class ExactTrainerCall(TrainerCall):
         """Write the checkpoint that rank zero would have written when the snapshot was taken."""
         trainer = self._trainer
         vars(trainer.state).update(snapshot["state"])
-        self._restore_from_memory(snapshot, locals_[0])
+        self._restore_from_memory(snapshot)
         with (
             patch_attribute(trainer.args.distributed_state, "process_index", 0),
             patch_attribute(trainer, "store_flos", lambda: None),

@@ -3,7 +3,8 @@
 Such state is whatever changes and is reachable from the model, the loss, the trainer and its callbacks: an average of
 the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 
-- `carried`: `CarriedState`, which the engine and the session use. It knows which values differ between ranks.
+- `records`: `CheckedState`, with which the session saves that state and checks what a framework has loaded.
+- `carried`: `CarriedState`, which knows which values differ between ranks.
 - `tracker`: finds the entries that change, copies them at each sync point and rolls them back.
 - `watchers`: notice changes cheaply, without copying what stays the same.
 - `encoding`: an entry as JSON and tensors, without pickle.

@@ -234,6 +234,7 @@ class CarriedState:
         if (tracker := self.tracker) is not None:
             with self._guard():
                 lost = tracker.find_lost(with_weights=False)
+                tracker.forget_unreachable()
                 entries, failures = tracker.encode(at_sync_point=at_sync_point)
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(at_sync_point=False, keys=self._select_constants(tracker, checksums))
@@ -280,10 +281,19 @@ class CarriedState:
                 else:
                     missing.append(self.tracker.describe(key))
             checksums = json.loads(self.constant_rows[rank]) if len(self.constant_rows) == len(rows) else own.checksums
-            constants = {path: value for path, value in own.constants.items() if checksums.get(path) == own.checksums[path]}
+            constants = {
+                path: value for path, value in own.constants.items() if checksums.get(path) == own.checksums[path]
+            }
             failures = list(dict.fromkeys([*own.not_restored, *row.failures]))
             exports.append(
-                replace(own, entries=entries, checksums=checksums, constants=constants, not_restored=failures, missing=missing)
+                replace(
+                    own,
+                    entries=entries,
+                    checksums=checksums,
+                    constants=constants,
+                    not_restored=failures,
+                    missing=missing,
+                )
             )
         return exports
 
@@ -316,7 +326,9 @@ class CarriedState:
         constants = {path: export.constants[path] for path in list_other_constants() if path in export.constants}
         names = tracker.load(export.entries, constants)
         live, _ = tracker.encode(at_sync_point=False, keys=export.entries.keys() & tracker.keys)
-        differing = [key for key, entry in live.items() if key != MODES and not _has_same_tensors(entry, export.entries[key])]
+        differing = [
+            key for key, entry in live.items() if key != MODES and not _has_same_tensors(entry, export.entries[key])
+        ]
         return [*names, *map(tracker.describe, [*differing, *list_other_constants()])]
 
 

@@ -143,7 +143,10 @@ class Encoder:
 
     def _encode_items(self, items: Any, *, is_set: bool = False) -> Any:
         if isinstance(items, dict):
-            return {"keys": self._encode_list(list(items), are_keys=True), "values": self._encode_list([*items.values()])}
+            return {
+                "keys": self._encode_list(list(items), are_keys=True),
+                "values": self._encode_list([*items.values()]),
+            }
         return self._encode_list(sorted(items, key=repr) if is_set else list(items), are_keys=is_set)
 
     def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:

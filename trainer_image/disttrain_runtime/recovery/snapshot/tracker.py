@@ -153,7 +153,9 @@ class StateTracker:
         groups = [] if roots.is_sharded else [g for o in roots.get_optimizers() for g in o.param_groups]
         if external := [p for group in groups for p in group["params"] if graph.paths.get(id(p)) not in weights]:
             adapter = ExternalParameters(external, roots.get_optimizers)
-            graph.add({"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter})
+            graph.add(
+                {"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter}
+            )
             self._entries |= {graph.paths[id(parameter)]: None for parameter in external}
         modules = list(graph.list_modules().values())
         if roots.has_modes:
@@ -277,7 +279,7 @@ class StateTracker:
         is_full = self.is_full_check_due
         self.find_changes(is_full=is_full)
         if is_full and self._num_steps:
-            self._forget_unreachable()
+            self.forget_unreachable()
         self._weights.record(is_full=is_full)
         self._is_capture_full = is_full
         self._lost = []
@@ -324,7 +326,7 @@ class StateTracker:
         self._device_bytes += sum(target.nbytes for target in reusable if not target.is_cpu)
         return [target.copy_(part) for target, part in zip(reusable, parts, strict=True)]
 
-    def _forget_unreachable(self) -> None:
+    def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
         if not self.constants.checksums or not self._entries.keys() - {MODES}:
             return
@@ -355,9 +357,13 @@ class StateTracker:
         """
         if lost := self.find_lost(with_weights=with_weights):
             raise RecoveryError(f"the interrupted step has changed {summarize_names(lost)}, which cannot be undone")
+        self._write_saved()
+
+    def _write_saved(self, skipped: Collection[int] = ()) -> None:
         # An adapter may assign to attributes, so it comes first.
         for value, contents in sorted(self._saved.values(), key=lambda item: classify(item[0]) is not Kind.ADAPTER):
-            _write_contents(value, _copy_nested(contents) if isinstance(value, kinds.Adapter) else contents)
+            if id(value) not in skipped:
+                _write_contents(value, _copy_nested(contents) if isinstance(value, kinds.Adapter) else contents)
         for key, value in self._saved_variables.items():
             scope, name = self._parse_variable(key)
             if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
@@ -365,21 +371,13 @@ class StateTracker:
 
     # Other processes
 
-    def read_tensor(self, tensor: Tensor, *, at_sync_point: bool) -> list[Tensor]:
-        """Return the dense parts of a tensor, as they are now or as they were at the last sync point."""
-        parts: list[Tensor] = self._read_saved(tensor) if at_sync_point else list_dense_parts(tensor)
-        return parts
+    def get_value(self, key: str) -> Any:
+        """Return the object that an entry stands for now."""
+        entry = self._entries[key]
+        return self._graph.objects[key] if entry is None else entry[0].get(entry[1])
 
     def _read_saved(self, value: Any) -> Any:
         return self._saved[id(value)][1] if id(value) in self._saved else _read_contents(value)
-
-    def list_weights(self, *, at_sync_point: bool) -> dict[str, Tensor]:
-        """Return `StateRoots.list_weights`, with the buffers that were in place at the last sync point if asked."""
-        weights = self.roots.list_weights()
-        for key, value in self._saved_variables.items() if at_sync_point else ():
-            if (name := self.describe(key)) in weights and isinstance(value, Tensor):
-                weights[name] = value
-        return weights
 
     def encode(
         self, *, at_sync_point: bool, abridge: bool = False, keys: Iterable[str] | None = None
@@ -412,7 +410,10 @@ class StateTracker:
 
     def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
         """Put the entries and constants of another process in place, and return the names of those that do not fit."""
-        self.constants.accept([p for t in self.roots.list_weights().values() if (p := self._graph.paths.get(id(t)))])
+        self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
+        # Whatever has changed since the last capture, such as in a batch that the client has repeated, is not state.
+        self.find_changes(is_full=True)
+        self._write_saved(skipped={id(tensor) for tensor in self.roots.list_weights().values()})
         decoder = Decoder(self._graph, self._device)
         failures = []
         for key, encoded in (*constants.items(), *sorted(entries.items())):
@@ -424,7 +425,7 @@ class StateTracker:
         self.constants.accept(constants)
         for path in self._initial.keys() & self.constants.checksums.keys():
             self._initial[path] = _copy_contents(self._graph.objects[path])
-        self._forget_unreachable()
+        self.forget_unreachable()
         self.restart_checks()
         return failures
 

@@ -175,7 +175,9 @@ class WeightWatcher:
         return compute_checksums([list_dense_parts(weight) for weight in self._weights.values()])
 
     def _read_samples(self) -> Tensor:
-        addresses = [weight.data_ptr() if type(weight) is torch.nn.Parameter else 0 for weight in self._weights.values()]
+        addresses = [
+            weight.data_ptr() if type(weight) is torch.nn.Parameter else 0 for weight in self._weights.values()
+        ]
         if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
             self._addresses = addresses
             self._views = [_view_samples(weight) for weight in self._weights.values()]

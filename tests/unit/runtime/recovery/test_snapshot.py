@@ -1,0 +1,269 @@
+"""Each kind of reachable state is rolled back on a survivor, and reaches a new process or is named."""
+
+from __future__ import annotations
+
+import copy
+import io
+import itertools
+import random
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from sklearn.preprocessing import StandardScaler
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+
+from disttrain_runtime import register_state
+from disttrain_runtime.distributed.group import SoloGroup
+from disttrain_runtime.errors import RecoveryError, StateMismatchError, UsageError
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.snapshot import adapters
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+
+pytestmark = pytest.mark.torch
+CPU = torch.device("cpu")
+ALONE = SoloGroup(0, 1, CPU)
+
+
+class Callback:
+    """Holds the state under test in `value`."""
+
+
+@dataclass(slots=True)
+class Meter:
+    total: float = 0.0
+
+
+class Rank:
+    """One rank of a loop whose loss depends on the number that `advance(callback)` returns."""
+
+    def __init__(self, create, advance, rank=0):
+        torch.manual_seed(0)
+        self.model = nn.Linear(4, 4)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
+        self.callback = Callback()
+        vars(self.callback).update(model=self.model, rank=rank, value=create(self.model))
+        self.advance = advance
+        self.checks = RecoveryChecks(self, require_exact=False)
+        self.state = CheckedState(CPU, "uid", self.checks)
+        objects = {"callback": self.callback}
+        self.state.track(
+            StateRoots(models={"model": self.model}, objects=objects, get_optimizers=lambda: [self.optimizer]), 2
+        )
+
+    def report_recovery(self, report):
+        self.report = report
+
+    def publish(self):
+        self.checks.set_restored_step(1)
+        self.checks.publish(ALONE)
+        return self.report
+
+    def load_weights(self, other):
+        self.model.load_state_dict(other.model.state_dict())
+        self.optimizer.load_state_dict(copy.deepcopy(other.optimizer.state_dict()))
+
+
+def train(ranks, steps):
+    """Return what `advance` has returned on each rank in each step."""
+    results = []
+    for _ in range(steps):
+        results.append([float(rank.advance(rank.callback)) for rank in ranks])
+        for rank in ranks:
+            rank.optimizer.zero_grad()
+            rank.model(torch.full((4,), sum(results[-1]) % 3)).square().sum().backward()
+            rank.state.carried.before_update()
+        rows = [rank.state.carried.pack_row(len(ranks)) for rank in ranks]
+        for rank in ranks:
+            rank.optimizer.step()
+            rank.state.carried.set_rows(rows)
+            rank.state.carried.capture()
+    return results
+
+
+def assign(owner, name, value):
+    setattr(owner, name, value)
+    return value
+
+
+def update_average(c):
+    c.value = c.value or AveragedModel(c.model)
+    c.value.update_parameters(c.model)
+    return c.value.module.weight.detach().sum()
+
+
+def replace_average(c):
+    for p in c.model.parameters():
+        c.value[id(p)] = 0.5 * c.value[id(p)] + p.detach()
+    return c.value[id(c.model.bias)].sum()
+
+
+def make_closure(_):
+    count = 0
+
+    def increment():
+        nonlocal count
+        count += 1
+        return count
+
+    return increment
+
+
+def train_temperature(c):
+    if c.value is None:
+        c.value = nn.Parameter(torch.ones(()))
+        c.optimizer = torch.optim.Adam([c.value], 0.1)
+    c.optimizer.zero_grad()
+    c.value.square().backward()
+    c.optimizer.step()
+    return c.value.detach()
+
+
+def make_class(_):
+    class Shared:
+        count = 0
+
+    return Shared()
+
+
+KINDS = {
+    "number": (lambda _: 0, lambda c: assign(c, "value", c.value + 1 + c.rank)),
+    "new attribute": (lambda _: 0, lambda c: assign(c, "count", getattr(c, "count", np.float32(0)) + 1)),
+    "large tensor through data": (lambda _: torch.zeros(50_000), lambda c: c.value.data[777].add_(1 + c.rank)),
+    "growing tensor": (lambda _: torch.zeros(0), lambda c: len(assign(c, "value", torch.ones(len(c.value) + 1)))),
+    "weight through data": (lambda _: 0, lambda c: c.model.bias.data.mul_(0.9).sum()),
+    "array": (lambda _: np.zeros(3), lambda c: np.add(c.value, 1 + c.rank, out=c.value).sum()),
+    "average": (AveragedModel, update_average),
+    "average created in training": (lambda _: None, update_average),
+    "average by ID": (lambda m: {id(p): p.detach().clone() for p in m.parameters()}, replace_average),
+    "optimizer created in training": (lambda _: None, train_temperature),
+    "queue": (lambda _: deque(maxlen=4), lambda c: c.value.append(torch.ones(()) + sum(c.value)) or c.value[-1]),
+    "nested lists": (lambda _: defaultdict(list), lambda c: c.value["a"].append({c.rank}) or len(c.value["a"])),
+    "slots": (lambda _: Meter(), lambda c: assign(c.value, "total", c.value.total + 1)),
+    "class attribute": (make_class, lambda c: assign(type(c.value), "count", c.value.count + 1)),
+    "closure": (make_closure, lambda c: c.value()),
+    "partial": (lambda _: partial(torch.Tensor.add_, torch.zeros(())), lambda c: c.value(1)),
+    "Python generator": (lambda _: random.Random(0), lambda c: c.value.random()),
+    "NumPy generator": (lambda _: np.random.default_rng(0), lambda c: c.value.random(1 + c.rank)[0]),
+    "torch generator": (lambda _: torch.Generator(), lambda c: torch.rand((), generator=c.value)),
+}
+
+
+@pytest.mark.parametrize("method", ["transfer", "checkpoint"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_recovery_is_exact(kind, method, tmp_path):
+    def create_ranks():
+        return [Rank(*KINDS[kind], rank) for rank in range(2)]
+
+    expected = train(create_ranks(), 12)
+    ranks = create_ranks()
+    results = train(ranks, 6)
+    for lost in (0, 1):  # The second time, the first replacement is the survivor.
+        survivor = ranks[1 - lost]
+        survivor.advance(survivor.callback)
+        survivor.state.roll_back(1 - lost)
+        assert not survivor.state.describe_missing()
+        ranks = create_ranks()
+        if method == "transfer":
+            ranks[1 - lost] = survivor
+            ranks[lost].load_weights(survivor)
+            ranks[lost].state.receive(copy.deepcopy(survivor.state.pack_transfer(lost)))
+            for rank in ranks:
+                rank.state.confirm_transfer()
+        else:
+            survivor.state.write_all_ranks(tmp_path)
+            for index, rank in enumerate(ranks):
+                rank.load_weights(survivor)
+                rank.state.confirm_checkpoint(tmp_path, index, is_resized=False, allows_changes=False)
+        assert [(rank.publish().not_restored, rank.report.unchecked) for rank in ranks] == [((), ())] * 2
+        results += train(ranks, 3)
+    assert results == expected
+
+
+def restart(create, advance, directory, damage=lambda rank: None):
+    """Train three steps, save, and return a new rank that has loaded the checkpoint."""
+    old = Rank(create, advance)
+    train([old], 3)
+    old.state.prepare_save(ALONE, at_sync_point=False)(directory)
+    new = Rank(create, advance)
+    new.load_weights(old)
+    damage(new)
+    new.state.confirm_checkpoint(directory, 0, is_resized=False, allows_changes=False)
+    return new
+
+
+def open_once(c):
+    if not c.value:
+        c.file = io.StringIO()
+        c.value = True
+    return c.file.write("x")
+
+
+@pytest.mark.parametrize(
+    ("create", "advance"),
+    [
+        (lambda _: itertools.count(), lambda c: next(c.value)),
+        (lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_),
+        (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
+        (lambda _: False, open_once),
+        (lambda _: torch.full((5_000_000,), random.random()), lambda c: 0),
+    ],
+    ids=["iterator", "foreign object", "function", "flag of a file", "large random constant"],
+)
+def test_state_that_cannot_be_carried_is_named(create, advance, tmp_path):
+    rank = restart(create, advance, tmp_path)
+    (description,) = rank.publish().not_restored
+    assert "callback.value" in description
+    train([rank], 1)
+
+
+def test_small_constant_is_carried(tmp_path):
+    values = iter([1.0, 2.0])
+    rank = restart(lambda _: torch.tensor(next(values)), lambda c: 0, tmp_path)
+    assert (rank.callback.value, rank.publish().not_restored) == (1.0, ())
+
+
+def test_reordered_weight_is_refused(tmp_path):
+    with pytest.raises(StateMismatchError, match=r"model\.weight"):
+        restart(*KINDS["number"], tmp_path, lambda rank: rank.model.weight.data.copy_(rank.model.weight.flip(0)))
+
+
+def test_dropped_optimizer_state_is_named(tmp_path):
+    rank = restart(*KINDS["number"], tmp_path, lambda rank: rank.optimizer.state.clear())
+    assert "the optimizer state of model.weight" in rank.publish().not_restored[0]
+
+
+def test_first_change_without_a_copy_is_refused():
+    rank = Rank(lambda _: torch.zeros(50_000), lambda c: 0)
+    train([rank], 6)
+    rank.callback.value.data[777] = 1
+    with pytest.raises(RecoveryError, match=r"callback\.value"):
+        rank.state.roll_back(0)
+
+
+def test_large_state_of_a_lost_rank_is_missing():
+    ranks = [Rank(lambda _: torch.zeros(2_000_000), lambda c: c.value.add_(c.rank)[0], rank) for rank in range(2)]
+    train(ranks, 3)
+    for index, rank in enumerate(ranks):
+        rank.state.roll_back(index)
+    assert ranks[0].state.describe_missing() == "only rank 1 had its value of callback.value"
+    assert not ranks[1].state.describe_missing()
+
+
+def test_registered_state_is_carried(tmp_path, monkeypatch):
+    monkeypatch.setattr(adapters, "_registered", {})
+    averages = []
+
+    def create(model):
+        averages.append(AveragedModel(model))
+        register_state(average=averages[-1])
+
+    restart(create, lambda c: averages[-1].update_parameters(c.model) or 0, tmp_path)
+    assert averages[1].n_averaged == 3
+    with pytest.raises(UsageError, match="in a dict"):
+        register_state(count=0)

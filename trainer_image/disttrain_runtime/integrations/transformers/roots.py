@@ -1,0 +1,42 @@
+"""Says where the training state of a `Trainer` can be found, besides its model and its optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from transformers import Trainer, trainer_callback
+
+from disttrain_runtime.recovery.snapshot.graph import list_assigned_attributes
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+
+_BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})
+"""What the base class keeps. The integration restores that itself, whereas the attributes of a subclass are tracked."""
+_EXCLUDED = ("lr_scheduler", "args", "train_dataset", "eval_dataset", "data_collator", "processing_class")
+
+
+def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
+    """Return the model, the trainer and the callbacks that do more than log."""
+    objects = {"trainer": trainer}
+    for callback in trainer.callback_handler.callbacks:
+        if is_custom(callback) or isinstance(callback, trainer_callback.ExportableState):
+            name = type(callback).__name__
+            while name in objects:
+                name += "'"
+            objects[name] = callback
+    excluded = {f"trainer.{name}": getattr(trainer, name, None) for name in _EXCLUDED}
+    if trainer.model_wrapped is not trainer.model:
+        excluded["trainer.model_wrapped"] = trainer.model_wrapped
+    methods = {name for name in dir(Trainer) if not name.startswith("__")}  # The integration's hooks have these names.
+    return StateRoots(
+        models={"model": trainer.model},
+        objects=objects,
+        get_optimizers=lambda: [] if trainer.is_deepspeed_enabled else [trainer.optimizer],
+        excluded=excluded,
+        ignored={"trainer": _BASE_ATTRIBUTES | methods},
+        is_sharded=is_sharded,
+    )
+
+
+def is_custom(callback: object) -> bool:
+    """Return whether a callback is not one of those in transformers, which log or show progress."""
+    return not type(callback).__module__.startswith("transformers.")
