@@ -150,6 +150,33 @@ def test_script_gives_same_output(load: Loader, tmp_path: Path, capsys: pytest.C
     assert b"top-level code" not in files[SCRIPT_NAME] and b"disttrain" not in files[SCRIPT_NAME]
 
 
+def test_changed_class_attributes_are_sent(load: Loader, tmp_path: Path) -> None:
+    source = """
+        import os
+        from pathlib import Path
+
+        class Config:
+            epochs = 1
+            batch = 4 * 8
+            steps = epochs * 100
+            sizes = list(range(2))
+            _out = Path("a")
+            reduce = min
+            folder = os.path.basename(os.getcwd())
+
+        def train():
+            c = Config
+            print(c.epochs, c.batch, c.steps, c.sizes, c._out, c.reduce(1, 2), c.folder)
+
+        Config.epochs = 10
+        Config.batch = 256
+        Config.sizes.append(7)
+        Config.reduce = max
+        setattr(Config, "_out", Path("b"))
+    """
+    assert run_packed(tmp_path, pack_function(load(source)["train"])) == "10 256 100 [0, 1, 7] b 2 worker\n"
+
+
 def test_notebook_uses_latest_definitions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     namespace = run_cells(
         monkeypatch,
@@ -223,6 +250,11 @@ def test_script_does_not_depend_on_cell_order(monkeypatch: pytest.MonkeyPatch) -
         ("import functools\ndef f(): pass\ng = functools.cache(f)\ndef train(): g()", "a wrapper around f"),
         ("def d(f):\n def call(): f()\n return call\n@d\ndef train(): pass", "functools.wraps"),
         ("LR = 1\ndef train(lr=LR): print(LR)\nLR = 2", "'LR' has another value"),
+        ("LR = 1\ndef train(lr=2 * LR): pass\nLR = 2", r"the default `2 \* LR` had another value"),
+        ("N = 1\nclass C:\n def f(self, n=N): pass\nN = 2\ndef train(): C", "the default `N` had"),
+        ("import dataclasses as d\nN = 1\n@d.dataclass\nclass C: n: int = N\nN = 2\ndef train(): C", "default `n`"),
+        ("class C: x = None\nsetattr(C, 'x', object())\ndef train(): C", "has changed C.x, .* type object"),
+        ("class C: x = object()\nC.x = object()\ndef train(): C", "has changed C.x, .* type object"),
         ("x = []\nx.append(x)\ndef train(): print(x)", "refers to itself"),
         ("from disttrain.sdk import Client\ndef train(): Client()", "the SDK is not installed there"),
         ("import disttrain.sdk\ndef train(): import submit", "submit.py, which imports the disttrain SDK"),

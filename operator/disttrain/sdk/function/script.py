@@ -25,12 +25,11 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from disttrain.sdk.errors import BadInput
-from disttrain.sdk.function import modules, settings, sources
+from disttrain.sdk.function import changes, modules, settings, sources
 from disttrain.sdk.function.sources import Definition, ModuleSource, Namespace
 
 SCRIPT_NAME = "disttrain_function.py"
 _MODULE_VARIABLES = frozenset({"__name__", "__file__", "__doc__", "__spec__", "__package__", "__class__"})
-_SCALARS = (type(None), bool, int, float, str, bytes, range)
 _MOVE_HINT = "create it inside the function, or pass the plain values from which it is built in func_args"
 
 
@@ -149,7 +148,7 @@ class ScriptBuilder:
         """Add the statements that give a global variable of the script this value."""
         if name in self._values:
             known = self._values[name]
-            if known is not value and not (type(value) in _SCALARS and repr(known) == repr(value)):
+            if known is not value and not (type(value) in changes.SCALARS and repr(known) == repr(value)):
                 raise use.refuse(
                     f"the name {name!r} has another value elsewhere in the code that is sent",
                     "rename one of them, or run the cells that use it again",
@@ -223,7 +222,8 @@ class ScriptBuilder:
             block.needs &= required
         self._assigned |= definition.list_assigned_globals()
         # A default has the value that its variable had when the function was defined.
-        defaults = {} if isinstance(value, type) else dict(_read_defaults(definition.node, functions[0]))
+        pairs = changes.list_defaults(definition.node, inspect.unwrap(value))
+        defaults = {node.id: default for node, default in pairs if isinstance(node, ast.Name)}
         source = self._get_source(namespace)
         machine_locals = source.find_enclosing_machine_variables(definition) if enclosed else {}
         scope = ChainMap(enclosed, defaults, dict(namespace), vars(builtins))
@@ -240,9 +240,16 @@ class ScriptBuilder:
             self._bind(name, scope[name], inner)
             if name in defaults and name in _list_body_names(definition.node) and name in namespace:
                 self._bind(name, enclosed.get(name, namespace[name]), inner)
+        if stale := changes.find_changed_default(value, definition.node, scope):
+            raise use.refuse(
+                f"the default `{stale}` had another value when {owner} was defined",
+                "define it after the variables in that expression have their final values, or write the value itself",
+            )
         if isinstance(value, type):
-            for attribute, content in _list_changed_attributes(value, definition):
-                block.text += f"\n{owner}.{attribute} = {self._format(content, use, block.needs)}"
+            assigned = settings.list_assigned_attributes(source, owner)
+            for attribute in changes.list_changed_attributes(value, definition.node, scope, assigned):
+                inner = Use(f"the program has changed {owner}.{attribute}", namespace)
+                block.text += f"\n{owner}.{attribute} = {self._format(vars(value)[attribute], inner, block.needs)}"
 
     # Values
 
@@ -251,7 +258,7 @@ class ScriptBuilder:
         kind = type(value)
         if kind is float and not math.isfinite(value):
             return f"float('{value}')"
-        if kind in _SCALARS:
+        if kind in changes.SCALARS:
             return repr(value)
         if kind is dict:
             items = (f"{self._format(k, use, needs)}: {self._format(v, use, needs)}" for k, v in value.items())
@@ -334,47 +341,10 @@ def _read_closure(function: FunctionType) -> Iterator[tuple[str, object]]:
             yield name, cell.cell_contents
 
 
-def _read_defaults(node: sources.DefinitionNode, function: FunctionType) -> Iterator[tuple[str, object]]:
-    """Yield the variables that are the defaults of parameters, as in `def train(lr=LR)`, with those defaults."""
-    assert not isinstance(node, ast.ClassDef)
-    keywords = zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True)
-    pairs = [
-        *zip(node.args.defaults, function.__defaults__ or (), strict=False),
-        *((default, (function.__kwdefaults__ or {}).get(parameter.arg)) for parameter, default in keywords),
-    ]
-    yield from ((default.id, value) for default, value in pairs if isinstance(default, ast.Name))
-
-
 def _list_body_names(node: sources.DefinitionNode) -> set[str]:
     """Return the names in a function's body that are not its parameters."""
     names = {n.id for statement in node.body for n in ast.walk(statement) if isinstance(n, ast.Name)}
     return names - {n.arg for n in ast.walk(node) if isinstance(n, ast.arg)}
-
-
-def _list_changed_attributes(cls: type, definition: Definition) -> Iterator[tuple[str, object]]:
-    """Yield the plain attributes of a class that its source does not give, as after `Config.lr = 0.1`."""
-    written: dict[str, ast.expr | None] = {}
-    for statement in definition.node.body:
-        match statement:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(target=ast.Name(name), value=value):
-                written[name] = value
-            case _:
-                pass
-    for name, content in vars(cls).items():
-        if name.startswith("_") or not _is_plain(content):
-            continue
-        try:
-            is_changed = name not in written or ast.literal_eval(written[name] or "None") != content
-        except (ValueError, TypeError):  # The worker evaluates the expression, which may depend on its devices.
-            is_changed = False
-        if is_changed:
-            yield name, content
-
-
-def _is_plain(value: Any) -> bool:
-    if type(value) is dict:
-        return all(map(_is_plain, value.items()))
-    return all(map(_is_plain, value)) if type(value) in (list, tuple, set) else type(value) in _SCALARS
 
 
 def _read_dataclass(value: Any) -> dict[str, object] | None:

@@ -73,6 +73,13 @@ def check_settings(function: FunctionType, script: str, paths: Collection[str], 
         )
 
 
+def list_assigned_attributes(source: ModuleSource, owner: str) -> set[str]:
+    """Return the attributes of `owner` that top-level statements assign to or into, as in `owner.name[0] = 1`."""
+    statements = _list_statements([statement for tree in source.trees for statement in tree.body], "")
+    targets = (target for s in statements if not isinstance(s, ast.Expr) for target in _list_targets(s))
+    return {match[1] for target in targets if (match := re.match(rf"{owner}\.(\w+)", target))}
+
+
 def _list_statements(body: Sequence[ast.stmt], function_name: str) -> Iterator[ast.stmt]:
     """Yield the statements at the top level, and those of the functions that submit this function."""
     for statement in body:
