@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from os.path import commonprefix
 
@@ -17,7 +16,6 @@ from disttrain_runtime.errors import RunChangedError
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
-_STEPS_OPTION = re.compile(r"(?<!\S)--steps[= ](\d+)(?!\S)")
 _MAX_VALUE_CHARS = 90
 _MAX_DIFFERENCE_CHARS = 520
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
@@ -89,15 +87,7 @@ def choose_action(policy: str, recorded: RunRecord | None, run: RunRecord, *, ha
         return Action.USE
     if recorded is None:
         return Action.REFUSE
-    if not run.image and _has_only_more_steps(recorded.args, run.args):
-        recorded = replace(recorded, args=run.args)
     return Action.REFUSE if any(list_differences(recorded, run)) else Action.USE
-
-
-def _has_only_more_steps(old: Sequence[str], new: Sequence[str]) -> bool:
-    """Return whether the arguments differ only in a higher `--steps`, with which a run by hand is made longer."""
-    before, after = (_STEPS_OPTION.split(shlex.join(args)) for args in (old, new))
-    return len(before) == len(after) == 3 and before[::2] == after[::2] and int(after[1]) > int(before[1])
 
 
 def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:

@@ -64,6 +64,16 @@ def test_killed_rank_loses_no_step(tmp_path):
 
 
 @pytest.mark.more
+def test_generated_run_name_resumes_and_is_named(tmp_path):
+    command = ["python", SCRIPTS / "lightning_run_name.py"]
+    with LocalRun(tmp_path, command, workers=1, checkpoint={"everySteps": 10}) as run:
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert list_restores(run) == ["checkpoint 20"]
+    assert "model.hparams.run_name" in next(c["message"] for c in status["conditions"] if c["type"] == "RecoveryExact")
+
+
+@pytest.mark.more
 def test_three_ranks_survive_failures_anywhere_in_an_epoch(tmp_path):
     faults = "0:forward:4 1:update:10 0:validation:20 2:forward:20 1:epoch-end:30 0:save:10 all:forward:43"
     run, status = run_variant(tmp_path, "epochs", faults, workers=3, checkpoint={"everySteps": 7})

@@ -79,17 +79,21 @@ def read_events(output: str, kind: str) -> list[tuple[int, dict[str, float]]]:
     return [(step, metrics) for name, step, metrics in events if name == kind]
 
 
-def build_hooked_average(steps: int) -> Task:
-    """Build a task that updates an average in a hook of the optimizer, and does not name it as extra state."""
+def build_hooked_averages(steps: int, unregistered: str = "") -> Task:
+    """Build a task whose optimizer hooks update two averages: one in a closure and one behind `partial`."""
     task = make_plain_task(steps=steps)
-    average = AveragedModel(task.model)
+    averages = {name: AveragedModel(task.model) for name in ("closure", "partial")}
 
     def make_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer = torch.optim.SGD(parameters, lr=0.1)
-        optimizer.register_step_post_hook(lambda *_: average.update_parameters(task.model))
+        optimizer.register_step_post_hook(lambda *_: averages["closure"].update_parameters(task.model))
+        optimizer.register_step_post_hook(
+            partial(lambda update, *_: update(task.model), averages["partial"].update_parameters)
+        )
         return optimizer
 
-    return replace(task, optimizer=make_optimizer)
+    extra_state = {name: average for name, average in averages.items() if name != unregistered}
+    return replace(task, optimizer=make_optimizer, extra_state=extra_state)
 
 
 def build_llama_average() -> Task:

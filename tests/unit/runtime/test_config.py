@@ -114,22 +114,11 @@ def test_invalid_config_is_refused(changes: dict[str, object], message: str) -> 
         WorkerConfig(**(valid | changes))  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(
-    ("image", "args", "action"),
-    [
-        ("", "--lr 1 --steps 10", Action.USE),
-        ("", "--lr 1 --steps=10", Action.USE),
-        ("", "--lr 1 --steps 5", Action.REFUSE),
-        ("", "--lr 2 --steps 10", Action.REFUSE),
-        ("trainer", "--lr 1 --steps 10", Action.REFUSE),
-    ],
-)
-def test_only_run_by_hand_continues_with_more_steps(image: str, args: str, action: Action) -> None:
-    old, new = (
-        RunRecord(job_uid="", entrypoint="task:build", image=image, args=tuple(words.split()))
-        for words in ("--lr 1 --steps 6", args)
-    )
-    assert choose_action("IfUnchanged", old, new, has_checkpoints=True) is action
+def test_more_steps_need_resume_always() -> None:
+    old = RunRecord(job_uid="a", entrypoint="task:build", args=("--steps", "6"))
+    new = RunRecord(job_uid="b", entrypoint="task:build", args=("--steps", "10"))
+    assert choose_action("IfUnchanged", old, new, has_checkpoints=True) is Action.REFUSE
+    assert choose_action("Always", old, new, has_checkpoints=True) is Action.USE
 
 
 def test_run_by_hand_makes_no_buddy_copies() -> None:

@@ -10,9 +10,10 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from typing import Any
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
@@ -31,7 +32,7 @@ from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCh
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.search import SearchResult
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
-from disttrain_runtime.checkpoint.state import CheckpointableState
+from disttrain_runtime.checkpoint.state import RECORD_KEY, CheckpointableState
 from disttrain_runtime.checkpoint.store import MAX_SAVE_FRACTION, CheckpointStore
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, convert_os_errors, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
@@ -52,9 +53,22 @@ class Checkpointer:
     """The checkpoints of one rank, across process groups. Without a volume it saves nothing."""
 
     def __init__(
-        self, config: WorkerConfig, state: CheckpointableState, reporter: Reporter, heartbeat: Heartbeat
+        self,
+        config: WorkerConfig,
+        state: CheckpointableState,
+        reporter: Reporter,
+        heartbeat: Heartbeat,
+        record_state: Callable[[bool], Mapping[str, Any]] = lambda _: {},
     ) -> None:
-        """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist."""
+        """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist.
+
+        `record_state` returns the entry `RECORD_KEY`, given whether this rank saves in the place of rank zero.
+        """
+        self._record_state = record_state
+        self.loaded_record: Mapping[str, Any] | None = None
+        """That entry of the checkpoint that `restore` has loaded, or None if it has found no checkpoint."""
+        self.loaded_world_size: int | None = None
+        """The size of the group that wrote that checkpoint. Only rank zero knows it."""
         self._config, self._state, self._reporter, self._heartbeat = config, state, reporter, heartbeat
         self._store = CheckpointStore(config, reporter)
         self._loaded_digest = ""
@@ -80,6 +94,8 @@ class Checkpointer:
         self._group = group
         self._identity = identity
         self._loaded_digest = ""
+        self.loaded_record = None
+        self.loaded_world_size = None
         self._store.join(identity, is_rank_zero=group.is_rank_zero)
         if not group.is_rank_zero:
             self._drop_saver()
@@ -121,6 +137,7 @@ class Checkpointer:
             )
         if restored.state is not None:
             self._loaded_digest = restored.message.digest
+            self.loaded_record = restored.state.pop(RECORD_KEY, {})
             self._state.load_checkpoint_state(restored.state)
             self._restored_step = restored.message.step
         self._store.last_save = StepTime(restored.message.step, now)
@@ -246,13 +263,17 @@ class Checkpointer:
     def _start_save(self, saver: Saver, step: int, sharded: ShardedTarget | None = None) -> list[SaveEvent]:
         state = self._state
         return saver.save(
-            state.checkpoint_state(),
+            self._add_record(state.checkpoint_state()) if self._group.is_rank_zero else state.checkpoint_state(),
             self._build_metadata(step),
             state.keys_stable_until_update,
             state.forward_mutable_tensors(),
             sharded,
             self._get_constants(),
         )
+
+    def _add_record(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+        record = self._record_state(not self._group.is_rank_zero)
+        return {**entries, RECORD_KEY: record} if record else entries
 
     def _get_constants(self, *, is_complete: bool = False) -> Constants:
         """Return what this rank stores once. `is_complete` means that it writes the checkpoint in rank zero's place."""
@@ -402,7 +423,7 @@ class Checkpointer:
             event = emergency.save(
                 self._config.job_dir,
                 self._store.holder,
-                self._state.state_dict(),
+                self._add_record(self._state.state_dict()),
                 self._build_metadata(step),
                 timeout,
                 self._get_constants(is_complete=True),
@@ -443,6 +464,7 @@ class Checkpointer:
         result, message = self._store.find(volume, expected, loader.verify)
         self._make_saver(fence, message.step if result.verified is not None else None, result.rejected)
         self._known_steps = {*volume.steps()} - result.rejected
+        self.loaded_world_size = result.verified.manifest.world_size if result.verified is not None else None
         return broadcast_checkpoint(result, message, self._group, loader)
 
     def _make_saver(self, fence: Fence, committed: int | None, rejected: Collection[int]) -> None:

@@ -15,6 +15,9 @@ from torch import Tensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 from disttrain_runtime.serialization.frozen import FrozenTensors
 
+RECORD_KEY = "disttrain_record"
+"""An optional entry of a checkpoint or a transfer, with which the loaded state is verified."""
+
 
 class CheckpointableState(ABC):
     """State that can be saved at a sync point. Values are nested dicts, lists, scalars and tensors."""

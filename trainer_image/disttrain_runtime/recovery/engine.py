@@ -11,12 +11,14 @@ The train function brackets each step with `begin_step` and `end_step`. At a syn
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
+from disttrain_runtime.checkpoint.state import RECORD_KEY
 from disttrain_runtime.distributed.group import Group, destroy_groups, leave_group
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
@@ -24,7 +26,7 @@ from disttrain_runtime.distributed.state_transfer import (
     recv_missing_state,
     send_missing_state,
 )
-from disttrain_runtime.errors import PeerGoneError, TrainingStopped
+from disttrain_runtime.errors import PeerGoneError, StateMismatchError, TrainingStopped
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -33,6 +35,7 @@ from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tens
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
 from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.recovery.verifier import RestoreVerifier
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +90,10 @@ class RecoveryEngine:
         self._step_start = 0.0
         self._keeps_group = False
         self._coordinator = Coordinator()
-        self.checkpointer = Checkpointer(runtime.config, state, runtime.reporter, runtime.heartbeat)
+        self._verifier = RestoreVerifier(state, self.checks)
+        self.checkpointer = Checkpointer(
+            runtime.config, state, runtime.reporter, runtime.heartbeat, self._verifier.record_state
+        )
         self._buddies: BuddyReplication | None = None
         if state.shards is not None:
             self._buddies = BuddyReplication(state.shards, runtime.config.run.buddy_every_steps, self._clock)
@@ -207,12 +213,17 @@ class RecoveryEngine:
         src_rank = plan.sources.get(self.group.rank)
         if src_rank is None:
             self._state.rollback()
+            self._verify_load("this rank's snapshot", {})
             if destinations := [rank for rank, source in plan.sources.items() if source == self.group.rank]:
-                state, frozen = self._state.state_dict(), self._state.frozen_tensors()
+                state = {**self._state.state_dict(), RECORD_KEY: self._verifier.record_state()}
+                frozen = self._state.frozen_tensors()
                 send_missing_state(state, frozen, self.group, destinations, self._signal_transfer)
         else:
             frozen = self._state.frozen_tensors()
-            self._state.load_state_dict(recv_missing_state(frozen, self.group, src_rank, self._signal_transfer))
+            state = recv_missing_state(frozen, self.group, src_rank, self._signal_transfer)
+            record = state.pop(RECORD_KEY)
+            self._state.load_state_dict(state)
+            self._verify_load(f"the state of rank {src_rank}", record)
             self._last_finalized_step = NO_STATE
         self._resume_from_memory(plan.step, "survivor")
         return max(finalized for rank, (_, finalized) in enumerate(rows) if rank not in plan.sources) >= self.step
@@ -223,17 +234,42 @@ class RecoveryEngine:
             self.last_sync_step = NO_STATE  # The shard is given up even if loading the checkpoint is interrupted.
             return self._restore_checkpoint()
         step, source = restored
+        self._verify_load(f"a shard from a {source}", {})
         self._last_finalized_step = min(self._last_finalized_step, step)
         self._resume_from_memory(step, source)
         return max(self.group.all_gather_int(self._last_finalized_step)) >= step
 
     def _restore_checkpoint(self) -> bool:
         self._heartbeat.enter(Phase.STARTING)  # Reading a checkpoint may take very long.
-        self.step = self.last_sync_step = self._last_finalized_step = self.checkpointer.restore(self._clock())
+        self._verifier.clear()
+        try:
+            step = self.checkpointer.restore(self._clock())
+            if (record := self.checkpointer.loaded_record) is None:
+                self._verifier.clear()  # Sharing the initial state is no recovery.
+            else:  # All ranks fail together, because one that went on would save the same state again.
+                self._verifier.verify("the checkpoint", record, self.group)
+        except StateMismatchError as error:
+            self.checkpointer.reject_loaded(str(error))
+            raise
+        self._verifier.world_size = self.checkpointer.loaded_world_size
+        self.step = self.last_sync_step = self._last_finalized_step = step
         self._state.on_load_checkpoint(self.step)
         return True
 
+    def _verify_load(self, source: str, record: Mapping[str, Any]) -> None:
+        """Verify state from memory, and give it up if it is wrong, so that it is neither saved nor sent."""
+        self._signal_transfer()
+        try:
+            self._verifier.verify(source, record)
+        except StateMismatchError:
+            self.last_sync_step = NO_STATE
+            raise
+
     def _resume_from_memory(self, step: int, source: str) -> None:
+        if not step:
+            self._verifier.clear()  # No rank had any state of its own yet.
+        elif self.group.is_rank_zero and source == "survivor" and self.last_sync_step != step:
+            self._verifier.has_peer_buffers = True
         self.step = self.last_sync_step = step
         self._heartbeat.enter(Phase.SAVING)  # Rank zero claims the volume, which may be slow.
         self.checkpointer.resume(step, source)
@@ -279,7 +315,9 @@ class RecoveryEngine:
             self.checkpointer.prepare()
             self._coordinator.step_seconds = self._clock() - self._step_start
             if self.checks.is_pending:
+                self._verifier.report(self.group, has_trained=True)
                 self._publish_checks()
+            self._verifier.world_size = self.group.world_size
             self._run_sync_point()
         self._heartbeat.enter(state.phase_between_steps, self.step)
 
@@ -378,6 +416,8 @@ class RecoveryEngine:
         with self.progress.paused():  # Otherwise the time for the disk and remote storage would look like slow steps.
             self._heartbeat.enter(Phase.SAVING)
             self._hooks.before_save(self)
+            if self.checks.is_pending:
+                self._verifier.report(self.group, has_trained=False)
             self._publish_checks()
             self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.

@@ -14,7 +14,8 @@ from __future__ import annotations
 import copy
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -43,6 +44,7 @@ from disttrain_runtime.recovery.accelerator import (
 )
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.data_position import DataPosition
+from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.rank_local import (
     MAX_TABLE_BYTES,
     RankLocalObjects,
@@ -109,6 +111,7 @@ class ObjectState(TrainingState):
             if not isinstance(obj, nn.Module | Optimizer) and name not in self._sharded
         }
         self.data_loaders = [obj for obj in local.values() if is_data_loader(obj)]
+        self.load_check = LoadCheck()
         self.keeps_position = bool(local)
         may_fail_after_update = len(self._optimizers) > 1 or len(local) > len(self.data_loaders)
         self._copies_everything = (may_fail_after_update if snapshot is None else snapshot) and not self._sharded
@@ -478,6 +481,19 @@ class ObjectState(TrainingState):
         return frozenset(self._optimizers)
 
     @override
+    def live_objects(self) -> Mapping[str, object]:
+        return {**self._modules, **self._optimizers}
+
+    @contextmanager
+    def _check_load(self, objects: Mapping[str, Stateful], state: Mapping[str, Any]) -> Iterator[None]:
+        """Compare the objects with `state` once all are loaded, because loading one may change another."""
+        with ExitStack() as stack:
+            for name, obj in objects.items():
+                if name in state and name != POSITION_KEY and not is_data_loader(obj):
+                    stack.enter_context(self.load_check.compare(name, obj, state[name]))
+            yield
+
+    @override
     def frozen_tensors(self) -> FrozenTensors:
         frozen: dict[str, dict[str, Tensor]] = {}
         for name, module in self._modules.items():
@@ -504,11 +520,14 @@ class ObjectState(TrainingState):
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._clear_gradients()
-        for name, obj in self._replicated.items():
-            if name not in self._sharded:
-                load_state(obj, state[name])
+        with self._check_load(self._replicated, state):
+            for name, obj in self._replicated.items():
+                if name not in self._sharded:
+                    load_state(obj, state[name])
         self._rank_local_table = state.get(_TABLE_KEY)
-        self._restore_rank_local_state()
+        local = read_row(state[_TABLE_KEY], self._group.rank) if _TABLE_KEY in state else {}
+        with self._check_load(self._rank_local.objects, local):
+            self._restore_rank_local_state()
         self._take_snapshot(with_digest=True)
 
     @override
@@ -531,13 +550,21 @@ class ObjectState(TrainingState):
                 f"{self._group.world_size}. Use the previous number of ranks"
             )
         for name, obj in self._replicated.items():
-            if name in self._sharded and isinstance(obj, Optimizer):
-                obj.load_state_dict(dtensors.shard_optimizer_state(state[name], obj))
-            elif name in self._sharded:
-                load_state(obj, dtensors.shard_state(state[name], obj.state_dict()))
+            if name in self._sharded:
+                self._load_shard(name, obj, state[name])
         self.load_state_dict({name: read_tensors(state[name]) for name in self._replicated.keys() - self._sharded})
         if self.has_rank_local_state:
-            self._rank_local.load_state_dict(read_tensors(state[f"{_RANK_PREFIX}{self._group.rank}"]))
+            local = read_tensors(state[f"{_RANK_PREFIX}{self._group.rank}"])
+            with self._check_load(self._rank_local.objects, local):
+                self._rank_local.load_state_dict(local)
+
+    def _load_shard(self, name: str, obj: Stateful, full: Any) -> None:
+        if isinstance(obj, Optimizer):
+            shard = dtensors.shard_optimizer_state(full, obj)
+        else:
+            shard = dtensors.shard_state(full, obj.state_dict())
+        with self.load_check.compare(name, obj, shard):
+            load_state(obj, shard)
 
     @override
     def broadcast_initial_state(self) -> None:

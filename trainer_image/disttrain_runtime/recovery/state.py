@@ -9,7 +9,7 @@ saved, stopped and resumed only at sync points.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
@@ -17,10 +17,23 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
+from disttrain_runtime.recovery.load_check import LoadCheck
 
 
 class TrainingState(CheckpointableState):
     """The state of one rank, which outlives the process group."""
+
+    load_check: LoadCheck
+    """Every method that loads state records here what it has not restored."""
+
+    @abstractmethod
+    def live_objects(self) -> Mapping[str, object]:
+        """Return the modules and optimizers that train, by name. Rank-local ones are left out."""
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether the result depends on when messages arrive, so that no two runs are bit-identical."""
+        return False
 
     @property
     def shards(self) -> ShardedState | None:

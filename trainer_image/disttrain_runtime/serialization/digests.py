@@ -48,18 +48,18 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
 
 def digest_state(state: Any) -> dict[str, str]:
     """Return a digest of each tensor and number in nested dicts, lists and tuples, by its dotted path."""
-    return dict(_digest_leaves(state, ""))
+    leaves = iterate_leaves(state)
+    return {path: digest_tensor(leaf) if isinstance(leaf, Tensor) else repr(float(leaf)) for path, leaf in leaves}
 
 
-def _digest_leaves(value: Any, path: str) -> Iterator[tuple[str, str]]:
-    if isinstance(value, Tensor):
-        yield path, digest_tensor(value)
-    elif isinstance(value, int | float):
-        yield path, repr(float(value))
+def iterate_leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each tensor and number in nested dicts, lists and tuples, with its dotted path."""
+    if isinstance(value, Tensor | int | float):
+        yield path, value
     elif isinstance(value, Mapping | list | tuple):
         items: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, Mapping) else enumerate(value)
         for key, item in items:
-            yield from _digest_leaves(item, f"{path}.{key}" if path else str(key))
+            yield from iterate_leaves(item, f"{path}.{key}" if path else str(key))
 
 
 def find_differences(recorded: Mapping[str, str], live: Mapping[str, str]) -> list[str]:

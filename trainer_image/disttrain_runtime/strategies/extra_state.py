@@ -7,29 +7,30 @@ need no communication, and no rank holds the whole copy.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
-from torch.optim import Optimizer
+from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim.swa_utils import AveragedModel
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_runtime.checkpoint.restore import assemble
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.load_check import LoadCheck
+from disttrain_runtime.recovery.rank_local import load_state
 from disttrain_runtime.serialization.structure import collect_tensors
-from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.parallel.dtensor import get_local_slice, select_local, to_local, to_local_value
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.task import Stateful
@@ -90,6 +91,27 @@ class ExtraState:
             state = {key: v for key, v in state.items() if not isinstance(v, Tensor) or v.data_ptr() not in own | {0}}
         self._initial[name] = deepcopy(state)
 
+    @contextmanager
+    def refuse_unsaved_averages(self) -> Iterator[None]:
+        """Raise `TaskError` if the block updates an `AveragedModel` that would start anew in every process."""
+        saved: WeakSet[nn.Module] = WeakSet()
+
+        def check(module: nn.Module, name: str, value: Tensor) -> None:
+            # Each update assigns the counter, however the task refers to the average. Its constructor creates it.
+            is_update = isinstance(module, AveragedModel) and name == "n_averaged" and hasattr(module, name)
+            if not is_update or module in saved:
+                return
+            is_in_model = module in self._model.modules()
+            if not is_in_model and value.data_ptr() not in {t.data_ptr() for t in collect_tensors(self.state_dict())}:
+                raise TaskError(
+                    "Task: an AveragedModel is updated but is not in extra_state, so it would start anew after every "
+                    'recovery. Pass it as Task(extra_state={"average": average})'
+                )
+            saved.add(module)
+
+        with register_module_buffer_registration_hook(check):
+            yield
+
     def _place_module(self, module: nn.Module) -> None:
         """Move a module to the device, except for the copies of the model that `follow_model` allocates."""
         if any(module is other for other in self._model.modules()):
@@ -131,7 +153,7 @@ class ExtraState:
             state[name] = {key: to_local_value(value) for key, value in entries.items()}
         return {EXTRA_STATE: state}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], check: LoadCheck) -> None:
         """Load what `state_dict` or `from_checkpoint` returned, after the model has been loaded.
 
         Raises:
@@ -140,10 +162,12 @@ class ExtraState:
         saved = state.get(EXTRA_STATE, {})
         if missing := [name for name in self._objects if name not in saved]:
             logger.warning("The checkpoint has no extra state %s, which therefore starts anew.", ", ".join(missing))
+            check.not_restored.append(f"extra state that the checkpoint lacks ({', '.join(missing)})")
             self.follow_model()
-        for name in self._objects:
+        for name, target in self._objects.items():
             if name in saved:
-                self._load_object(name, saved[name])
+                with check.compare(f"{EXTRA_STATE}.{name}", target, saved[name]):
+                    self._load_object(name, saved[name])
             elif name in self._initial:
                 self._load_object(name, deepcopy(self._initial[name]))
 
@@ -185,7 +209,7 @@ class ExtraState:
         target = self._objects[name]
         try:
             if not (self._is_sharded and isinstance(target, nn.Module)):
-                target.load_state_dict(state)
+                load_state(target, state)
                 return
             entries = target.state_dict()
             for key, value in state.items():
@@ -223,23 +247,6 @@ def discard_copied_values(objects: Iterable[object], model: nn.Module) -> None:
         for module in root.modules() if isinstance(root, nn.Module) else ():
             if module not in own and _is_copy(module, model):
                 _replace_tensors(module, _get_tensors(module), torch.device("meta"))
-
-
-def find_averaged_models(optimizer: Optimizer, known: Mapping[str, Stateful], model: nn.Module) -> dict[str, nn.Module]:
-    """Return each `AveragedModel` that a step hook of the optimizer refers to and nothing saves, by variable name.
-
-    It would otherwise start anew in every process without notice.
-    """
-    saved = {id(m) for root in (model, *known.values()) if isinstance(root, nn.Module) for m in root.modules()}
-    found: dict[str, nn.Module] = {}
-    for part in list_optimizers(optimizer):
-        for hook in filter(inspect.isfunction, getattr(part, "_optimizer_step_post_hooks", {}).values()):
-            for name, cell in zip(hook.__code__.co_freevars, hook.__closure__ or (), strict=True):
-                with suppress(ValueError):  # The variable has no value yet.
-                    if isinstance(value := cell.cell_contents, AveragedModel) and id(value) not in saved:
-                        saved.add(id(value))
-                        found[name] = value
-    return found
 
 
 def _get_shape(value: Any) -> tuple[int, ...]:

@@ -36,9 +36,10 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.distributed.state_transfer import gather_state
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
-from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
-from disttrain_runtime.strategies.extra_state import ExtraState, find_averaged_models
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer, list_optimizers
+from disttrain_runtime.strategies.extra_state import ExtraState
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
@@ -48,7 +49,7 @@ from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
-from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
+from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, SCHEDULE, TrainState
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 
@@ -76,6 +77,7 @@ class Strategy:
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
         extra_state: The task's further objects that are saved and recovered.
+        load_check: What the loads of this rank have not restored.
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
@@ -94,6 +96,7 @@ class Strategy:
         self.has_pending_update = self.is_update_interrupted = False
         self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
         """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
+        self.load_check = LoadCheck()
         self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
@@ -103,8 +106,7 @@ class Strategy:
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
-        named = self.task.extra_state
-        for name, value in {**find_averaged_models(self.optimizer, named, plan.model), **named}.items():
+        for name, value in self.task.extra_state.items():
             self.extra_state.register(name, value)
         self._check_synchronizer()
         if not self.is_sharded:
@@ -477,6 +479,11 @@ class Strategy:
         """Return the strategy's own metrics, which are equal on all ranks. Collective. Call it at a sync point."""
         return self.sync.metrics() if self.privacy is None else self.privacy.metrics(self._finished)
 
+    def live_objects(self) -> dict[str, object]:
+        """Return the model and the optimizers by name."""
+        optimizers = {f"{OPTIMIZER}{index or ''}": part for index, part in enumerate(list_optimizers(self.optimizer))}
+        return {MODEL: unwrap_compiled(self.model), **optimizers}
+
     def replicated_tensors(self) -> Sequence[Tensor]:
         """Return the tensors that must be bitwise identical on all ranks at a sync point."""
         if self.is_sharded:
@@ -508,6 +515,7 @@ class Strategy:
         is_same_step = bool(self._snapshot) and state.get(_STEPS) == self._finished
         restore_progress = self.sync.prepare_catch_up() if is_same_step and self.sync.replicas_drift else None
         self._load_shared_state(state)
+        self._report_lost_rank_local_state()
         if restore_progress is not None:
             restore_progress()
         if self.privacy is not None:
@@ -523,7 +531,10 @@ class Strategy:
     def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
         """Load this rank's state from the `rank_local_state` of all ranks of a group, whose size may have differed."""
         shard = self.state.shard
-        self._load_rank_local_state(self._select_for_shard(states, shard), shard.replica_index, shard.num_replicas)
+        usable = self._select_for_shard(states, shard)
+        if len(usable) != shard.num_replicas:
+            self._report_lost_rank_local_state()
+        self._load_rank_local_state(usable, shard.replica_index, shard.num_replicas)
         self._take_snapshot()
 
     # ----- State of a sharded model, for transfers between ranks -----
@@ -579,6 +590,8 @@ class Strategy:
                 usable = []
         self._activate(sync)
         self._load_shared_state(state)
+        if not usable:
+            self._report_lost_rank_local_state()
         self._load_rank_local_state(usable, 0, 1)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
@@ -699,8 +712,16 @@ class Strategy:
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers, self._stashed_params = {}, []
         self._finished = state.get(_STEPS, 0)
-        self.state.load_state_dict(state, copy=copy)
-        self.extra_state.load_state_dict(state)
+        compare = self.load_check.compare
+        schedule = self.state.schedule
+        # The synchronizer may move a replica away from the shared state afterwards, so it is compared here.
+        with (
+            compare(MODEL, self.model, state[MODEL], self.state.model_state_dict),
+            compare(OPTIMIZER, self.optimizer, state[OPTIMIZER], self.state.optimizer_state_dict),
+            compare(SCHEDULE, schedule, state[SCHEDULE]) if schedule is not None else nullcontext(),
+        ):
+            self.state.load_state_dict(state, copy=copy)
+            self.extra_state.load_state_dict(state, self.load_check)
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])
@@ -724,9 +745,17 @@ class Strategy:
             # After a resize, another replica's moments are estimates over the same data, and better than none.
             state = states[replica % len(states)]
             groups = self.optimizer.state_dict()["param_groups"]
-            self.state.load_optimizer_state({"state": state.get(_MOMENTS, {}), "param_groups": groups})
+            saved = {"state": state.get(_MOMENTS, {}), "param_groups": groups}
+            with self.load_check.compare(OPTIMIZER, self.optimizer, saved, self.state.optimizer_state_dict):
+                self.state.load_optimizer_state(saved)
             self.precision.load_state_dict(state)
         self.sync.load_rank_local_state_dict(states, replica, num_replicas)
+
+    def _report_lost_rank_local_state(self) -> None:
+        if not self.sync.shares_optimizer_state:
+            self.load_check.not_restored.append("a replica's own optimizer state and unsynchronized progress")
+        elif self.sync.has_rank_local_state:
+            self.load_check.not_restored.append("a rank's own compression state, such as its error feedback")
 
     @staticmethod
     def _select_for_shard(states: Sequence[Mapping[str, Any]], shard: ModelShard) -> list[Mapping[str, Any]]:

@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor
 from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.rank_local import load_state
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
 from disttrain_runtime.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric
 from disttrain_runtime.strategies.parallel.dtensor import (
@@ -81,7 +82,7 @@ class TrainState:
             for name, tensor in self.model_state_dict().items():
                 tensor.copy_(state[MODEL][name])
         else:
-            unwrap_compiled(self.shard.model).load_state_dict(state[MODEL])
+            load_state(unwrap_compiled(self.shard.model), state[MODEL])
         self.load_optimizer_state(state[OPTIMIZER], copy=copy)
         if self.schedule is not None:
             self.schedule.load_state_dict(state[SCHEDULE])

@@ -76,7 +76,8 @@ class TaskTrainer:
 
     def run(self) -> None:
         """Train to the end. See `TrainingContext.run` for what it raises."""
-        self.context.run(self.train)
+        with self.strategy.extra_state.refuse_unsaved_averages():
+            self.context.run(self.train)
 
     def train(self, ctx: TrainingContext) -> None:
         """Take the remaining steps in the current process group."""

@@ -40,6 +40,7 @@ class StrategyState(TrainingState):
     ) -> None:
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
+        self.load_check = strategy.load_check
         self._static_files = static_files or {}
 
     @override
@@ -92,6 +93,15 @@ class StrategyState(TrainingState):
         return {key: value for key, value in state.items() if key != _STREAM}
 
     # The remaining members forward to the strategy.
+
+    @override
+    def live_objects(self) -> Mapping[str, object]:
+        return self._strategy.live_objects()
+
+    @property
+    @override
+    def is_asynchronous(self) -> bool:
+        return self._strategy.sync.is_asynchronous
 
     @property
     @override

@@ -158,6 +158,7 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
         metrics={"norm": lambda outputs, targets: first.norm().expand(len(targets))} if use == "metric" else {},
         optimizer=make_optimizer,
         schedule=partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=rate),
+        extra_state={"average": average} if average is not None else {},
         batch_size=8,
         steps=STEPS,
     )

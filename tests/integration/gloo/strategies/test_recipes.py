@@ -127,11 +127,22 @@ def test_schedule_follows_training_loss_of_each_epoch(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_average_in_optimizer_hook_continues(tmp_path: Path) -> None:
-    job = RunConfig(entrypoint="support.tasks.recipes:build_hooked_average")
+    job = RunConfig(entrypoint="support.tasks.recipes:build_hooked_averages")
     for steps in (6, 8):
         run_job(tmp_path, "job", with_args(job, f"--steps={steps}"), 1)
     saved = load_file(tmp_path / "job" / "checkpoints" / "step-00000008" / "extra_state.safetensors")
-    assert saved["average.n_averaged"] == 8
+    assert saved["closure.n_averaged"] == saved["partial.n_averaged"] == 8
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("name", ["partial", "closure"])
+def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
+    job = RunConfig(
+        entrypoint="support.tasks.recipes:build_hooked_averages", args=("--steps=6", f"--unregistered={name}")
+    )
+    with Ranks(tmp_path, job, 1) as ranks:
+        assert ranks.wait_for_exit() == [ExitCode.USER_ERROR]
+        assert "an AveragedModel is updated but is not in extra_state" in ranks.output()
 
 
 @pytest.mark.more

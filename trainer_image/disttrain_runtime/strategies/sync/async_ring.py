@@ -66,6 +66,7 @@ class AsyncRing(LocalSynchronizer):
         options, compression = self.config.synchronization, self.config.compression
         self.sync_every = options.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
         self._max_staleness = DEFAULT_MAX_STALENESS if options.max_staleness is None else options.max_staleness
+        self.is_asynchronous = self._max_staleness > 0
         self._keeps_error = compression.method != NONE and compression.error_feedback
         # 16-bit values can be summed on their way around the ring. Other payloads must be gathered and decoded.
         self._cast = make_half_cast(self.config, for_deltas=True)

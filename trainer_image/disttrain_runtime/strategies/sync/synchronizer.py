@@ -124,6 +124,7 @@ class Synchronizer:
             point. If not, `Strategy` saves them per rank.
         has_rank_local_state: Whether `rank_local_state_dict` returns anything. It must be equal on all ranks.
         replicas_drift: Whether a replica's parameters may differ from `global_params` at a sync point.
+        is_asynchronous: Whether the result depends on when messages arrive.
         global_params: The parameters that all replicas agree on, keyed like `shard.params`, if the method stores them
             apart from the model. They take the model's place in checkpoints and evaluations.
     """
@@ -140,6 +141,7 @@ class Synchronizer:
     shares_optimizer_state = True
     has_rank_local_state = False
     replicas_drift = False
+    is_asynchronous = False
     global_params: dict[str, Tensor] | None = None
 
     def __init__(self, ctx: SyncContext) -> None:

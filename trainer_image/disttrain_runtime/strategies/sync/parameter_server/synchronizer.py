@@ -85,6 +85,7 @@ class ParameterServer(Synchronizer):
                 "parameter server holds only slices. Use an elementwise optimizer (SGD, AdamW), or choose another "
                 "synchronization.method."
             )
+        self.is_asynchronous = bool(self.config.synchronization.max_staleness) and not self.shard.is_sharded
         self.has_rank_local_state = is_stateful(self.config.compression)
         self._compressor: Compressor | None = None
         self._server: Server | None = None
