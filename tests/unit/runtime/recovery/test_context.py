@@ -34,6 +34,7 @@ from disttrain_runtime.errors import (
     ForeignCheckpointError,
     PeerGoneError,
     RunChangedError,
+    StateMismatchError,
     StorageError,
     UsageError,
 )
@@ -613,3 +614,13 @@ def test_context_after_a_framework_call_falls_back_to_restarts() -> None:
     assert ctx._choose_mode("").recovery is RecoveryMode.IN_PROCESS
     ctx._runtime.heartbeat.mark_ended_call()
     assert ctx._choose_mode("").recovery is RecoveryMode.RESTART
+
+
+def test_load_that_skips_a_buffer_is_refused(tmp_path: Path) -> None:
+    loader = DataLoader(NoisyData(), batch_size=4)
+    Script().train(loader, checkpoint_dir=tmp_path)
+    context._used_directories.clear()
+    script = Script()
+    script.model[1].register_load_state_dict_post_hook(lambda module, _: module.reset_running_stats())
+    with pytest.raises(StateMismatchError, match=r"model\.1\.running_mean"):
+        script.train(loader, checkpoint_dir=tmp_path)
