@@ -23,6 +23,11 @@ def is_prepared_loader(obj: object) -> bool:
     return _is_instance(obj, "accelerate.data_loader", "DataLoaderAdapter")
 
 
+def is_dispatcher(obj: object) -> bool:
+    """Return whether `obj` is a prepared loader with which rank zero loads the batches of all ranks."""
+    return _is_instance(obj, "accelerate.data_loader", "DataLoaderDispatcher")
+
+
 def expand_accelerators(state: Mapping[str, Any]) -> dict[str, Any]:
     """Replace an `Accelerator` in the state with the objects that its `save_state` would save, except data loaders.
 

@@ -378,6 +378,7 @@ class TrainingContext:
             self._data = DataIterator(
                 self._position,
                 self.engine,
+                self._objects.data_records,
                 self._objects.before_fetch,
                 self._objects.after_epoch,
                 self._objects.data_loaders,
@@ -386,6 +387,8 @@ class TrainingContext:
         try:
             train(self)
             self._step_scope.raise_if_interrupted()
+            if self._data is not None:
+                self._data.check_step_count()
         except DivergedError as error:
             # Only a run that starts from step 0 is checked at once. Later differences may be hardware faults.
             if is_new_run and self.engine.step == self._first_update_step:

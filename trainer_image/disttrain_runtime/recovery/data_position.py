@@ -3,15 +3,21 @@
 The position is an epoch and a number of batches. It is the same on all ranks, so it is rolled back, transferred and
 saved like any other replicated state. Shuffling and augmentation are seeded from the position, so that a rank which
 starts in the middle of an epoch gets the same batches as one that ran through it. A loader that is registered with the
-context, such as a `StatefulDataLoader`, knows its own position within the epoch.
+context, such as a `StatefulDataLoader`, knows its own position within the epoch. Either way, the last batch
+is loaded again after a recovery, and `DataRecorder` compares it with the original.
 """
 
 from __future__ import annotations
 
+import base64
 import copy
+import itertools
+import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -26,14 +32,22 @@ from torch.utils.data import (
 )
 from typing_extensions import override
 
-from disttrain_runtime.errors import UsageError
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
+from disttrain_runtime.errors import TaskError, UsageError
+from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.accelerator import (
     deals_batches_in_turns,
     get_base_loader,
+    is_dispatcher,
     is_prepared_loader,
     replace_base_loader,
 )
+from disttrain_runtime.recovery.data.attributes import LoadedStates
+from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, find_length, order_methods
 from disttrain_runtime.recovery.engine import RecoveryEngine
+from disttrain_runtime.recovery.rank_local import MAX_TABLE_BYTES, get_state
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
 
 logger = logging.getLogger(__name__)
@@ -41,7 +55,7 @@ T = TypeVar("T")
 
 _UNSHARDED_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 """Samplers that draw from the whole dataset, and would give all ranks the same batches if they had the same seed."""
-_SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size", "final_step")
+_SAVED_FIELDS = ("seed", "epoch", "batches", "batch_size", "world_size", "final_step", "records")
 _MIN_RECOGNIZABLE_SPLIT = 8
 """Fewer indices could match a random permutation by chance."""
 
@@ -57,6 +71,7 @@ class DataPosition:
         batch_size: The size of those batches on one rank, or 0 if it is not known.
         world_size: The number of ranks that consumed them.
         final_step: The step after which the train function last returned, or -1. It marks a final checkpoint.
+        records: What `RankRecords` has gathered from each rank, in Base64.
         is_observed: Whether the current call of the train function has used the restored position. Not saved.
         awaits_batches: Whether `epochs` has started an epoch for which `batches` was not called yet. Not saved.
         last_batch_epoch: The epoch of the latest batch, for progress reports. Not saved.
@@ -68,6 +83,7 @@ class DataPosition:
     batch_size: int = 0
     world_size: int = 0
     final_step: int = -1
+    records: list[str] = field(default_factory=list)
     is_observed: bool = False
     awaits_batches: bool = False
     last_batch_epoch: int | None = None
@@ -78,6 +94,83 @@ class DataPosition:
     def load_state_dict(self, state: Mapping[str, Any], /) -> None:
         for name in _SAVED_FIELDS:
             setattr(self, name, state[name])
+
+
+class RankRecords:
+    """Keeps the record of each rank's latest batches in the `DataPosition`, so that any rank can restore it.
+
+    Attributes:
+        recorder: This rank's recorder.
+        states: Loads the states of the registered loaders.
+        epoch: The epoch that is being recorded, or None before the first batch in this process group.
+        loader_states: The packed states of the registered loaders before the latest batch, unless they are too large.
+    """
+
+    recorder: DataRecorder
+
+    def __init__(self, position: DataPosition, checks: RecoveryChecks, excluded: Sequence[object]) -> None:
+        self._position = position
+        self._checks = checks
+        self._excluded = excluded
+        self._layout: tuple[int, int] | None = None
+        self._is_captured = False
+        self._changes_after_update = False
+        self.states = LoadedStates()
+        self.epoch: int | None = None
+        self.loader_states = b""
+
+    def join(self, group: Group) -> None:
+        """Start in a new process group."""
+        if self._layout != (group.rank, group.world_size):  # The samplers of another rank have other settings.
+            self._layout = (group.rank, group.world_size)
+            self.recorder = DataRecorder(self._checks, records_rng=False, excluded=self._excluded)
+        self._group = group
+        self._is_captured = False
+        self.epoch = None
+        self.loader_states = b""
+        self.recorder.load(b"")
+
+    def begin_load(self) -> None:
+        """Record the state before a batch."""
+        if self._is_captured and self.recorder.batches and self.recorder.has_changed():
+            self._changes_after_update = True
+        self._is_captured = False
+        self.recorder.begin_load()
+
+    def pack_states(self, stateful: Sequence[Any]) -> bytes:
+        """Return the current value for `loader_states`."""
+        if not stateful:
+            return b""
+        try:
+            packed = pack_state({"data": list(map(get_state, stateful))}, MAX_TABLE_BYTES // self._group.world_size)
+        except TaskError as error:
+            raise UsageError(f"rank_local: {error}") from None
+        return b"" if packed is None else to_bytes(packed)
+
+    def exchange(self) -> None:
+        """Gather the records before an update, after which this rank cannot return to earlier ones. Collective."""
+        if self.epoch is None:
+            if self._checks.is_pending:
+                self._checks.add_unchecked("the data position (the loop does not use ctx.batches())")
+            return
+        header = json.dumps([self.epoch, self._changes_after_update]).encode()
+        rows = self._group.all_gather_bytes(join_parts(header, self.recorder.capture(), self.loader_states), "data")
+        self._position.records = [base64.b64encode(row).decode() for row in rows]
+        self._is_captured = True
+
+    def load(self, *, needs_states: bool) -> bool:
+        """Give the recorder this rank's restored record. Return False, on all ranks, if one of them has none."""
+        rows = [split_parts(base64.b64decode(record)) for record in self._position.records]
+        if not rows or (needs_states and not all(states for _, _, states in rows)):
+            return False
+        header, record, self.loader_states = rows[self._group.rank]
+        epoch, self._changes_after_update = json.loads(header)
+        if epoch != self._position.epoch:
+            return False
+        if self._changes_after_update:
+            self._checks.add_unchecked("the attributes of the dataset that change between an update and the next batch")
+        self.recorder.load(record)
+        return True
 
 
 class DataIterator:
@@ -91,6 +184,7 @@ class DataIterator:
         self,
         position: DataPosition,
         engine: RecoveryEngine,
+        records: RankRecords,
         before_fetch: Callable[[], None],
         after_epoch: Callable[[], None],
         registered_loaders: Sequence[object] = (),
@@ -98,6 +192,7 @@ class DataIterator:
         self._position, self._engine, self._registered = position, engine, registered_loaders
         self._before_fetch, self._after_epoch = before_fetch, after_epoch
         self._rank, self._world_size = engine.group.rank, engine.group.world_size
+        self._records = records
         position.awaits_batches = False
         self._resumable: _ResumableLoader | None = None
         self._setup_seed = torch.initial_seed()
@@ -179,42 +274,98 @@ class DataIterator:
             )
         return False
 
+    def check_step_count(self) -> None:
+        """Record whether an epoch has lacked batches. The loop itself decides how many epochs there are."""
+        if self._records.epoch is not None:
+            self._records.recorder.check_step_count(self._engine.step, None)
+
     def _generate_batches(self, loader: Iterable[T], sampler: object, resumes_itself: bool) -> Iterator[T]:
-        position, engine = self._position, self._engine
-        epoch, seed = position.epoch, derive_key(position.seed, position.epoch)
+        position = self._position
+        records = self._records
+        recorder = records.recorder
+        epoch = position.epoch
+        seed = derive_key(position.seed, epoch)
+        stateful = self._list_stateful_parts(loader, sampler) if resumes_itself else []
         self._before_fetch()
-        self._seed_epoch(loader, sampler, seed)
-        index, batches = position.batches if resumes_itself else 0, None
-        base = get_base_loader(loader)
-        plain = loader if base is None else base
-        if not resumes_itself and _can_skip_batches(plain):
-            assert isinstance(plain, DataLoader)
-            if self._resumable is None or self._resumable.original is not plain:
-                self._resumable = _ResumableLoader(plain)
-            index, batches = position.batches, self._resumable
-            batches.start_epoch(seed, self._rank, index)
-            loader = batches.loader if base is None else replace_base_loader(loader, batches.loader)
-        iterator = iter(loader)
-        while not engine.is_complete:
-            if batches is None:
-                reseed(seed, RngStream.DATA, index, self._rank)
+        if position.batches:
+            iterator = self._resume_epoch(loader, stateful)
+        else:
+            records.states.forget(stateful, keep_position=True)
+            recorder.start_epoch(loader)
+            iterator = self._open(loader, 0, resumes_itself=resumes_itself)
+        records.epoch = epoch
+        while not self._engine.is_complete:
+            states = records.pack_states(stateful)
+            records.begin_load()
             try:
                 batch = next(iterator)
             except StopIteration:
+                recorder.end_data(epoch, find_length(loader))
                 break
-            index += 1
-            if index > position.batches:
-                position.batches, position.last_batch_epoch = index, epoch
-                if batches is not None:  # Other ranks are assumed to have a batch of the same size.
-                    engine.progress.add_samples(batches.count_samples(index - 1) * self._world_size)
+            recorder.end_load(batch)
+            records.loader_states = states
+            if recorder.batches > position.batches:
+                position.batches = recorder.batches
+                position.last_batch_epoch = epoch
+                if self._resumable is not None:  # Other ranks are assumed to have a batch of the same size.
+                    samples = self._resumable.count_samples(position.batches - 1)
+                    self._engine.progress.add_samples(samples * self._world_size)
                 # What loading drew from the generators depends on where the iteration started.
-                reseed(seed, RngStream.AFTER_BATCH, index, self._rank)
-                self._has_yielded, self.has_only_replayed = True, False
+                reseed(seed, RngStream.AFTER_BATCH, position.batches, self._rank)
+                self._has_yielded = True
+                self.has_only_replayed = False
                 yield batch
             self._before_fetch()
         reseed(seed, RngStream.AFTER_BATCH, 0, self._rank)
         self.has_only_replayed = position.batches > 0 and not self._has_yielded
         self._after_epoch()
+
+    def _list_stateful_parts(self, loader: object, sampler: object) -> list[object]:
+        parts = [loader, *getattr(loader, "__dict__", {}).values(), getattr(_unwrap(loader), "dataset", None), sampler]
+        return [known for known in self._registered if any(part is known for part in parts)]
+
+    def _resume_epoch(self, loader: Iterable[T], stateful: Sequence[object]) -> Iterator[T]:
+        """Return an iterator that continues after the recorded batch. Collective."""
+        records = self._records
+        recorder = records.recorder
+        if not records.load(needs_states=bool(stateful)):
+            if stateful:  # They have the state after the last batch, which cannot be verified.
+                recorder.start_epoch(loader, self._position.batches)
+                return self._open(loader, recorder.batches, resumes_itself=True)
+            recorder.move_to(self._position.batches)
+
+        def open_at(first: int, states: Sequence[Any] = ()) -> Iterator[T]:
+            records.states.forget(stateful, keep_position=False)
+            for part, state in zip(stateful, states, strict=False):
+                records.states.load(part, state)
+            return self._open(loader, first, resumes_itself=bool(stateful))
+
+        first = recorder.count_skippable_batches(reads_ahead=is_prepared_loader(loader))
+        methods = [ResumeMethod(0, partial(open_at, 0))]
+        if stateful:
+            states = unpack_state(from_bytes(records.loader_states))["data"]
+            methods = order_methods(ResumeMethod(first, partial(open_at, first, states)), methods[0], stateful)
+        elif first and _can_skip_batches(_get_plain_loader(loader)):
+            methods.insert(0, ResumeMethod(first, partial(open_at, first)))
+        resumed = recorder.resume(
+            self._engine.group, loader, methods, on_batch=self._before_fetch, is_dispatched=is_dispatcher(loader)
+        )
+        recorder.finish_resume()
+        return resumed.iterator
+
+    def _open(self, loader: Iterable[T], first: int, *, resumes_itself: bool) -> Iterator[T]:
+        """Start the epoch at batch `first`, which must be 0 unless the loader resumes itself or can skip batches."""
+        seed = derive_key(self._position.seed, self._position.epoch)
+        self._seed_epoch(loader, _find_sampler(loader), seed)
+        plain = _get_plain_loader(loader)
+        if resumes_itself or not _can_skip_batches(plain):
+            self._resumable = None
+            return _seed_batches(iter(loader), seed, first, self._rank)
+        assert isinstance(plain, DataLoader)
+        if self._resumable is None or self._resumable.original is not plain:
+            self._resumable = _ResumableLoader(plain)
+        self._resumable.start_epoch(seed, self._rank, first)
+        return iter(self._resumable.loader if plain is loader else replace_base_loader(loader, self._resumable.loader))
 
     def _seed_epoch(self, loader: object, sampler: object, seed: int) -> None:
         inner = _unwrap(loader)
@@ -253,9 +404,22 @@ class DataIterator:
             # The sampler deals out one permutation in turns, so the consumed samples are a prefix of it.
             consumed = position.batches * position.batch_size * position.world_size
             position.batches, repeated = divmod(consumed, batch_size * self._world_size)
+            position.records = []
             if repeated and self._rank == 0:
                 logger.info("the global batch size changed, so up to %d samples of this epoch are repeated", repeated)
         position.batch_size, position.world_size = batch_size, self._world_size
+
+
+def _seed_batches(iterator: Iterator[T], seed: int, first: int, rank: int) -> Iterator[T]:
+    with suppress(StopIteration):
+        for index in itertools.count(first):
+            reseed(seed, RngStream.DATA, index, rank)
+            yield next(iterator)
+
+
+def _get_plain_loader(loader: object) -> object:
+    base = get_base_loader(loader)
+    return loader if base is None else base
 
 
 def _unwrap(loader: object) -> object:

@@ -43,7 +43,7 @@ from disttrain_runtime.recovery.accelerator import (
     reset_accumulation,
 )
 from disttrain_runtime.recovery.consistency import digest_tensors
-from disttrain_runtime.recovery.data_position import DataPosition
+from disttrain_runtime.recovery.data_position import DataPosition, RankRecords
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.rank_local import (
     MAX_TABLE_BYTES,
@@ -100,7 +100,11 @@ class ObjectState(TrainingState):
         # A loader's state is that of its own rank, in whichever argument it was passed.
         local = {name: objects.pop(name) for name in list(objects) if is_data_loader(objects[name])} | dict(rank_local)
         self._replicated = objects | {POSITION_KEY: position}
-        self._rank_local, self._position, self._runtime = RankLocalObjects(local), position, runtime
+        restored = [obj for obj in (objects | local).values() if not is_data_loader(obj)]
+        self.data_records = RankRecords(position, runtime.checks, restored)
+        self._rank_local = RankLocalObjects(local, self.data_records.states.load)
+        self._position = position
+        self._runtime = runtime
         self._initial_rank_info = runtime.config.rank_info
         self._modules = {name: obj for name, obj in objects.items() if isinstance(obj, nn.Module)}
         self._optimizers = {name: obj for name, obj in objects.items() if isinstance(obj, Optimizer)}
@@ -127,10 +131,10 @@ class ObjectState(TrainingState):
         self._buffer_snapshot: list[Tensor | None] = []
         self._parameter_versions: list[int] = []
         self._parameter_digest: int | None = None
-        self._rank_local_table: Tensor | None = None
+        self._rank_local_table: list[Tensor] | None = None
 
         # What has happened since then.
-        self._pending_table: Tensor | None = None
+        self._pending_table: list[Tensor] | None = None
         self._is_updated = self._is_at_sync_point = self._is_in_step = self._has_fetched = False
         self._needs_change_check = self._needs_replica_check = self._is_first_sync_point = False
 
@@ -172,7 +176,9 @@ class ObjectState(TrainingState):
         return self._tracked[optimizer]
 
     def before_update(self) -> None:
-        """Record that an optimizer is about to step. Collective if there are rank-local objects."""
+        """Record that an optimizer is about to step. Collective."""
+        if not self._is_updated:
+            self.data_records.exchange()
         if self._exchanges_before_update and not self._is_updated:
             self._exchange_rank_local_state()
         self._is_updated = True
@@ -310,6 +316,7 @@ class ObjectState(TrainingState):
             raise RecoveryError("this process has a new rank, so it restarts to rebuild what depends on the old one")
         self._group = group
         self._rank_local.join()
+        self.data_records.join(group)
         self._shares_rank_local = self.has_rank_local_state and all(group.all_gather_int(self._runtime.can_reconfigure))
         if self._is_initial:  # The script may have moved or changed the modules since it created the context.
             self._index_modules()
@@ -357,6 +364,8 @@ class ObjectState(TrainingState):
             self._check_first_step()
         # Gradients are not part of the state, so a step that only accumulates them cannot be resumed from.
         if self._is_updated or not self._optimizers:
+            if not self._optimizers:
+                self.data_records.exchange()
             if not self._exchanges_before_update:
                 self._exchange_rank_local_state()
             self._rank_local_table, self._pending_table = self._pending_table, None

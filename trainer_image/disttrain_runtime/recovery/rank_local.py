@@ -7,7 +7,7 @@ rank-local state of all ranks for that step. State that is too large for this is
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -16,11 +16,10 @@ from torch import Tensor, nn
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import TaskError, UsageError
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 
 MAX_TABLE_BYTES = 4 * 1024 * 1024
 """The most rank-local state of all ranks together that is exchanged in every step. It takes 3 ms at 10 Gbit/s."""
-_INITIAL_ROW_WORDS = 128
-_TOO_LARGE = -1
 
 
 class Stateful(Protocol):
@@ -39,51 +38,39 @@ class RankLocalObjects:
         is_too_large: Whether an exchange in the current process group has exceeded `MAX_TABLE_BYTES`.
     """
 
-    def __init__(self, objects: Mapping[str, Stateful]) -> None:
+    def __init__(self, objects: Mapping[str, Stateful], load_loader: Callable[[Any, Any], None]) -> None:
+        """`load_loader` gives a source of data its state."""
         self.objects = dict(objects)
         self.is_too_large = False
-        self._row_words = _INITIAL_ROW_WORDS
+        self._load_loader = load_loader
 
     def join(self) -> None:
         """Forget what the ranks of the previous group had agreed on."""
-        self.is_too_large, self._row_words = False, _INITIAL_ROW_WORDS
+        self.is_too_large = False
 
     def state_dict(self) -> dict[str, Any]:
         return {name: get_state(obj) for name, obj in self.objects.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for name, obj in self.objects.items():
-            load_state(obj, state[name])
+            load = self._load_loader if is_data_loader(obj) else load_state
+            load(obj, state[name])
 
-    def exchange(self, group: Group) -> Tensor | None:
-        """Return the current state of all ranks, or None if it is too large. Collective.
-
-        The table has the shape (world_size, words) and the dtype int64. A row is a length followed by the packed state.
-        """
+    def exchange(self, group: Group) -> list[Tensor] | None:
+        """Return the packed state of each rank as a uint8 tensor, or None if it is too large. Collective."""
         if self.is_too_large:
             return None
         packed = self._pack(group.world_size)
-        length = _TOO_LARGE if packed is None else len(packed)
-        while True:  # The rows grow until every state fits, so that most steps need a single message.
-            row = torch.zeros(self._row_words, dtype=torch.int64)
-            row[0] = length
-            if packed is not None and _count_words(length) <= self._row_words:
-                row[1:].view(torch.uint8)[:length] = packed
-            table = group.all_gather(row)
-            lengths = table[:, 0].tolist()
-            if _TOO_LARGE in lengths:
-                self.is_too_large = True
-                return None
-            if (needed := _count_words(max(lengths))) <= self._row_words:
-                return table
-            self._row_words = needed + needed // 4
+        rows = group.all_gather_bytes(b"" if packed is None else to_bytes(packed), "rank-local")
+        self.is_too_large = not all(rows)
+        return None if self.is_too_large else [from_bytes(row) for row in rows]
 
-    def matches(self, table: Tensor, rank: int) -> bool:
+    def matches(self, table: list[Tensor], rank: int) -> bool:
         """Return whether the objects still have the state that the table holds for `rank`."""
         packed = self._pack(len(table))
-        return packed is not None and torch.equal(packed, _get_row(table, rank))
+        return packed is not None and torch.equal(packed, table[rank])
 
-    def load_row(self, table: Tensor, rank: int) -> None:
+    def load_row(self, table: list[Tensor], rank: int) -> None:
         """Load the state that the table holds for `rank`."""
         self.load_state_dict(read_row(table, rank))
 
@@ -94,9 +81,9 @@ class RankLocalObjects:
             raise UsageError(f"rank_local: {error}") from None
 
 
-def read_row(table: Tensor, rank: int) -> dict[str, Any]:
+def read_row(table: list[Tensor], rank: int) -> dict[str, Any]:
     """Return the state that a table from `RankLocalObjects.exchange` holds for `rank`."""
-    return unpack_state(_get_row(table, rank))
+    return unpack_state(table[rank])
 
 
 def is_data_loader(obj: object) -> bool:
@@ -123,11 +110,3 @@ def load_state(obj: Stateful, state: Any) -> None:
         current.update(state)
         state = current
     obj.load_state_dict(state)
-
-
-def _count_words(length: int) -> int:
-    return 1 + -(-length // 8)
-
-
-def _get_row(table: Tensor, rank: int) -> Tensor:
-    return table[rank, 1:].view(torch.uint8)[: int(table[rank, 0])]

@@ -17,8 +17,10 @@ from torch import nn
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.context import TrainingContext
+from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
@@ -86,10 +88,23 @@ class TaskTrainer:
         for batch in self.iterate_batches(ctx.completed_steps, engine.total_steps or 0):
             if engine.is_complete:  # Early stopping has lowered the number of steps.
                 break
+            if engine.checks.is_pending:
+                self._report_data_position()
             with ctx.step():
                 loss = strategy.step(batch)
                 self.hooks.record_step(engine, loss, batch.loss_weight if owns_loss else 0)
                 engine.progress.add_samples(batch.share.global_batch_size)
+        if engine.is_complete:
+            engine.checks.add_passed(Check.STEP_COUNT)
+
+    def _report_data_position(self) -> None:
+        """Record that the position is right: `Stream` has compared its digests, and indices follow from the step."""
+        checks = self._runtime.checks
+        checks.add_passed(Check.DATA_POSITION)
+        attributes = LoaderAttributes()
+        attributes.find([None if self._task.is_streaming else self._task.train_data, self._task.collate])
+        if attributes.has_generators:
+            checks.add_unchecked("the random generator that train_data or collate keeps")
 
     def iterate_batches(self, first_step: int, end_step: int) -> Iterator[Batch]:
         """Yield this rank's batch for each step in the range."""

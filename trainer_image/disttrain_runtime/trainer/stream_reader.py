@@ -6,22 +6,18 @@ therefore yields the same samples on every rank, and again after a recovery.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from copy import deepcopy
-from dataclasses import fields, is_dataclass
 from functools import cache
 from itertools import islice
-from pathlib import PurePath
 from typing import Any
 
 import torch
-import xxhash
-from torch import Tensor
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
@@ -30,8 +26,6 @@ logger = logging.getLogger(__name__)
 
 NO_SAMPLES = 0
 """The digest of a step without samples."""
-_MAX_DEPTH = 8
-"""How deep `digest_samples` looks into a sample, which may refer to anything."""
 
 
 class StreamSource:
@@ -137,35 +131,4 @@ def _warn_once(problem: str) -> None:
 
 def digest_samples(samples: list[Any]) -> int:
     """Return a positive 62-bit hash of the contents of some samples, or `NO_SAMPLES`."""
-    digest = xxhash.xxh3_64()
-    for piece in _serialize(samples, _MAX_DEPTH):
-        digest.update(piece)
-    return (digest.intdigest() >> 3) + 1 if samples else NO_SAMPLES
-
-
-def _serialize(value: Any, depth: int) -> Iterator[bytes]:
-    """Yield the contents of a value. Whatever may differ between processes, such as an address, is left out."""
-    if isinstance(value, bytes | bytearray):
-        yield bytes(value)
-    elif isinstance(value, str | int | float | PurePath):
-        yield repr(value).encode()
-    elif isinstance(value, Tensor):
-        if value.layout is torch.strided and not value.is_nested and value.numel():
-            copy = value.detach().cpu().clone(memory_format=torch.contiguous_format)
-            yield ctypes.string_at(copy.data_ptr(), copy.nbytes)  # This needs no NumPy, and works for every dtype.
-    elif callable(getattr(value, "tobytes", None)):  # An array or an image.
-        has_objects = getattr(getattr(value, "dtype", None), "hasobject", False)
-        yield from _serialize(value.tolist(), depth - 1) if has_objects else [value.tobytes()]
-    elif depth > 0:
-        for item in _list_contents(value):
-            yield from _serialize(item, depth - 1)
-
-
-def _list_contents(value: Any) -> Iterable[Any]:
-    if isinstance(value, Mapping):
-        return (value[key] for key in sorted(value, key=str))  # The order may come from a set.
-    if isinstance(value, list | tuple):
-        return value
-    if is_dataclass(value):
-        return (getattr(value, field.name) for field in fields(value))
-    return (item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_"))
+    return (digest_contents(samples) >> 3) + 1 if samples else NO_SAMPLES

@@ -92,6 +92,7 @@ class FitCall:
         self._package, self._trainer, self._session = package, trainer, session
         self._run, self._ckpt_path, self._options = run, ckpt_path, options
         self._model = model = trainer.lightning_module
+        self._data = DataTracker(package, trainer, session)
         self._attempt: FitAttempt | None = None
         self._kept: ResumePoint | None = None
         """The state of this rank from a failure until an attempt has loaded it."""
@@ -111,7 +112,9 @@ class FitCall:
         elif start.checkpoint is not None and (start.checkpoint.path or files.to_local_path(ckpt_path)):
             ckpt_path = start.checkpoint.path
         is_finished = start.checkpoint is not None and start.checkpoint.is_finished
-        self._attempt = FitAttempt(self._package, self._trainer, self._session, point, options, is_finished=is_finished)
+        self._attempt = FitAttempt(
+            self._package, self._trainer, self._session, self._data, point, options, is_finished=is_finished
+        )
         with ExitStack() as patches:
             self._attempt.attach(patches, on_resume=self._finish_resume)
             return self._run(ckpt_path and str(ckpt_path), **options)
@@ -208,6 +211,7 @@ class FitAttempt:
         package: ModuleType,
         trainer: Any,
         session: TrainingSession,
+        data: DataTracker,
         point: ResumePoint | None,
         options: Mapping[str, Any],
         *,
@@ -217,7 +221,7 @@ class FitAttempt:
         self._model, self._is_finished = trainer.lightning_module, is_finished
         self._point = point
         """Where to resume, until that is done."""
-        self._data = DataTracker(package, trainer)
+        self._data = data
         self._on_resume: Callable[[], None] = lambda: None
         self._watcher: WeightWatcher | None = None
         """Set if a snapshot is taken in every step."""
@@ -232,7 +236,7 @@ class FitAttempt:
     def attach(self, patches: ExitStack, on_resume: Callable[[], None]) -> None:
         """Install the hooks until `patches` is closed."""
         trainer, self._on_resume = self._trainer, on_resume
-        patches.enter_context(self._data.attach())
+        patches.enter_context(self._data.attach(is_resuming=self._point is not None and not self._point.is_end))
         _hook(patches, trainer, "_run_stage", self._run_stage)
         # Lightning's handler communicates at whatever point the signal arrives, which can hang.
         _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
@@ -288,6 +292,7 @@ class FitAttempt:
             run()
         session.step, self._is_training, self._is_after_step = trainer.global_step, False, False
         self._update_status()
+        self._data.check_step_count()
         session.finish_steps()
         if not self._is_finished:
             self._save(is_finished=True)
@@ -495,6 +500,7 @@ class FitAttempt:
                 parameter.grad = point.gradients[name].to(parameter.device) if name in point.gradients else None
         self._restore_snapshots(point)
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
+        self._data.finish_resume()
         self._start_validation_workers()
         if self._watcher is not None:
             self._last_step = replace(point.shared, weights=self._watcher.capture()), point.rank_bytes

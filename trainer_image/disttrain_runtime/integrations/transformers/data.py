@@ -1,26 +1,21 @@
-"""The position in the training data, and an iterator that continues from it.
-
-Loading may draw from the global generators, as a masking collator does, and Accelerate's loaders read one batch ahead.
-The batch that follows the position was therefore loaded during the last completed step. To get the same batch again,
-that step's loading is repeated with the generators in the state that they had then.
-"""
+"""The position in the training data, and an iterator that continues from it."""
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
+from functools import partial
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from disttrain_contract.stall import Phase
+from disttrain_runtime.recovery.accelerator import is_dispatcher
+from disttrain_runtime.recovery.data.recorder import MAX_RELOADED_BATCHES, DataRecorder, ResumeMethod
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
-
-MAX_RELOADED_BATCHES = 1000
-"""The most batches that are loaded again only to bring the generators of loader workers to their earlier state."""
+from disttrain_runtime.recovery.session import TrainingSession
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,8 +39,6 @@ class DataPosition:
 
     epoch: int = 0
     batches: int = 0
-    batches_before_step: int = 0
-    """How many of them were consumed before the last step."""
 
 
 def convert_position(position: DataPosition, old: Batching, new: Batching) -> DataPosition:
@@ -54,7 +47,7 @@ def convert_position(position: DataPosition, old: Batching, new: Batching) -> Da
     batches -= batches % new.batches_per_step
     if position.batches >= old.batches_per_epoch:
         batches = new.batches_per_epoch
-    return replace(position, batches=batches, batches_before_step=batches)
+    return replace(position, batches=batches)
 
 
 def plan_remaining_training(
@@ -82,36 +75,43 @@ def is_stream(loader: Any) -> bool:
 
 
 def resume_epoch(
-    loader: Any, position: DataPosition, epoch_rng: bytes, step_rng: bytes, skip: Callable[[Any, int], Any]
+    session: TrainingSession, recorder: DataRecorder, loader: Any, epoch: int, skip: Callable[[Any, int], Any]
 ) -> Iterator[Any]:
-    """Return an iterator over the batches after `position`. This changes the global generators. Collective.
+    """Return a verified iterator over the rest of an epoch. The global generators keep their state. Collective.
 
     Args:
+        session: The session of the call.
+        recorder: The recorder, which has loaded the restored record.
         loader: The training data loader.
-        position: Where to continue.
-        epoch_rng: The state of the generators at the start of the epoch.
-        step_rng: Their state when the last step began to load its batches.
+        epoch: The epoch of that record.
         skip: Returns a loader without its first batches.
     """
-    _set_epoch(loader, position.epoch)
-    skipped = max(0, position.batches_before_step - 1)
-    if skipped <= MAX_RELOADED_BATCHES and _has_random_workers(loader):
-        skipped = 0
-    if skipped:
-        start_persistent_workers(loader)
-    restore_rng(epoch_rng)
-    iterator: Iterator[Any] = iter(skip(loader, skipped) if skipped else loader)
-    if position.batches_before_step:
-        deque(islice(iterator, position.batches_before_step - skipped), maxlen=0)
-        restore_rng(step_rng)
-    deque(islice(iterator, position.batches - position.batches_before_step), maxlen=0)
-    return iterator
 
+    def open_at(first: int) -> Iterator[Any]:
+        _set_epoch(loader, epoch)
+        return iter(skip(loader, first) if first else loader)
 
-def start_persistent_workers(loader: Any) -> None:
-    """Start the workers now, because doing so in the next epoch would draw a number that no undisturbed run draws."""
-    if getattr(loader, "persistent_workers", False):
+    rng = capture_rng()
+    signal_progress = partial(session.heartbeat.enter, Phase.STARTING)  # Skipping through a stream may take long.
+    signal_progress()
+    recorder.watch(loader)
+    first = recorder.count_skippable_batches(reads_ahead=True)
+    if first <= MAX_RELOADED_BATCHES and _has_random_workers(loader):
+        first = 0
+    methods = [ResumeMethod(first, partial(open_at, first))]
+    if first and getattr(loader, "persistent_workers", False):
+        # Starting the workers in the next epoch would draw a number that no undisturbed run draws.
+        _set_epoch(loader, epoch)
         iter(getattr(loader, "base_dataloader", loader))
+    elif first and not is_stream(loader):  # A stream skips its batches by loading them anyway.
+        methods.append(ResumeMethod(0, partial(open_at, 0)))
+    resumed = recorder.resume(
+        session.group, loader, methods, on_batch=signal_progress, is_dispatched=is_dispatcher(loader)
+    )
+    recorder.finish_resume()
+    restore_rng(rng)
+    session.heartbeat.enter(Phase.BETWEEN_STEPS)
+    return resumed.iterator
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

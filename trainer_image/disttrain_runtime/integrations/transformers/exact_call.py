@@ -29,6 +29,7 @@ from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
+from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
     export_weights,
@@ -114,7 +115,11 @@ class ExactTrainerCall(TrainerCall):
         self._requires_grad: list[bool] = []
         self._position = DataPosition()
         self._batching = Batching(samples_per_batch=1, batches_per_step=1, batches_per_epoch=1)
-        self._entry_rng = self._epoch_rng = self._step_rng = self._local = b""
+        self._recorder = DataRecorder(session.checks)
+        self._loader: Any = None
+        self._has_new_batching = False
+        self._entry_rng = b""
+        self._local = b""
         self._grad_norm: Tensor | float | None = None
         self._learning_rate: float | None = None
 
@@ -214,6 +219,7 @@ class ExactTrainerCall(TrainerCall):
             self._position, old = DataPosition(**snapshot["position"]), Batching(**snapshot["batching"])
             has_changed = replace(old, batches_per_epoch=batches_per_epoch) != self._batching
             self._is_resized = snapshot["is_resized"] or has_changed
+            self._has_new_batching = has_changed
             if has_changed:
                 self._position = data.convert_position(self._position, old, self._batching)
                 self._session.add_note(
@@ -292,6 +298,7 @@ class ExactTrainerCall(TrainerCall):
 
     def _run_epoch(self, original: Method, **loop: Any) -> None:
         trainer, self._is_exhausted, self._is_epoch_ending = self._trainer, False, False
+        self._loader = loop["train_dataloader"]
         if self._resume is not None:
             self._resume_epoch(original, loop)
         elif 0 < trainer.state.max_steps <= trainer.state.global_step == self._start.step:
@@ -299,8 +306,8 @@ class ExactTrainerCall(TrainerCall):
         else:
             is_resumed = loop["epoch"] == loop["epochs_trained"]
             batches = loop["steps_trained_in_current_epoch"] if is_resumed else 0
-            self._position = DataPosition(epoch=loop["epoch"], batches=batches, batches_before_step=batches)
-            self._epoch_rng = capture_rng()
+            self._position = DataPosition(epoch=loop["epoch"], batches=batches)
+            self._recorder.start_epoch(self._loader, batches)
             original(**loop)
         self._is_epoch_ending = True
 
@@ -310,12 +317,13 @@ class ExactTrainerCall(TrainerCall):
         if not self._is_repeating:
             original(checkpoint)
             if not self._position.batches:
-                self._epoch_rng = capture_rng()
+                self._recorder.start_epoch(self._loader)
 
     def _resume_epoch(self, run_epoch: Method, loop: dict[str, Any]) -> None:
         """Restore the state, complete the last step and run the rest of its epoch."""
-        trainer, loader = self._trainer, loop["train_dataloader"]
+        trainer = self._trainer
         stage = self._restore()
+        batches = self._resume_data()
         if stage < Stage.CALLBACKS:
             handler = trainer.callback_handler
             trainer.control = type(handler).on_step_end(handler, trainer.args, trainer.state, trainer.control)
@@ -326,20 +334,11 @@ class ExactTrainerCall(TrainerCall):
                 *(loop[name] for name in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")),
                 learning_rate=self._learning_rate,
             )
-        rng, control = capture_rng(), trainer.control
-        if trainer.args.ignore_data_skip and data.is_stream(loader):
-            self._position = replace(self._position, batches=0, batches_before_step=0)
-            self._session.add_note("the data stream has started again, because ignore_data_skip is set")
-        position, batches = self._position, iter(list[Any]())
-        is_over = position.batches >= self._batching.batches_per_epoch or stage is Stage.EPOCH
-        if is_over or control.should_epoch_stop:
-            data.start_persistent_workers(loader)
-        elif not control.should_training_stop:
-            self._session.heartbeat.enter(Phase.STARTING)  # Skipping through a stream may take long.
-            batches = data.resume_epoch(
-                loader, position, self._epoch_rng, self._step_rng, trainer.get_resumed_dataloader
-            )
-        restore_rng(rng)
+        position = self._position
+        is_over = position.batches >= self._batching.batches_per_epoch
+        if is_over or trainer.control.should_epoch_stop or trainer.control.should_training_stop:
+            self._is_exhausted = True
+            batches = iter(())
         if stage is Stage.EPOCH:
             return
         with ExitStack() as patches:
@@ -355,6 +354,19 @@ class ExactTrainerCall(TrainerCall):
                 }
             )
 
+    def _resume_data(self) -> Iterator[Any]:
+        """Return the batches after the restored position. Even a finished epoch decides the order of the next one."""
+        trainer = self._trainer
+        if trainer.control.should_training_stop:
+            return iter(())
+        if trainer.args.ignore_data_skip and data.is_stream(self._loader):
+            self._position = replace(self._position, batches=0)
+            self._session.checks.add_not_restored("the data position (ignore_data_skip starts the stream again)")
+        if self._has_new_batching or self._recorder.batches != self._position.batches:
+            self._recorder.move_to(self._position.batches)
+        epoch = self._position.epoch
+        return data.resume_epoch(self._session, self._recorder, self._loader, epoch, trainer.get_resumed_dataloader)
+
     def _restore(self) -> Stage:
         """Restore everything that the trainer has not loaded, and return how far the last step had come."""
         trainer, resume, start = self._trainer, self._resume, self._start
@@ -367,7 +379,8 @@ class ExactTrainerCall(TrainerCall):
                 self._load_state(start.state)
             if start.snapshot is not None:
                 self._restore_from_memory(snapshot)
-        rng, self._epoch_rng, self._step_rng, sums = split_parts(resume.local)
+        rng, record, sums = split_parts(resume.local)
+        self._recorder.load(record)
         restore_rng(rng)
         loss, trainer.current_flos = _SUMS.unpack(sums)
         trainer._tr_loss.fill_(loss)
@@ -406,16 +419,16 @@ class ExactTrainerCall(TrainerCall):
 
     # Steps
 
-    def _load_batches(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _load_batches(self, original: Method, iterator: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
         if self._is_exhausted:  # The trainer asks a stream that has ended once for every remaining step.
-            return original(*args, **kwargs)
+            return original(iterator, count, *args, **kwargs)
         self._session.begin_step()
-        rng, consumed = capture_rng(), self._position.batches
-        result = original(*args, **kwargs)
+        with self._recorder.record_load(iterator) as batches:
+            result = original(batches, count, *args, **kwargs)
+        self._position = replace(self._position, batches=self._recorder.batches)
         self._is_exhausted = not result[0]
-        if not self._is_exhausted:
-            self._step_rng = rng
-            self._position = replace(self._position, batches=consumed + len(result[0]), batches_before_step=consumed)
+        if len(result[0]) < count:
+            self._recorder.end_data(self._position.epoch, find_length(self._loader))
         return result
 
     @override
@@ -440,7 +453,7 @@ class ExactTrainerCall(TrainerCall):
     def _capture_local(self) -> bytes:
         trainer = self._trainer
         sums = _SUMS.pack(float(trainer._tr_loss), trainer.current_flos)
-        return join_parts(capture_rng(), self._epoch_rng, self._step_rng, sums)
+        return join_parts(capture_rng(), self._recorder.capture(), sums)
 
     @override
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -448,10 +461,13 @@ class ExactTrainerCall(TrainerCall):
         session.end_step(trainer.state.global_step, self._take_snapshot(Stage.UPDATE))
         trainer.control = original(*args, **kwargs)
         # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
-        if session.keeps_snapshots and self._has_step_callback() and capture_rng() == split_parts(self._local)[0]:
+        if session.keeps_snapshots and self._has_step_callback() and self._is_local_state_current():
             session.set_snapshot(self._take_snapshot(Stage.CALLBACKS))
         self._run_sync_point()
         return trainer.control
+
+    def _is_local_state_current(self) -> bool:
+        return capture_rng() == split_parts(self._local)[0] and not self._recorder.has_changed()
 
     def _has_step_callback(self) -> bool:
         return any(
@@ -466,6 +482,9 @@ class ExactTrainerCall(TrainerCall):
 
     def _finalize_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Keep a call that finished earlier from deleting the checkpoints in `output_dir`, which a later call wrote."""
+        state = self._trainer.state
+        planned_steps = None if self._trainer.control.should_training_stop else state.max_steps
+        self._recorder.check_step_count(state.global_step, planned_steps)
         limit = None if self._is_restored_result else self._trainer.args.save_total_limit
         with patch_attribute(self._trainer.args, "save_total_limit", limit):
             return self._finish_before(original, *args, **kwargs)
@@ -506,7 +525,7 @@ class ExactTrainerCall(TrainerCall):
         stage = Stage.EPOCH if self._is_epoch_ending else Stage.STEP if after_script_save else Stage.CALLBACKS
         if self._grad_norm is not None:  # On all ranks, because reading the norm of sharded gradients may communicate.
             self._grad_norm = float(self._grad_norm)
-        if draft is not None and session.group.is_rank_zero and self._step_rng:
+        if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:
             with session.catch_write_errors():
                 self._write_state_file(draft, self._describe_loop(stage), locals_)
 

@@ -83,6 +83,8 @@ class LoaderAttributes:
         self._epoch_start: Values = {}
         self._references: dict[str, tuple[int, dict[str, int]]] = {}
         self._constant: list[tuple[str, dict[str, Any], str, Any]] = []
+        self._orders: Values = {}
+        """Copies of the lists. They may be long, so `capture` returns only those that were shuffled since."""
         self._changing: set[str] = set()
         self._positions: set[str] = set()
         """The numbers that a running iterator advances. They must not be set while it runs."""
@@ -110,6 +112,7 @@ class LoaderAttributes:
             for path, slot in self._slots.items()
             if not isinstance(self._initial[path], list)
         ]
+        self._orders = {path: list(slot.read()) for path, slot in self._slots.items() if _is_plain_list(slot.read())}
 
     def _detect_cache(self, node: _Node) -> None:
         references = _identify_references(node.value)
@@ -145,6 +148,9 @@ class LoaderAttributes:
                 self._detect_cache(slot.owner)
             if not isinstance(live, list) and self._is_restorable(path, value := _encode(live)):
                 values[path] = value
+        for path, order in self._orders.items():
+            if _is_reordered(live := self._slots[path].read(), order):
+                values[path] = list(live)
         return values
 
     def find_positions(self, before: Values) -> None:
@@ -232,7 +238,8 @@ class LoadedStates:
         identities = {id(load[0]) for load in self._loads} if loaders is None else set(map(id, loaders))
         loads = [load for load in self._loads if id(load[0]) in identities]
         self._loads = [load for load in self._loads if id(load[0]) not in identities]
-        for loader, parts, slots in reversed(loads):
+        parts = [part for _, loaded, _ in loads for part in loaded]
+        for loader, _, slots in reversed(loads):
             for slot in slots:
                 value = slot.read()
                 if value is True if slot.default is False else any(value is part for part in parts):
@@ -341,6 +348,8 @@ def _is_plain_list(value: Any) -> bool:
 
 
 def _is_reordered(first: Any, second: Any) -> bool:
+    if type(first) is not list or type(second) is not list or len(first) != len(second):
+        return False
     return _is_plain_list(first) and _is_plain_list(second) and first != second and Counter(first) == Counter(second)
 
 

@@ -33,17 +33,16 @@ def digest_contents(value: Any) -> int:
 
 
 class BatchDigests:
-    """A digest of each field of some batches, at a cost that does not grow with their size.
+    """A digest of each field of a batch, at a cost that does not grow with its size.
 
     Elements on a device are copied there and hashed by `read`, so that loading does not wait for the device.
     """
 
-    def __init__(self, batches: Sequence[Any]) -> None:
+    def __init__(self, batch: Any) -> None:
         self._parts: dict[str, list[Any]] = {}
-        for batch in batches:
-            for name, field in islice(_list_fields(batch, "batch", _MAX_FIELD_DEPTH), _MAX_FIELDS):
-                for leaf in islice(_list_leaves(field, _MAX_DEPTH), _MAX_VALUES):
-                    self._parts.setdefault(name, []).append(_copy_elements(leaf))
+        for name, field in islice(_list_fields(batch, "batch", _MAX_FIELD_DEPTH), _MAX_FIELDS):
+            for leaf in islice(_list_leaves(field, _MAX_DEPTH), _MAX_VALUES):
+                self._parts.setdefault(name, []).append(_copy_elements(leaf))
 
     def read(self) -> dict[str, int]:
         """Return the digests by the name of their field, such as "batch['labels']"."""

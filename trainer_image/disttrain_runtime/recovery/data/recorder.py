@@ -14,6 +14,7 @@ import json
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,7 +22,7 @@ from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.data.attributes import LoadedStates, LoaderAttributes, Values
+from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
 from disttrain_runtime.serialization.digests import summarize_names
@@ -32,8 +33,7 @@ MAX_RELOADED_BATCHES = 1000
 """The most batches that are loaded again only to reproduce random augmentation."""
 MAX_REPLAYED_BATCHES = 20_000
 """The most batches that are loaded again because a faster method has reached a wrong position."""
-_COMPARED_BATCHES = 2
-"""How many batches at the end of a load get a digest."""
+_NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
 
 class Match(IntEnum):
@@ -75,7 +75,7 @@ class Resumed:
 
 @dataclass(slots=True)
 class _Load:
-    """The index of the first of some batches, the state before they were loaded, and their digests."""
+    """The index of the first of some batches, the state before they were loaded, and the digests of the last."""
 
     first: int = 0
     rng: bytes = b""
@@ -100,15 +100,12 @@ class DataRecorder:
 
     Attributes:
         batches: How many batches of the current epoch have been loaded.
-        states: Loads the `state_dict` of a loader.
     """
 
     def __init__(self, checks: RecoveryChecks, *, records_rng: bool = True, excluded: Sequence[object] = ()) -> None:
         self._checks = checks
         self._records_rng = records_rng
-        self._excluded = excluded
         self._attributes = LoaderAttributes(excluded)
-        self.states = LoadedStates()
         self.batches = 0
         self._loader: object = None
         self._start = _Load()
@@ -126,6 +123,11 @@ class DataRecorder:
 
     # Recording
 
+    def watch(self, loader: object) -> None:
+        """Note the initial state of a loader. Call this if something uses it before `start_epoch` or `resume`."""
+        self._loader = loader
+        self._attributes.find(loader)
+
     def start_epoch(self, loader: object, batches: int = 0) -> None:
         """Record the state from which an epoch starts. Call this just before `iter(loader)`.
 
@@ -133,10 +135,11 @@ class DataRecorder:
             loader: The loader, or a list of loaders.
             batches: How many batches the framework skips by itself.
         """
-        self._loader = loader
-        self._attributes.find(loader)
-        if not self._is_live:  # The failure came before the first step, or the state is that of a finished run.
-            self._attributes.restore_epoch_start(self._start.values | self._values)
+        self.watch(loader)
+        if not self._is_live and self._checks.has_restored:
+            self._checks.add_unchecked(_NO_RECORD)
+        elif not self._is_live:  # A failure may have interrupted the first step.
+            self._attributes.restore_epoch_start({})
         self._attributes.start_epoch()
         self._start = _Load(rng=self._capture_rng())
         self._loads = []
@@ -148,16 +151,31 @@ class DataRecorder:
         """Record the state before one or more batches are loaded."""
         self._next = _Load(self.batches, self._capture_rng(), self._attributes.capture())
 
-    def end_load(self, batches: Sequence[Any]) -> None:
-        """Record the batches that were loaded since `begin_load`. This does not wait for the device."""
-        if not batches:
-            return
+    def end_load(self, batch: Any) -> None:
+        """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
+        self._add_load(BatchDigests(batch), 1)
+
+    def _add_load(self, digests: BatchDigests, count: int) -> None:
         if not self._loads:  # Some objects are created with the first batch.
             self._attributes.find(self._loader)
         self._attributes.find_positions(self._next.values)
-        self._next.unread = BatchDigests(batches[-_COMPARED_BATCHES:])
+        self._next.unread = digests
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
-        self.batches += len(batches)
+        self.batches += count
+
+    @contextmanager
+    def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:
+        """Record the batches that the block takes from the yielded iterator as one load, before it can change them."""
+        digests: list[BatchDigests] = []
+
+        def add_digests(batch: Any) -> Any:
+            digests.append(BatchDigests(batch))
+            return batch
+
+        self.begin_load()
+        yield map(add_digests, iterator)
+        if digests:
+            self._add_load(digests[-1], len(digests))
 
     def _capture_rng(self) -> bytes:
         return capture_rng() if self._records_rng else b""
@@ -204,7 +222,6 @@ class DataRecorder:
         self._loads = []
         self._values = {}
         self._shortest_epoch = 0
-        self._attributes = LoaderAttributes(self._excluded)
 
     def count_skippable_batches(self, *, reads_ahead: bool) -> int:
         """Return how many batches a `ResumeMethod` may leave out, given whether its iterator reads one batch ahead."""
@@ -212,7 +229,13 @@ class DataRecorder:
         return max(0, (repeated[0].first if repeated else self.batches) - reads_ahead)
 
     def resume(
-        self, group: Group, loader: object, methods: Sequence[ResumeMethod], *, is_dispatched: bool = False
+        self,
+        group: Group,
+        loader: object,
+        methods: Sequence[ResumeMethod],
+        *,
+        on_batch: Callable[[], None] = lambda: None,
+        is_dispatched: bool = False,
     ) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
 
@@ -220,6 +243,7 @@ class DataRecorder:
             group: All ranks take the same method, because loaders may communicate.
             loader: What is passed to `start_epoch`.
             methods: The method to try first, and optionally another one for the case that its batches differ.
+            on_batch: Runs after each batch, to show that the rank is not hung.
             is_dispatched: Whether rank zero loads the batches of all ranks.
 
         Raises:
@@ -229,17 +253,17 @@ class DataRecorder:
         rows = group.all_gather_ints([self._has_iterated, len(methods), self.batches - methods[-1].first])
         has_iterated, num_methods, costs = zip(*rows, strict=True)
         self._has_iterated = True
-        resumed, matches = self._try_method(group, methods[0])
+        resumed, matches = self._try_method(group, methods[0], on_batch)
         worst = max(matches)
         limit = MAX_REPLAYED_BATCHES if worst is Match.DIFFERENT else MAX_RELOADED_BATCHES
         if worst > Match.UNKNOWN and min(num_methods) > 1 and max(costs) <= limit:
             if group.is_rank_zero:
                 logger.info("the data loader yields other batches than before, so %d are loaded again", max(costs))
             del resumed  # This ends its workers.
-            resumed, matches = self._try_method(group, methods[1])
+            resumed, matches = self._try_method(group, methods[1], on_batch)
             if max(matches) > worst or max(matches) is Match.DIFFERENT:
                 del resumed
-                resumed, matches = self._try_method(group, methods[0])
+                resumed, matches = self._try_method(group, methods[0], on_batch)
         wrong = [rank for rank, match in enumerate(matches) if match is Match.DIFFERENT]
         if wrong and all(has_iterated[0 if is_dispatched else rank] for rank in wrong):
             raise RecoveryError(
@@ -249,14 +273,16 @@ class DataRecorder:
         self._report_position(matches[group.rank], self._digest_last_load(resumed))
         return resumed
 
-    def _try_method(self, group: Group, method: ResumeMethod) -> tuple[Resumed, list[Match]]:
+    def _try_method(
+        self, group: Group, method: ResumeMethod, on_batch: Callable[[], None]
+    ) -> tuple[Resumed, list[Match]]:
         self._attributes.find(self._loader)
         self._attributes.restore_epoch_start(self._start.values)
         if self._start.rng:
             restore_rng(self._start.rng)
         iterator = method.open()
         loads = {load.first: load for load in self._loads}
-        batches: deque[Any] = deque(maxlen=_COMPARED_BATCHES)
+        batches: deque[Any] = deque(maxlen=2)
         is_complete = True
         for index in range(method.first, self.batches):
             if (load := loads.get(index)) is not None:
@@ -268,6 +294,7 @@ class DataRecorder:
             except StopIteration:
                 is_complete = False
                 break
+            on_batch()
             if index == method.first:
                 self._attributes.find(self._loader)
         resumed = Resumed(iterator, list(batches))
@@ -276,11 +303,11 @@ class DataRecorder:
         return resumed, [Match(value) for value in group.all_gather_int(match)]
 
     def _digest_last_load(self, resumed: Resumed) -> dict[str, int]:
-        return BatchDigests(resumed.batches[self._loads[-1].first - self.batches :]).read() if self._loads else {}
+        return BatchDigests(resumed.batches[-1]).read() if resumed.batches else {}
 
     def _report_position(self, match: Match, live: Mapping[str, int]) -> None:
         if match is Match.UNKNOWN:
-            self._checks.add_unchecked("the data position (there is no earlier batch to compare with)")
+            self._checks.add_unchecked(_NO_RECORD)
         elif match is Match.DIFFERENT:
             self._checks.add_not_restored(
                 f"the data position or the random augmentation (batch {self.batches} of the epoch differs when it is "
@@ -330,10 +357,18 @@ class DataRecorder:
             self._checks.add_passed(Check.STEP_COUNT)
 
 
+def find_length(loader: Any) -> int | None:
+    """Return the number of batches that a loader announces, or None if it does not know."""
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError, AttributeError):
+        return None
+
+
 def order_methods(from_state: ResumeMethod, replay: ResumeMethod, loaders: Sequence[object]) -> list[ResumeMethod]:
     """Return the methods for loaders with a `state_dict`, in the order in which they are tried.
 
-    The first batch of a worker follows from its initial state, so it says nothing about the states of the other workers.
+    The first batch of a worker follows from its initial state, so it says nothing about the other workers' states.
     """
     num_workers = max(getattr(loader, "num_workers", 0) for loader in loaders)
     return [replay, from_state] if from_state.first < num_workers else [from_state, replay]

@@ -1,0 +1,75 @@
+"""The data position of each kind of loop after failures, compared with undisturbed runs of plain torchrun."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = "data_sources.py"
+FAULTS = "1:6 0:16 1:22 0:25 all:38"
+"""In the first epoch, at its end, twice in a later epoch, and on all ranks."""
+
+
+def build_overlay_environment(arguments: str) -> dict[str, str]:
+    if not {"webdataset", "datasets", "litdata"} & set(arguments.split()):
+        return {}
+    return {"PYTHONPATH": f"{ensure_overlay('libraries')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
+
+
+def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
+    command = ["python", SCRIPTS / SCRIPT, "--output-dir", OUT, *arguments.split()]
+    env = {"FAULTS": faults, **build_overlay_environment(arguments)}
+    recovery = {"budget": {"failures": 20}, "spares": False}
+    with LocalRun(folder, command, env=env, workers=2, checkpoint={"everySteps": 5}, recovery=recovery) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
+    return run
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "context passes --plain",
+        "context webdataset --plain",
+        "context datasets",
+        "context datasets --plain",
+        "context litdata",
+        "lightning litdata",
+        "lightning litdata --loader-workers 2",
+        "lightning datasets",
+        "lightning webdataset --plain",
+        "lightning generators --plain",
+        "trainer webdataset",
+        "trainer generators",
+    ],
+)
+def test_failures_do_not_change_the_batches(tmp_path, arguments):
+    run = run_with_faults(tmp_path, arguments, FAULTS)
+    assert run.digests == reference_digests(SCRIPT, *arguments.split(), env=build_overlay_environment(arguments))
+    assert run.status["progress"]["step"] == 48
+    assert re.findall(r"resuming at step (\d+) with the state of a surviving", run.log) == ["6", "16", "22", "25"]
+    condition = run.condition("RecoveryExact")
+    assert condition["status"] == "True"
+    assert "data position" in condition["message"]
+    assert "number of steps" in condition["message"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("loop", ["trainer", "lightning", "context"])
+@pytest.mark.parametrize(
+    ("source", "step", "message"), [("clock", 48, "the data position"), ("shrinking", 32, "epoch 2 had no batches")]
+)
+def test_difference_is_reported(tmp_path, loop, source, step, message):
+    run = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22")
+    assert run.status["progress"]["step"] == step
+    assert run.condition("RecoveryExact")["status"] == "False"
+    assert message in run.condition("RecoveryExact")["message"]

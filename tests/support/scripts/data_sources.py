@@ -1,0 +1,216 @@
+"""Trains on a source of data with one of three loops. The weights add up at which steps each sample was trained on.
+
+FAULTS in the environment lists `RANK:STEP` or `all:STEP`. Each kills those ranks once, when STEP steps are complete.
+With two ranks, an epoch has 16 steps.
+"""
+
+import argparse
+import hashlib
+import io
+import json
+import os
+import random
+import signal
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+SAMPLES = 128
+SHARDS = 8
+BATCH = 4
+EPOCHS = 3
+RANK = int(os.environ["RANK"])
+
+parser = argparse.ArgumentParser()
+parser.add_argument("loop", choices=["context", "lightning", "trainer"])
+parser.add_argument(
+    "source", choices=["generators", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"]
+)
+parser.add_argument("--output-dir", type=Path, required=True)
+parser.add_argument("--loader-workers", type=int, default=0)
+parser.add_argument("--plain", action="store_true", help="use torch's DataLoader")
+args = parser.parse_args()
+# The Trainer reads a stream on rank zero, and deals out the batches.
+PART, PARTS = (0, 1) if args.loop == "trainer" else (RANK, 2)
+
+
+class Augmented(Dataset):
+    """Draws from a generator of its own and from a global one."""
+
+    def __init__(self):
+        self.generator = np.random.default_rng(RANK)
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, index):
+        return {"ids": index, "scale": self.generator.random() + torch.rand(()).item()}
+
+
+class Shuffled(IterableDataset):
+    """Counts its passes, and shuffles the order of the previous pass."""
+
+    def __init__(self):
+        self.passes = 0
+        self.order = list(range(PART, SAMPLES, PARTS))
+
+    def __iter__(self):
+        self.passes += 1
+        random.Random(self.passes).shuffle(self.order)
+        order = list(self.order)
+        if args.source == "clock":
+            random.Random(time.time_ns()).shuffle(order)
+        if args.source != "shrinking" or self.passes < EPOCHS:
+            yield from ({"ids": index} for index in order)
+
+
+def write_shards(folder):
+    if args.source == "litdata":
+        from litdata.streaming.writer import BinaryWriter
+
+        writer = BinaryWriter(str(folder), chunk_size=SAMPLES // SHARDS)
+        for index in range(SAMPLES):
+            writer[index] = {"ids": index}
+        writer.done()
+        writer.merge()
+        return
+    for number, shard in enumerate(torch.arange(SAMPLES).view(SHARDS, -1).tolist()):
+        if args.source == "datasets":
+            (folder / f"{number}.jsonl").write_text("".join(json.dumps({"ids": index}) + "\n" for index in shard))
+            continue
+        with tarfile.open(folder / f"{number}.tar", "w") as archive:
+            for index in shard:
+                archive.addfile(tarfile.TarInfo(f"{index}.txt"), io.BytesIO())
+
+
+def open_dataset():
+    files = sorted(map(str, FOLDER.iterdir()))
+    if args.source == "litdata":
+        import litdata
+
+        return litdata.StreamingDataset(str(FOLDER), shuffle=True)
+    if args.source == "webdataset":
+        import webdataset
+
+        split = webdataset.split_by_node if PARTS > 1 else None
+        data = webdataset.WebDataset(files, shardshuffle=SHARDS, detshuffle=True, seed=1, nodesplitter=split)
+        return data.compose(webdataset.detshuffle(24, seed=1)).map(lambda sample: {"ids": int(sample["__key__"])})
+    if args.source == "datasets":
+        from datasets import load_dataset
+        from datasets.distributed import split_dataset_by_node
+
+        data = load_dataset("json", data_files=files, split="train", streaming=True)
+        return split_dataset_by_node(data, PART, PARTS).shuffle(seed=1, buffer_size=24)
+    return Augmented() if args.source == "generators" else Shuffled()
+
+
+def open_loader():
+    if args.plain:
+        kind = DataLoader
+    elif args.source == "litdata":
+        from litdata import StreamingDataLoader as kind
+    else:
+        from torchdata.stateful_dataloader import StatefulDataLoader as kind
+    return kind(open_dataset(), batch_size=BATCH, num_workers=args.loader_workers)
+
+
+def inject_fault(step):
+    for fault in {f"{RANK}:{step}", f"all:{step}"} & set(os.environ.get("FAULTS", "").split()):
+        if not (marker := args.output_dir / f"fault-{RANK}-{step}").exists():
+            marker.touch()
+            print(f"fault: {fault}", flush=True)
+            time.sleep(0.5)  # The other ranks of `all` must not be stopped before they have written their markers.
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Tally(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.steps = torch.nn.Parameter(torch.zeros(SAMPLES))
+
+    def forward(self, step, ids, scale=1.0):
+        inject_fault(step)
+        return -((step + torch.rand(())) * scale * self.steps[ids]).sum().float()
+
+
+def train_with_context(tally):
+    from disttrain_runtime import TrainingContext
+
+    dist.init_process_group("gloo")
+    loader = open_loader()
+    model = torch.nn.parallel.DistributedDataParallel(tally)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+
+    def train(ctx):
+        for _ in ctx.epochs(EPOCHS):
+            for batch in ctx.batches(loader):
+                with ctx.step():
+                    optimizer.zero_grad()
+                    model(ctx.completed_steps, **batch).backward()
+                    optimizer.step()
+
+    ctx = TrainingContext({"model": model, "optimizer": optimizer}, rank_local={} if args.plain else {"data": loader})
+    ctx.run(train)
+    return ctx.completed_steps
+
+
+def train_with_lightning(tally):
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.tally = tally
+
+        def train_dataloader(self):
+            return open_loader()
+
+        def training_step(self, batch, _):
+            return self.tally(self.global_step, **batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=1)
+
+    devices = int(os.environ["LOCAL_WORLD_SIZE"])
+    trainer = lightning.Trainer(
+        accelerator="cpu", strategy="ddp", devices=devices, num_nodes=2 // devices, max_epochs=EPOCHS, logger=False,
+        enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
+    )  # fmt: skip
+    trainer.fit(Module())
+    return trainer.global_step
+
+
+def train_with_trainer(tally):
+    from transformers import Trainer, TrainingArguments
+
+    class TallyTrainer(Trainer):
+        def compute_loss(self, model, inputs, **_):
+            return model(self.state.global_step, **inputs)
+
+    arguments = TrainingArguments(
+        str(args.output_dir), max_steps=48, per_device_train_batch_size=BATCH, use_cpu=True, ddp_backend="gloo",
+        optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True, dataloader_num_workers=args.loader_workers,
+    )  # fmt: skip
+    return TallyTrainer(tally, arguments, train_dataset=open_dataset()).train().global_step
+
+
+FOLDER = args.output_dir / "data"
+args.output_dir.mkdir(parents=True, exist_ok=True)
+if RANK == 0 and not FOLDER.exists():
+    draft = Path(tempfile.mkdtemp(dir=args.output_dir))
+    write_shards(draft)
+    draft.rename(FOLDER)
+while not FOLDER.exists():
+    time.sleep(0.05)
+torch.manual_seed(0)
+result = Tally()
+steps = globals()[f"train_with_{args.loop}"](result)
+digest = hashlib.sha256(result.steps.detach().numpy().tobytes()).hexdigest()[:16]
+print(f"final rank={RANK} world=2 step={steps} digest={digest}\n", end="", flush=True)
+dist.destroy_process_group()

@@ -1,0 +1,205 @@
+"""`DataRecorder` on one rank. A new recorder with a new loader stands for a replacement."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.data.attributes import LoadedStates
+from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod
+
+pytestmark = pytest.mark.torch
+
+GROUP: Any = SimpleNamespace(
+    rank=0, is_rank_zero=True, all_gather_int=lambda value: [value], all_gather_ints=lambda values: [values]
+)
+
+
+class Samples(Dataset[Any]):
+    def __init__(self, load: Callable[[int], Any]) -> None:
+        self.load = load
+
+    def __len__(self) -> int:
+        return 24
+
+    def __getitem__(self, index: int) -> Any:
+        return self.load(index)
+
+
+class CountedPasses(IterableDataset[int]):
+    passes = 0
+
+    def __init__(self) -> None:
+        self.order = list(range(24))
+
+    def __iter__(self) -> Iterator[int]:
+        self.passes += 1
+        random.Random(self.passes).shuffle(self.order)
+        yield from self.order
+
+
+class CachedShard:
+    def __init__(self) -> None:
+        self.number = -1
+        self.shard: Any = None
+
+    def __call__(self, index: int) -> int:
+        if self.number != index // 12:
+            self.number = index // 12
+            self.shard = range(self.number * 12, 24)
+        return self.shard[index % 12]
+
+
+class LazyNoise:
+    def __init__(self) -> None:
+        self.generator: torch.Generator | None = None
+        self.calls = 0
+
+    def __call__(self, index: int) -> Any:
+        self.generator = self.generator or torch.Generator().manual_seed(0)
+        self.calls += 1
+        return index + self.calls * torch.rand((), generator=self.generator)
+
+
+def make_noisy(kind: Any) -> Samples:
+    generator = kind(0)
+    return Samples(lambda index: index + generator.random())
+
+
+def make_hidden_counter() -> Samples:
+    counter = itertools.count()
+    return Samples(lambda _: (next(counter), 1))
+
+
+class Rank:
+    def __init__(self, dataset: Any) -> None:
+        self.checks = Mock(RecoveryChecks, has_restored=False)
+        self.recorder = DataRecorder(self.checks)
+        self.loader = DataLoader(dataset, 4)
+
+    def train(self, epochs: int) -> tuple[list[Any], list[bytes]]:
+        batches = []
+        records = []
+        for epoch in range(epochs):
+            self.recorder.start_epoch(self.loader)
+            iterator = iter(self.loader)
+            for _ in range(6):
+                with self.recorder.record_load(iterator) as recorded:
+                    batches.append(next(recorded))
+                records.append(self.recorder.capture())
+            self.recorder.end_data(epoch, None)
+        return batches, records
+
+    def resume(self, record: bytes, *methods: ResumeMethod) -> list[Any]:
+        self.checks.has_restored = True
+        self.recorder.load(record)
+        resumed = self.recorder.resume(GROUP, self.loader, [*methods, ResumeMethod(0, partial(iter, self.loader))])
+        self.recorder.finish_resume()
+        return list(resumed.iterator)
+
+
+DATASETS = {
+    "passes": CountedPasses,
+    "cache": lambda: Samples(CachedShard()),
+    "lazy-generator": lambda: Samples(LazyNoise()),
+    "python": partial(make_noisy, random.Random),
+    "numpy": partial(make_noisy, np.random.default_rng),
+    "numpy-legacy": partial(make_noisy, np.random.RandomState),
+}
+
+
+@pytest.mark.parametrize("kind", DATASETS)
+@pytest.mark.parametrize("step", [1, 4, 6, 9])
+def test_this_epoch_and_the_next_continue_exactly(kind: str, step: int) -> None:
+    survivor = Rank(DATASETS[kind]())
+    batches, records = survivor.train(3)
+    for rank in (survivor, Rank(DATASETS[kind]())):
+        rest = rank.resume(records[step - 1]) + rank.train(1)[0]
+        torch.testing.assert_close(rest, batches[step : 12 if step <= 6 else 18], rtol=0, atol=0)
+        rank.checks.add_passed.assert_called_once_with(Check.DATA_POSITION)
+        rank.checks.add_not_restored.assert_not_called()
+
+
+def test_wrong_method_is_followed_by_a_replay() -> None:
+    rank = Rank(CountedPasses())
+    batches, records = rank.train(1)
+    torch.testing.assert_close(rank.resume(records[2], ResumeMethod(2, partial(iter, rank.loader))), batches[3:])
+
+
+def test_augmentation_is_not_a_wrong_position() -> None:
+    rank = Rank(Samples(lambda index: {"id": index, "image": random.SystemRandom().random()}))
+    rank.resume(rank.train(1)[1][3])
+    rank.checks.add_passed.assert_called_once_with(Check.DATA_POSITION)
+    rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']")
+
+
+def test_wrong_position_restarts_a_survivor_and_is_then_reported() -> None:
+    survivor = Rank(make_hidden_counter())
+    record = survivor.train(2)[1][8]
+    with pytest.raises(RecoveryError, match="does not yield batch 3"):
+        survivor.resume(record)
+    restarted = Rank(make_hidden_counter())
+    assert len(restarted.resume(record)) == 3
+    restarted.checks.add_passed.assert_not_called()
+    assert "the data position" in restarted.checks.add_not_restored.call_args[0][0]
+
+
+@pytest.mark.parametrize(
+    ("batches", "length", "planned", "outcome"),
+    [
+        (6, 6, 18, "add_passed"),
+        (6, 7, None, "add_passed"),  # The loader has always announced too many.
+        (6, 6, 19, "add_not_restored"),
+        (5, 6, None, "add_not_restored"),
+        (0, None, None, "add_not_restored"),
+        (5, None, None, "add_unchecked"),
+    ],
+)
+def test_step_count(batches: int, length: int | None, planned: int | None, outcome: str) -> None:
+    rank = Rank(CountedPasses())
+    rank.resume(rank.train(2)[1][8])
+    rank.recorder.start_epoch(rank.loader, batches)
+    rank.recorder.end_data(2, length)
+    later = Rank(CountedPasses())
+    later.recorder.load(rank.recorder.capture())
+    later.recorder.check_step_count(18, planned)
+    assert [call[0] for call in later.checks.method_calls] == [outcome]
+
+
+def test_loader_forgets_only_what_is_not_part_of_its_state() -> None:
+    class Loader:
+        def __init__(self) -> None:
+            vars(self).update(pending=None, is_resuming=False, weights=None)
+
+        def state_dict(self) -> dict[str, Any]:
+            return {"weights": vars(self)["weights"]}
+
+        def load_state_dict(self, state: dict[str, Any]) -> None:
+            vars(self).update(pending=state, is_resuming=True, weights=state["weights"])
+
+    loader = Loader()
+    states = LoadedStates()
+    states.load(loader, {"weights": {"web": 2}})
+    states.forget(keep_position=True)
+    assert vars(loader) == {"pending": None, "is_resuming": False, "weights": {"web": 2}}
+
+
+def test_digests_ignore_the_layout_and_later_changes() -> None:
+    image = torch.rand(300, 200).t()
+    copy = image.contiguous()
+    digests = BatchDigests({"image": copy})
+    copy.zero_()
+    assert digests.read() == BatchDigests({"image": image}).read() != BatchDigests({"image": copy}).read()
