@@ -2,7 +2,8 @@
 
 The data goes into a temporary file in the same directory, which is then renamed. Where the file system allows it, that
 file has no name until it is complete, so a kill leaves nothing behind. Whenever a rename would behave differently from
-a write in place, or is not possible, the file is written in place as before.
+a write in place, or is not possible, the file is written in place as before. `file_sets` covers checkpoints that
+consist of several files.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import functools
 import os
 import re
 import stat
-import sys
 import tempfile
 import uuid
 from collections.abc import Callable, Mapping
@@ -22,6 +22,7 @@ from typing import Any
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.features import guarded, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.patching import replace_in_modules
 
 FEATURE = "atomic saving"
 _TEMPORARY_NAME = re.compile(r"\.disttrain-(?P<job>\w*)-(?P<incarnation>\d+)-[0-9a-f]{32}\.tmp")
@@ -35,7 +36,7 @@ def install() -> None:
     """Wrap `torch.save`, and have the weights checked before it or safetensors writes them."""
     import torch
 
-    from disttrain_runtime.instrumentation.observer import check_before_save
+    from disttrain_runtime.instrumentation.observer import check_before_save, record_save
 
     original = torch.save
 
@@ -44,24 +45,28 @@ def install() -> None:
         is_path = isinstance(f, str | os.PathLike)
         if is_path or isinstance(obj, Mapping | torch.nn.Module):  # Pickling a tensor also calls this, with a buffer.
             check_before_save()
+
+        def write(destination: Any) -> None:
+            record_save(f if is_path else getattr(f, "name", None))  # Not before staging, as it may add a hard link.
+            original(obj, destination, *args, **kwargs)
+
         if is_path:
-            write_atomically(f, lambda path: original(obj, path, *args, **kwargs))
+            write_atomically(f, write)
         else:
-            original(obj, f, *args, **kwargs)
+            write(f)
 
     def wrap_safetensors(module: Any) -> None:
         serialize_file = module.serialize_file  # Libraries have their own references to `save_file`, which calls this.
 
         def check_and_serialize(*args: Any, **kwargs: Any) -> Any:
             check_before_save()
+            record_save(args[1] if len(args) > 1 else kwargs.get("filename"))
             return serialize_file(*args, **kwargs)
 
         module.serialize_file = check_and_serialize
 
     torch.save = torch.serialization.save = save
-    for module in list(sys.modules.values()):  # In a forked rank, libraries have already run `from torch import save`.
-        if type(module) is type(sys) and module.__dict__.get("save") is original:
-            module.save = save  # type: ignore[attr-defined]
+    replace_in_modules("save", original, save)  # In a forked rank, libraries are already imported.
     when_imported("safetensors.torch", wrap_safetensors)
 
 

@@ -16,8 +16,8 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -31,8 +31,10 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
 from disttrain_runtime.instrumentation.accelerate_state import describe_moved_folders
+from disttrain_runtime.instrumentation.file_sets import journal
+from disttrain_runtime.instrumentation.file_sets.recorder import SaveRecorder
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
-from disttrain_runtime.instrumentation.steps import StepCounter
+from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
 
@@ -53,6 +55,7 @@ class _OptimizerEntry:
     masks: frozenset[int] | None = None
     """The IDs of its parameters that had infinite values from the start, or None if its weights are not checked."""
     is_stepping: bool = False
+    parts: PartialUpdates = field(default_factory=PartialUpdates)
 
 
 class WeightMonitor:
@@ -89,20 +92,31 @@ class WeightMonitor:
         count = "a parameter" if len(broken) == 1 else f"{len(broken)} parameters, the first"
         message = f"the weights are {kind} after step {step}: {count} of shape {list(broken[0].shape)}"
         reporter.report_observation(NonFinite(rank=rank, step=step, message=message))
-        with suppress(Exception):
-            sys.stdout.flush()
-            print(f"disttrain: {message}", file=sys.stderr, flush=True)
         if self._is_fatal:
-            failure = Failure(
-                rank=rank,
-                local_rank=int(os.environ.get("LOCAL_RANK", "0")),
-                exit_code=FAILED,
-                failure_class=FailureClass.NON_FINITE,
-                message=message,
-                step=step,
-            )
-            reporter.report_failure(failure)
-            os._exit(FAILED)  # After an exception, the script's `finally` blocks could save the weights.
+            exit_rank(FailureClass.NON_FINITE, FAILED, message, step)
+        _print_message(message)
+
+
+def exit_rank(failure_class: FailureClass, exit_code: int, message: str, step: int | None = None) -> NoReturn:
+    """Report a failure and end the process. The script could catch an exception, or save in a `finally` block."""
+    _print_message(message)
+    if (connection := connect()) is not None:
+        failure = Failure(
+            rank=records.get_rank(),
+            local_rank=int(os.environ.get("LOCAL_RANK", "0")),
+            exit_code=exit_code,
+            failure_class=failure_class,
+            message=message,
+            step=step,
+        )
+        connection.reporter.report_failure(failure)
+    os._exit(exit_code)
+
+
+def _print_message(message: str) -> None:
+    with suppress(Exception):
+        sys.stdout.flush()
+        print(f"disttrain: {message}", file=sys.stderr, flush=True)
 
 
 class ScriptObserver:
@@ -110,6 +124,10 @@ class ScriptObserver:
 
     def __init__(self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords) -> None:
         self.connection = connection
+        self.update_count = 0
+        self.saves = SaveRecorder(
+            journal.get_directory(), lambda: get_connection() is connection and not connection.is_taken_over
+        )
         self._monitor, self._records = monitor, step_records
         self._heartbeat = connection.heartbeat
         self._counter = StepCounter()
@@ -138,7 +156,13 @@ class ScriptObserver:
             return
         entry.is_stepping, self._has_unsaved_update = False, True
         self._thread_id = threading.get_ident()
-        if self._counter.begins_step(entry.number) and not self.connection.is_taken_over:
+        self.update_count += 1
+        first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
+        is_continued = entry.parts.continues_update(id(first), map(id, optimizer.state))
+        if not is_continued and self._counter.begins_step(entry.number) and not self.connection.is_taken_over:
+            if self.saves.is_saving and self._can_check():
+                weights.wait_for_gpus([optimizer])  # Only a completed step shows that the other ranks have saved.
+            self.saves.end_step()
             self._heartbeat.enter(Phase.LOADING, self._heartbeat.step + 1)
             self._counted_step = self._heartbeat.step
             if self._reported_step is None:  # The first step marks the end of a recovery.
@@ -167,6 +191,8 @@ class ScriptObserver:
         self.report_progress()
         guarded(WEIGHTS)(self._check_weights)()
         self._entries.clear()
+        if not hasattr(sys, "last_value"):  # An uncaught exception sets it.
+            self.saves.record_exit()
 
     def report_progress(self) -> None:
         """Report the step if it has changed, and if this rank is the one that reports it."""
@@ -266,6 +292,17 @@ def check_before_save() -> None:
     """Check the weights before they are saved. If they are NaN and the job has a rule for that, the process exits."""
     if (observer := _get_observer()) is not None:
         observer.check_before_save()
+
+
+def record_save(file: object) -> None:
+    """Record that tensors are about to be saved to a file. See `file_sets`."""
+    if (observer := _get_observer()) is not None:
+        observer.saves.record_write(file, is_save=True)
+
+
+def count_updates() -> int:
+    """Return how often this rank has called an optimizer, also under an integration."""
+    return _observer.update_count if _observer is not None else 0
 
 
 def _get_observer() -> ScriptObserver | None:

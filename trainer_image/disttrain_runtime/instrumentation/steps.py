@@ -6,6 +6,29 @@ parameter. A new training step therefore begins when an optimizer is called for 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+
+class PartialUpdates:
+    """Recognizes an optimizer that is called once for each part of its parameters, as under DeepSpeed's ZeRO."""
+
+    def __init__(self) -> None:
+        self._parts: set[int] = set()
+        """Those of the current update."""
+
+    def continues_update(self, part: int, with_state: Iterable[int]) -> bool:
+        """Record a call, and return whether it belongs to the same update as the previous one.
+
+        Args:
+            part: The ID of the first parameter that the optimizer has in this call.
+            with_state: The IDs of the parameters for which it has state. One that was replaced is not among them.
+        """
+        is_continued = bool(self._parts) and part not in self._parts and self._parts.issubset(with_state)
+        if not is_continued:
+            self._parts.clear()
+        self._parts.add(part)
+        return is_continued
+
 
 class StepCounter:
     """Decides which optimizer calls begin a training step. Optimizers are numbered from 0 in order of first use."""

@@ -40,12 +40,14 @@ class AgentConnection:
             parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover in process.
         instrumentation: What was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
+        is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
     """
 
     def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
         self.report_fd, self.heartbeat, self.has_control_socket = report_fd, heartbeat, has_control_socket
         self.reporter = Reporter(report_fd, time.monotonic)
         self.is_taken_over = False
+        self.is_repeating_call = False
         self.instrumentation = SCRIPT
         heartbeat.set_observed(True)
         record_exit_state(heartbeat)
@@ -76,6 +78,7 @@ class AgentConnection:
     def release(self, instrumentation: Instrumentation | None = None) -> None:
         """Let the optimizer hooks count again, from the heartbeat's step, and announce `instrumentation` if given."""
         self.is_taken_over = False
+        self.is_repeating_call = False
         self.announce(instrumentation or self.instrumentation)
 
     def announce(self, instrumentation: Instrumentation) -> None:

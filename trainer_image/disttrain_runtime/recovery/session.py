@@ -460,6 +460,7 @@ class TrainingSession:
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
         if checkpoint.changed_settings:
             self.checks.add_unchecked(f"the effect of settings that have changed ({checkpoint.changed_settings})")
+        self._connection.is_repeating_call = checkpoint.is_finished
         return Start(step=checkpoint.step, checkpoint=checkpoint)
 
     def _transfer_state(self, sources: Mapping[int, int]) -> Start:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
-from disttrain_runtime.instrumentation.steps import StepCounter
+from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 
 CALLS = {
     "one optimizer": ("aaaa", 4),
@@ -26,6 +26,16 @@ def test_step_count(case: str) -> None:
     calls, expected = CALLS[case]
     counter = StepCounter()
     assert sum(counter.begins_step(ord(call) - ord("a")) for call in calls) == expected
+
+
+def test_parts_of_one_optimizer_are_one_update() -> None:
+    parts = PartialUpdates()
+    assert [parts.continues_update(part, [1, 2, 3]) for part in (1, 2, 3) * 2] == [False, True, True] * 2
+
+
+def test_replaced_parameter_begins_update() -> None:
+    parts = PartialUpdates()
+    assert not any(parts.continues_update(part, [part]) for part in (1, 1, 2, 3))
 
 
 def test_new_optimizer_in_each_step() -> None:

@@ -92,6 +92,7 @@ def main(argv: Sequence[str], environment: Mapping[str, str]) -> int:
         return _get_exit_code(error)
     except BaseException as error:
         _strip_runner_frames(error)
+        sys.last_value = error
         sys.excepthook(type(error), error, error.__traceback__)
         return 130 if isinstance(error, KeyboardInterrupt) else 1
     return 0

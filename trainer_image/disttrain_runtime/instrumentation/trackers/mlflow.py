@@ -1,0 +1,87 @@
+"""Continues MLflow runs. Every run comes from `MlflowClient.create_run`, unless the user names it by its ID.
+
+MLflow rejects a second value for a parameter, such as a path with the time in it. In a continued run, the parameter
+keeps its first value, and the new one becomes a tag.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from disttrain_runtime.instrumentation.trackers.runs import FEATURE, get_history
+from disttrain_runtime.rank.features import guarded
+
+CHANGED_PREFIX = "disttrain.changed."
+Method = Callable[..., Any]
+
+_parameters: dict[str, dict[str, str]] = {}
+"""What each continued run had logged before."""
+
+
+def install() -> None:
+    """Wrap the client's methods."""
+    client = sys.modules["mlflow.tracking.client"].MlflowClient
+    client.log_param = _wrap_log_param(client.log_param)
+    client.log_batch = _wrap_log_batch(client.log_batch)
+    client.create_run = _wrap_create_run(client.create_run)
+
+
+def _wrap_create_run(original: Method) -> Method:
+    @functools.wraps(original)
+    def create_run(self: Any, *args: Any, **kwargs: Any) -> Any:
+        given = inspect.signature(original).bind(self, *args, **kwargs).arguments
+        tags = given.get("tags") or {}
+        name = given.get("run_name") or tags.get("mlflow.runName")
+        history = get_history("mlflow", given.get("experiment_id"), tags.get("mlflow.parentRunId"))
+        run_id = history.find_run(name)
+        run = (_reopen_run(self, run_id) if run_id else None) or original(self, *args, **kwargs)
+        history.add_run(name, run.info.run_id)
+        return run
+
+    return create_run
+
+
+@guarded(FEATURE)
+def _reopen_run(client: Any, run_id: str) -> Any:
+    """Return the run with the status RUNNING, or None if it no longer exists."""
+    with suppress(sys.modules["mlflow.exceptions"].MlflowException):
+        if client.get_run(run_id).info.lifecycle_stage == "active":
+            client.update_run(run_id, status="RUNNING")
+            run = client.get_run(run_id)
+            _parameters[run_id] = dict(run.data.params)
+            return run
+    return None
+
+
+def _wrap_log_param(original: Method) -> Method:
+    @functools.wraps(original)
+    def log_param(self: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
+        accepted = _keep_first_value(self, run_id, key, value)
+        result = original(self, run_id, key, accepted, *args, **kwargs)
+        return value if result is accepted else result  # A script may use the result in place of its value.
+
+    return log_param
+
+
+def _wrap_log_batch(original: Method) -> Method:
+    @functools.wraps(original)
+    def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *args: Any, **kwargs: Any) -> Any:
+        if run_id in _parameters:
+            params = [type(p)(p.key, _keep_first_value(self, run_id, p.key, p.value)) for p in params]
+        return original(self, run_id, metrics, params, *args, **kwargs)
+
+    return log_batch
+
+
+def _keep_first_value(client: Any, run_id: str, key: str, value: Any) -> Any:
+    first = _parameters.get(run_id, {}).get(key)
+    if first is None or first == str(value):
+        return value
+    with suppress(Exception):  # The name may be too long with the prefix.
+        client.set_tag(run_id, CHANGED_PREFIX + key, value)
+    return first
