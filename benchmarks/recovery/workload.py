@@ -107,9 +107,10 @@ def batch(data: Samples, step: int, rank: int, world_size: int) -> tuple[Tensor,
 
 def build(megabytes: int, steps: int, step_log: str, digest_every: int) -> Any:
     """Build the task. This is the entrypoint of the DistTrainJob."""
-    from disttrain_runtime.task import Task
+    from disttrain_runtime import Task, ignore_state
 
     recorder = StepRecorder(step_log, digest_every)
+    ignore_state(recorder)
     return Task(
         model=model(megabytes), train_data=Samples(), loss=recorder.loss, batch_size=BATCH, steps=steps,
         optimizer=lambda parameters: RecordingSGD(parameters, recorder),

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from disttrain_runtime import ignore_state
 from disttrain_runtime.task import Loss, Task
 
 
@@ -98,6 +99,7 @@ class StepHook:
     def __init__(self, loss: Loss, rank: int, steps: list[int], action: Callable[[int], None]) -> None:
         self.loss, self.action, self.next = loss, action, -1
         self.steps, self.rank, self.is_selected = steps, str(rank), False
+        ignore_state(self)
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         if self.next <= 0:  # A spare learns its rank after the warm-up.

@@ -15,9 +15,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
+from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.state import RECORD_KEY
 from disttrain_runtime.distributed.group import Group, destroy_groups, leave_group
 from disttrain_runtime.distributed.state_transfer import (
@@ -34,8 +36,9 @@ from disttrain_runtime.recovery.buddy import BuddyReplication
 from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
+from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
 from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.recovery.verifier import RestoreVerifier
+from disttrain_runtime.recovery.verifier import TRACKED_STATE, RestoreVerifier
 
 logger = logging.getLogger(__name__)
 
@@ -193,6 +196,8 @@ class RecoveryEngine:
         if self.step != NO_STATE:
             self._signal_transfer()  # The agent then detects a hang in seconds, not after the hour of a first start.
         self._state.join(group)
+        if self._state.module_snapshot is not None:
+            self._state.module_snapshot.join(group)
         if self._buddies is not None:
             self._buddies.join(group)
         # NCCL opens sockets on demand, so on a GPU the set is never complete.
@@ -214,6 +219,8 @@ class RecoveryEngine:
         if src_rank is None:
             self._state.rollback()
             self._verify_load("this rank's snapshot", {})
+            if self._state.module_snapshot is not None:
+                self._state.module_snapshot.report()
             if destinations := [rank for rank, source in plan.sources.items() if source == self.group.rank]:
                 state = {**self._state.state_dict(), RECORD_KEY: self._verifier.record_state()}
                 frozen = self._state.frozen_tensors()
@@ -224,6 +231,7 @@ class RecoveryEngine:
             record = state.pop(RECORD_KEY)
             self._state.load_state_dict(state)
             self._verify_load(f"the state of rank {src_rank}", record)
+            self._load_tracked_state(record, is_older=False)
             self._last_finalized_step = NO_STATE
         self._resume_from_memory(plan.step, "survivor")
         return max(finalized for rank, (_, finalized) in enumerate(rows) if rank not in plan.sources) >= self.step
@@ -251,10 +259,22 @@ class RecoveryEngine:
         except StateMismatchError as error:
             self.checkpointer.reject_loaded(str(error))
             raise
+        self._load_tracked_state(record or {}, is_older=True)
         self._verifier.world_size = self.checkpointer.loaded_world_size
         self.step = self.last_sync_step = self._last_finalized_step = step
         self._state.on_load_checkpoint(self.step)
         return True
+
+    def _load_tracked_state(self, record: Mapping[str, Any], *, is_older: bool) -> None:
+        state = self._state
+        config = self._runtime.config
+        if state.module_snapshot is None and (roots := state.find_roots()) is not None:
+            allows_changes = config.run.checkpoint.resume == ResumePolicy.ALWAYS
+            state.module_snapshot = ModuleSnapshot(
+                roots, self.group, self.checks, job_uid=config.identity.job_uid, allows_changes=allows_changes
+            )
+        if state.module_snapshot is not None:
+            state.module_snapshot.load(read_tensors(record.get(TRACKED_STATE, {})), is_older=is_older)
 
     def _verify_load(self, source: str, record: Mapping[str, Any]) -> None:
         """Verify state from memory, and give it up if it is wrong, so that it is neither saved nor sent."""
@@ -300,6 +320,8 @@ class RecoveryEngine:
         """Wait until the state may change. Call this when the gradients are reduced, before the optimizer uses them."""
         self.group.wait_for_device()
         self.checkpointer.wait_for_copy()
+        if self._state.module_snapshot is not None:
+            self._state.module_snapshot.before_update()
         if self._state.lockstep:
             self._start_exchange(self.step + 1)
             self._coordinator.wait()
@@ -310,6 +332,8 @@ class RecoveryEngine:
         state.end_step(self.step + 1)
         self.step += 1
         if state.is_sync_step(self.step):
+            if state.module_snapshot is not None:
+                state.module_snapshot.capture()
             self.last_sync_step = self.step
             self._heartbeat.enter(Phase.COORDINATING, self.step)
             self.checkpointer.prepare()
@@ -364,8 +388,12 @@ class RecoveryEngine:
             self.checkpointer.save(step, now)
         if flags.stop:
             self._stop(flags.stop - 1)
-        if self._hooks.evaluate(self, is_final=False) or flags.report:
+        has_evaluated = self._hooks.evaluate(self, is_final=False)
+        if has_evaluated or flags.report:
             self._report(now)
+        if has_evaluated and (snapshot := self._state.module_snapshot) is not None:
+            snapshot.exchange()  # A finalized evaluation is not repeated, so its changes must not be undone.
+            snapshot.capture()
         self._last_finalized_step = step
         if self._buddies is not None and (flags.copy or flags.save):  # No copy may be older than a checkpoint.
             self._signal_transfer()  # The previous copy may still be in flight.
@@ -419,6 +447,8 @@ class RecoveryEngine:
             if self.checks.is_pending:
                 self._verifier.report(self.group, has_trained=False)
             self._publish_checks()
+            if self._state.module_snapshot is not None:
+                self._state.module_snapshot.finish()
             self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             self.group.barrier()

@@ -2,8 +2,8 @@
 
 Copying the model and the optimizer in every step would be too slow, and it is rarely needed: a step fails in a
 collective, and the collectives come before the optimizer step. So after each sync point only the small things are
-copied: module buffers, optimizer hyperparameters, the data position and all other objects, such as schedulers. If a
-step fails after the parameters have changed, the rank gives up its state and recovers like a new one.
+copied: optimizer hyperparameters, the data position, other objects such as schedulers, and the `ModuleSnapshot`. If a
+step fails after an optimizer has stepped, the rank gives up its state and recovers like a new one.
 
 Resuming is exact only if the loop changes its state where a repeated step would change it again. Most of this module
 checks that, and raises `UsageError` in the first steps rather than training something else after a failure.
@@ -55,7 +55,9 @@ from disttrain_runtime.recovery.rank_local import (
     read_row,
 )
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import collect_tensors, flatten_state
 
@@ -123,12 +125,10 @@ class ObjectState(TrainingState):
         self._parameters: list[Tensor] = []
         self._training_modes: list[tuple[nn.Module, bool]] = []
         self._is_trainable: list[bool] = []
-        self._buffer_slots: list[tuple[nn.Module, str]] = []
         self._is_initial, self._shares_rank_local = True, False
 
         # What is known about the last sync point.
         self._snapshot: dict[str, Any] = {}
-        self._buffer_snapshot: list[Tensor | None] = []
         self._parameter_versions: list[int] = []
         self._parameter_digest: int | None = None
         self._rank_local_table: list[Tensor] | None = None
@@ -225,6 +225,8 @@ class ObjectState(TrainingState):
         if not self._needs_change_check:
             return
         self._needs_change_check = False
+        if self.module_snapshot is not None:
+            self.module_snapshot.check_unchanged()
         changed = [
             f"state[{name!r}]"
             for name, obj in self._others.items()
@@ -366,6 +368,8 @@ class ObjectState(TrainingState):
         if self._is_updated or not self._optimizers:
             if not self._optimizers:
                 self.data_records.exchange()
+            if self.module_snapshot is not None:
+                self.module_snapshot.exchange()
             if not self._exchanges_before_update:
                 self._exchange_rank_local_state()
             self._rank_local_table, self._pending_table = self._pending_table, None
@@ -381,23 +385,37 @@ class ObjectState(TrainingState):
     # Rollback
 
     @override
+    def find_roots(self) -> StateRoots | None:
+        if self._sharded:
+            return None
+        return StateRoots(
+            models=self._modules,
+            get_optimizers=lambda: list(self._optimizers.values()),
+            excluded=self._others | self._rank_local.objects,
+            has_modes=False,
+            copies_weights=self._copies_everything,
+        )
+
+    @override
     def can_roll_back(self) -> bool:
         if self._sharded or (self._rank_local.objects and self._rank_local_table is None):
             return False
-        if not self._copies_everything and (self._is_updated or self._have_parameters_changed()):
+        if not self._copies_everything and self._is_updated:
             logger.warning(
                 "the group failed after this rank had changed its parameters, so it needs the state of a peer or a "
                 "checkpoint. To avoid that, move collectives before optimizer.step() or pass snapshot=True"
             )
+            return False
+        if self.module_snapshot is not None and (lost := self.module_snapshot.find_lost()):
+            logger.warning("this rank cannot undo the changes to %s, so it gives up its state", summarize_names(lost))
             return False
         return True
 
     @override
     def rollback(self) -> None:
         self._clear_gradients()
-        with torch.no_grad():
-            for (module, name), saved in zip(self._buffer_slots, self._buffer_snapshot, strict=False):
-                module._buffers[name] = _copy_value(saved, module._buffers[name])
+        if self.module_snapshot is not None:
+            self.module_snapshot.roll_back()
         for name, saved_state in self._snapshot.items():
             obj = self._replicated[name]
             if isinstance(obj, Optimizer) and not self._copies_everything:
@@ -421,9 +439,6 @@ class ObjectState(TrainingState):
             elif isinstance(obj, Optimizer):
                 groups = {"param_groups": _get_hyperparameters(obj.param_groups)}
                 self._snapshot[name] = _copy_value(groups, self._snapshot.get(name))
-        if not self._copies_everything:
-            buffers = [module._buffers[name] for module, name in self._buffer_slots]
-            self._buffer_snapshot = _copy_value(buffers, self._buffer_snapshot)
         self._parameter_versions = self._get_parameter_versions()
         self._parameter_digest = self._digest_parameters() if with_digest else None
         self._is_updated = self._is_initial = False
@@ -460,12 +475,6 @@ class ObjectState(TrainingState):
         self._parameters = list(roots.parameters())
         self._is_trainable = [parameter.requires_grad for parameter in self._parameters]
         self._training_modes = [(module, module.training) for module in roots.modules()]
-        self._buffer_slots = [
-            (module, name)
-            for module in roots.modules()
-            for name in module._buffers
-            if name not in module._non_persistent_buffers_set
-        ]
 
     # State transfer and checkpoints
 

@@ -561,7 +561,7 @@ class TrainingSession:
         if self._keeps_snapshots or self._captures_each_step:
             carried.before_update()
         if not carried.constant_rows:
-            carried.share_constants(group)
+            carried.constant_rows = carried.gather_constants(group)
         own = (local, carried.pack_row(group.world_size)) if self._keeps_snapshots else (b"", b"")
         messages = list(
             map(split_parts, group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step"))

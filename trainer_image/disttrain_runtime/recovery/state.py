@@ -18,6 +18,8 @@ from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.load_check import LoadCheck
+from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 
 
 class TrainingState(CheckpointableState):
@@ -25,6 +27,13 @@ class TrainingState(CheckpointableState):
 
     load_check: LoadCheck
     """Every method that loads state records here what it has not restored."""
+
+    module_snapshot: ModuleSnapshot | None = None
+    """The engine sets this after the first load, if `find_roots` returns any."""
+
+    def find_roots(self) -> StateRoots | None:
+        """Return where state outside the state dicts can be found, or None if it cannot be tracked."""
+        return None
 
     @abstractmethod
     def live_objects(self) -> Mapping[str, object]:

@@ -28,6 +28,7 @@ from disttrain_runtime.serialization.digests import (
 )
 from disttrain_runtime.serialization.frozen import identify_view
 
+TRACKED_STATE = "tracked"
 _DIGESTS = "digests"
 _HAS_PEER_BUFFERS = "has_peer_buffers"
 
@@ -57,7 +58,10 @@ class RestoreVerifier:
         record: dict[str, Any] = {}
         if not self._state.rank_local_tensors() and (unsaved := _find_unsaved_tensors(objects)):
             record[_DIGESTS] = digest_state(unsaved)
-        if replaces_rank_zero and any(_iterate_buffers(objects)):
+        if (snapshot := self._state.module_snapshot) is not None:
+            if tracked := snapshot.state_dict():
+                record[TRACKED_STATE] = tracked
+        elif replaces_rank_zero and any(_iterate_buffers(objects)):
             record[_HAS_PEER_BUFFERS] = True
         return record
 
@@ -106,7 +110,9 @@ class RestoreVerifier:
             checks.add_not_restored(f"the number of ranks, which was {self.world_size} and is {group.world_size}")
         if has_trained and state.is_asynchronous:
             checks.add_unchecked("the timing of asynchronous updates, which differs in every run")
-        self._report_buffers(group, objects)
+        if state.module_snapshot is None:
+            checks.add_unchecked("attributes outside the state dicts, which are not tracked with this strategy")
+            self._report_buffers(group, objects)
         self.clear()
 
     def _report_buffers(self, group: Group, objects: Mapping[str, object]) -> None:

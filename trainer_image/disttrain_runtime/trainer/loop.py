@@ -7,7 +7,9 @@ progress reports and graceful stops come from the context. `StrategyState` prese
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 
@@ -33,6 +35,7 @@ from disttrain_runtime.trainer.hooks import TaskHooks
 from disttrain_runtime.trainer.strategy_state import StrategyState
 from disttrain_runtime.trainer.stream import Stream
 
+_MAX_PRESERVED_BYTES = 256 * 1024 * 1024
 _STREAM_EXAMPLES = 32
 """How many samples of a stream are examined for padding."""
 
@@ -122,7 +125,7 @@ class TaskTrainer:
             order = SampleOrder(seed=order.seed, samples=len(task.train_data), batch_size=count)
         samples = order.global_batch(0)[:count]
         batches = training_batches(task, order, [slice_batch(samples, 0, 0, 1)], strategy.device)
-        with single_rank_group():
+        with single_rank_group(), nullcontext() if strategy.is_sharded else _preserve_state(strategy.model):
             strategy.warm_up(next(batches))
             dry_run_evaluation(self._task, strategy, self._runtime.config)
         self._is_warm = True
@@ -134,6 +137,21 @@ class TaskTrainer:
     def _before_update(self) -> None:
         if self._is_warm:
             self.context.engine.before_update()
+
+
+@contextmanager
+def _preserve_state(model: nn.Module) -> Iterator[None]:
+    """Undo what trial passes do to extra state and to small frozen parameters. The plan restores the buffers."""
+    owners = [module for module in model.modules() if type(module).set_extra_state is not nn.Module.set_extra_state]
+    extra_states = [(module, copy.deepcopy(module.get_extra_state())) for module in owners]
+    frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
+    is_small = sum(parameter.nbytes for parameter in frozen) <= _MAX_PRESERVED_BYTES
+    copies = [(parameter, parameter.detach().clone()) for parameter in frozen] if is_small else []
+    yield
+    for module, state in extra_states:
+        module.set_extra_state(state)
+    for parameter, values in copies:
+        parameter.data.copy_(values)
 
 
 def add_derived_weight(task: Task, config: StrategyConfig, device: torch.device) -> Task:

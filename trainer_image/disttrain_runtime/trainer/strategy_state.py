@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from typing_extensions import override
 
@@ -18,8 +19,10 @@ from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.serialization.frozen import FrozenTensors
+from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.stream import Stream
@@ -51,6 +54,22 @@ class StrategyState(TrainingState):
             # Scaling up ends a group at any moment and must lose no step. Ranks can disagree on the setting, because
             # a pod keeps the configuration that it was created with.
             strategy.lockstep = bool(group.all_reduce_max([self._is_elastic])[0])
+
+    @override
+    def find_roots(self) -> StateRoots | None:
+        strategy = self._strategy
+        # With privacy, an attribute may hold activations, which must not leave this rank without noise.
+        if strategy.is_sharded or strategy.sync.uses_snapshot or strategy.sync.owns_update or strategy.privacy:
+            return None
+        task = strategy.task
+        data = {"train_data": task.train_data, "eval_data": task.eval_data, "schedule": strategy.state.schedule}
+        return StateRoots(
+            models={"model": strategy.model},
+            objects={"loss": task.loss},
+            get_optimizers=lambda: list_optimizers(strategy.optimizer),
+            excluded=data | {f"extra_state[{name!r}]": value for name, value in task.extra_state.items()},
+            has_modes=False,
+        )
 
     @override
     def on_load_checkpoint(self, step: int) -> None:
@@ -134,11 +153,17 @@ class StrategyState(TrainingState):
 
     @override
     def can_roll_back(self) -> bool:
+        if self.module_snapshot is not None:
+            with torch.no_grad():
+                self._strategy.plan.restore_buffers()  # It has a copy even of those that change for the first time.
+            return not self.module_snapshot.find_lost()
         return not self._strategy.is_update_interrupted
 
     @override
     def rollback(self) -> None:
         self._strategy.rollback()
+        if self.module_snapshot is not None:
+            self.module_snapshot.roll_back()
 
     @override
     def replicated_tensors(self) -> Sequence[Tensor]:

@@ -13,6 +13,7 @@ from disttrain_runtime.errors import UsageError
 from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, classify
 
 _registered: dict[str, object] = {}
+_ignored: list[object] = []
 
 
 def register_state(**objects: object) -> None:
@@ -39,6 +40,19 @@ def register_state(**objects: object) -> None:
                 "number in a dict, and wrap anything else in an object with state_dict() and load_state_dict()"
             )
         _registered[name] = StateDict(value) if is_stateful and not isinstance(value, nn.Module) else value
+
+
+def ignore_state(*objects: object) -> None:
+    """Declare that objects belong to their process, so that a recovery neither restores nor reports them.
+
+    Use this for what cannot affect the result, such as a timer or the client of a service. Call it before training.
+    """
+    _ignored.extend(objects)
+
+
+def get_ignored_state() -> Sequence[object]:
+    """Return what the script has passed to `ignore_state`."""
+    return _ignored
 
 
 def get_registered_state() -> Mapping[str, object]:

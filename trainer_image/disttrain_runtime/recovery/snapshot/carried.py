@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
@@ -57,19 +57,36 @@ class Export:
     unchecked: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the fields as nested strings and uint8 tensors, without copying contiguous tensors."""
+    @property
+    def values(self) -> dict[str, Encoded]:
+        """The constants and the entries."""
+        return self.constants | self.entries
+
+    def list_shared(self, base: Export) -> list[str]:
+        """Return the keys of the values that were derived from `base` without a change."""
+        others = base.values
+        return [key for key, value in self.values.items() if value is others.get(key)]
+
+    def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
+        """Return the fields as strings and uint8 tensors, without the `shared` values, which another export has."""
         state = {item.name: getattr(self, item.name) for item in fields(self)}
+        omitted = set(shared)
         for name in ("entries", "constants"):
-            state[name] = {key: [e.text, *map(flatten_to_bytes, e.tensors)] for key, e in state[name].items()}
+            state[name] = {
+                key: None if key in omitted else [value.text, *map(flatten_to_bytes, value.tensors)]
+                for key, value in state[name].items()
+            }
         return state
 
     @classmethod
-    def from_state_dict(cls, state: Mapping[str, Any]) -> Export:
-        """Invert `state_dict`."""
+    def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> Export:
+        """Invert `state_dict`. `base` has the shared values."""
+        shared = base.values if base is not None else {}
         values = dict(state)
         for name in ("entries", "constants"):
-            values[name] = {key: Encoded(text, tensors) for key, (text, *tensors) in state[name].items()}
+            values[name] = {
+                key: Encoded(item[0], item[1:]) if item else shared[key] for key, item in state[name].items()
+            }
         return cls(**values)
 
 
@@ -125,6 +142,8 @@ class CarriedState:
         """The entries that change between the exchange and the sync point, so that a row has an outdated value."""
         self._sent: dict[str, str] = {}
         self._num_examined = 0
+        self._inherited: list[str] = []
+        """What earlier restores have left out. It stays wrong, also if another failure prevents the report."""
 
     @contextmanager
     def _guard(self) -> Iterator[None]:
@@ -150,9 +169,9 @@ class CarriedState:
             with self._guard():
                 self.tracker.before_update()
 
-    def share_constants(self, group: Group) -> None:
-        """Tell the other ranks which constants this rank has. Collective."""
-        self.constant_rows = group.all_gather_bytes(json.dumps(self._list_constants()).encode())
+    def gather_constants(self, group: Group) -> list[bytes]:
+        """Return the value for `constant_rows`. Collective."""
+        return group.all_gather_bytes(json.dumps(self._list_constants()).encode())
 
     def pack_row(self, world_size: int) -> bytes:
         """Return this rank's row, after `before_update`. It is empty if nothing is tracked."""
@@ -173,13 +192,14 @@ class CarriedState:
                 room -= size
         return values
 
-    def set_rows(self, rows: Sequence[bytes]) -> None:
-        """Keep the rows of a step that has completed, and learn from them which entries differ between ranks."""
+    def set_rows(self, rows: Sequence[bytes]) -> bool:
+        """Keep the rows of a completed step, learn which entries differ between ranks, and return whether any does."""
         self.rows = list(rows)
         tables = [json.loads(table) for table in {split_parts(row)[0] for row in rows if row}]
         for table in tables:
             self._compared_keys.update(table)
             self.rank_local_keys.update(key for key, _ in table.items() ^ tables[0].items())
+        return len(tables) > 1
 
     def capture(self) -> None:
         """Make the current state the sync point."""
@@ -192,6 +212,23 @@ class CarriedState:
                 self._num_examined = num_local
                 self._updated_keys |= self._find_updated(self._sent, at_sync_point=False)
             self._sent = {}
+
+    def restart_checks(self) -> None:
+        """Capture the state after a rollback, and check the next steps as closely as a new process does."""
+        if self.tracker is not None:
+            with self._guard():
+                self.tracker.restart_checks()
+
+    def list_changed(self) -> list[str]:
+        """Return the names of the entries, other than weights and buffers, that have changed since the sync point."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                tracker.find_changes(is_full=False)
+                saved, _ = tracker.encode(at_sync_point=True, abridge=True)
+                keys = self._find_updated(checksum_entries(saved), at_sync_point=False)
+                keys -= tracker.list_paths(tracker.roots.list_weights().values())
+                return [tracker.describe(key) for key in sorted(keys)]
+        return []
 
     def _find_updated(self, sent: Mapping[str, str], *, at_sync_point: bool) -> set[str]:
         assert self.tracker is not None
@@ -236,13 +273,14 @@ class CarriedState:
                 lost = tracker.find_lost(with_weights=False)
                 tracker.forget_unreachable()
                 entries, failures = tracker.encode(at_sync_point=at_sync_point)
+                failures += tracker.list_untracked()
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(at_sync_point=False, keys=self._select_constants(tracker, checksums))
                 return Export(
                     entries=entries,
                     checksums=checksums,
                     constants=constants,
-                    not_restored=[*failures, *tracker.list_untracked(), *(lost if at_sync_point else ())],
+                    not_restored=list(dict.fromkeys([*self._inherited, *failures, *(lost if at_sync_point else ())])),
                     unchecked=["the attributes of a sharded model"] if tracker.roots.is_sharded else [],
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
@@ -262,12 +300,14 @@ class CarriedState:
             if (room := room - size) >= 0:
                 yield path
 
-    def derive_exports(self, own: Export, own_rank: int, *, at_sync_point: bool) -> list[Export]:
-        """Return the state of every rank at the last sync point, from this rank's export and from `rows`."""
-        if self.tracker is None or not all(self.rows):
+    def derive_exports(
+        self, own: Export, own_rank: int, packed: Sequence[bytes], *, at_sync_point: bool
+    ) -> list[Export]:
+        """Return the state of every rank at the last sync point, from this rank's export and the `packed` rows."""
+        if self.tracker is None or not all(packed):
             unknown = replace(own, missing=["untracked state"])
-            return [own if rank == own_rank else unknown for rank in range(len(self.rows))]
-        rows = [_Row.decode(row) for row in self.rows]
+            return [own if rank == own_rank else unknown for rank in range(len(packed))]
+        rows = [_Row.decode(row) for row in packed]
         updated = self._find_updated(rows[own_rank].checksums, at_sync_point=at_sync_point)
         exports = []
         for rank, row in enumerate(rows):
@@ -306,6 +346,7 @@ class CarriedState:
             with self._guard():
                 if names := self._load_and_compare(tracker, export):
                     problems.append(summarize_names(names))
+        self._inherited = problems
         self.report(replace(export, not_restored=problems), checks)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:

@@ -109,7 +109,7 @@ class ObjectGraph:
         named = []
         for path, root in roots.items():
             if (kind := classify(root)) is not Kind.VALUE and id(root) not in self.paths:
-                is_forced = kind in (Kind.RESOURCE, Kind.FOREIGN) and hasattr(root, "__dict__")
+                is_forced = kind in (Kind.RESOURCE, Kind.FOREIGN) and isinstance(getattr(root, "__dict__", 0), dict)
                 named.append((self._name(path, root), root, Kind.OBJECT if is_forced else kind))
         for first in named:
             queue = deque([first])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -50,14 +50,16 @@ class StateRecord:
     job_uid: str
     are_replicas_equal: bool
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
-        return {item.name: getattr(self, item.name) for item in fields(self)} | {"export": self.export.state_dict()}
+        return {item.name: getattr(self, item.name) for item in fields(self)} | {
+            "export": self.export.state_dict(shared)
+        }
 
     @classmethod
-    def from_state_dict(cls, state: Mapping[str, Any]) -> StateRecord:
+    def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> StateRecord:
         """Invert `state_dict`."""
-        return cls(**{**state, "export": Export.from_state_dict(state["export"])})
+        return cls(**{**state, "export": Export.from_state_dict(state["export"], base)})
 
 
 class CheckedState:
@@ -121,7 +123,7 @@ class CheckedState:
             return
         self.carried.roll_back()
         own = self._take_record(at_sync_point=True)
-        exports = self.carried.derive_exports(own.export, rank, at_sync_point=True)
+        exports = self.carried.derive_exports(own.export, rank, self.carried.rows, at_sync_point=True)
         self._records = [replace(own, export=export) for export in exports]
         self._pending = own
         self._has_own_objects = True
@@ -155,7 +157,7 @@ class CheckedState:
         assert record is not None
         if self._has_own_objects:
             self.carried.roll_back(with_weights=False)  # Entering the framework's loop again may have changed it.
-            self.carried.capture()
+            self.carried.restart_checks()
             self.carried.report(record.export, self._checks)
         else:
             self.carried.load(record.export, self._checks)
@@ -171,17 +173,15 @@ class CheckedState:
     def prepare_save(self, group: Group, *, at_sync_point: bool) -> Callable[[Path], None]:
         """Return a function that writes this rank's record into a checkpoint. Collective."""
         record = self._take_record(at_sync_point=at_sync_point)
-        checksums = checksum_entries(record.export.constants | record.export.entries)
+        checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
         return lambda directory: _write_record(directory, group.rank, record, shared)
 
     def write_all_ranks(self, directory: Path) -> None:
         """Write the records that `roll_back` has taken."""
-        first = self._records[0].export.constants | self._records[0].export.entries
         for rank, record in enumerate(self._records):
-            values = record.export.constants | record.export.entries
-            _write_record(directory, rank, record, [key for key in values if rank and values[key] is first.get(key)])
+            _write_record(directory, rank, record, record.export.list_shared(self._records[0].export) if rank else [])
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
         """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
@@ -239,11 +239,7 @@ def _checksum_values(values: Mapping[str, Any]) -> dict[str, str]:
 
 def _write_record(directory: Path, rank: int, record: StateRecord, shared: list[str]) -> None:
     """Write a record without the `shared` values, which are in that of rank zero."""
-    state = record.state_dict()
-    state["shared"] = {}
-    for name in ("entries", "constants"):
-        state["shared"][name] = [key for key in shared if state["export"][name].pop(key, None) is not None]
-    packed = pack_state(state, sys.maxsize)
+    packed = pack_state(record.state_dict(shared), sys.maxsize)
     assert packed is not None
     (directory / RECORD_FILE.format(rank)).write_bytes(view_bytes(packed))
 
@@ -253,10 +249,4 @@ def _read_record(directory: Path, rank: int, first: StateRecord | None) -> State
     if not path.is_file():
         return None
     state = unpack_state(from_bytes(path.read_bytes()))
-    shared = state.pop("shared")
-    record = StateRecord.from_state_dict(state)
-    if first is not None:
-        values = first.export.constants | first.export.entries
-        for name, keys in shared.items():
-            getattr(record.export, name).update({key: values[key] for key in keys})
-    return record
+    return StateRecord.from_state_dict(state, first.export if first is not None else None)

@@ -20,7 +20,13 @@ from torch.optim import Optimizer
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.snapshot import kinds
-from disttrain_runtime.recovery.snapshot.adapters import ExternalParameters, Modes, StateDict, get_registered_state
+from disttrain_runtime.recovery.snapshot.adapters import (
+    ExternalParameters,
+    Modes,
+    StateDict,
+    get_ignored_state,
+    get_registered_state,
+)
 from disttrain_runtime.recovery.snapshot.encoding import (
     Decoder,
     Encoded,
@@ -63,6 +69,7 @@ class StateRoots:
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
         is_sharded: Whether the models are sharded. They are then not entered.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
+        copies_weights: Whether the client itself copies all parameters at each sync point.
     """
 
     models: Mapping[str, nn.Module]
@@ -72,6 +79,7 @@ class StateRoots:
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
     is_sharded: bool = False
     has_modes: bool = True
+    copies_weights: bool = False
 
     def list_weights(self) -> dict[str, Tensor]:
         """Return the parameters and the persistent buffers of the models. No hook runs."""
@@ -85,10 +93,16 @@ class StateRoots:
         return weights
 
 
+def is_full_check_step(steps: int) -> bool:
+    """Return whether the costlier checks run this many steps after a restore: 0, 1, 2, 4, 8 and so on."""
+    return steps & (steps - 1) == 0 or steps % _MAX_FULL_CHECK_INTERVAL == 0
+
+
 def _build_graph(roots: StateRoots) -> ObjectGraph:
     registered = get_registered_state()
     excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
     excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
+    excluded |= {f"ignored[{index}]": value for index, value in enumerate(get_ignored_state())}
     ignored = dict(roots.ignored)
     late: dict[str, object] = {}
     optimizers = list(roots.get_optimizers())
@@ -146,12 +160,14 @@ class StateTracker:
         roots = self.roots
         parameters = [] if roots.is_sharded else [p for model in roots.models.values() for p in model.parameters()]
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
-        self._weights = WeightWatcher(weights)
+        self._weights = WeightWatcher({} if roots.copies_weights else weights)
         views = ((identify_view(part), path) for path, p in weights.items() for part in list_dense_parts(p))
         self._weight_views: dict[Hashable, str] = dict(views)
         self._weight_storages = {address for parameter in parameters for address in _list_storages(parameter)}
+        restored = [p for value in roots.excluded.values() if isinstance(value, nn.Module) for p in value.parameters()]
+        known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_sharded else [g for o in roots.get_optimizers() for g in o.param_groups]
-        if external := [p for group in groups for p in group["params"] if graph.paths.get(id(p)) not in weights]:
+        if external := [p for group in groups for p in group["params"] if id(p) not in known]:
             adapter = ExternalParameters(external, roots.get_optimizers)
             graph.add(
                 {"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter}
@@ -199,9 +215,8 @@ class StateTracker:
 
     @property
     def is_full_check_due(self) -> bool:
-        """Whether values are compared in the current step: in steps 0, 1, 2, 4, 8 and so on after a restore."""
-        steps = self._num_steps
-        return steps & (steps - 1) == 0 or steps % _MAX_FULL_CHECK_INTERVAL == 0
+        """Whether values are compared in the current step."""
+        return is_full_check_step(self._num_steps)
 
     def before_update(self) -> None:
         """Find what has changed since the last sync point, while the optimizer has not touched the weights."""
@@ -350,7 +365,7 @@ class StateTracker:
         """Return to the last sync point, in place.
 
         Args:
-            with_weights: False if the caller has its own copy of the parameters.
+            with_weights: False if the caller compares the parameters itself.
 
         Raises:
             RecoveryError: Something has changed that was not captured. Nothing is restored then.

@@ -1,0 +1,37 @@
+"""State that a forward pass changes survives the loss of either rank and of both, under each kind of loop."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, run_reference
+
+pytestmark = pytest.mark.torch
+
+
+def run_job(folder, loop, env):
+    program = {"command": ["python", SCRIPTS / "forward_state.py", loop]}
+    if loop == "task":
+        program = {"entrypoint": "support.scripts.forward_state:build"}
+    with LocalRun(folder, env=env, workers=1, processesPerWorker=2, checkpoint={"everySteps": 3}, **program) as run:
+        return run.wait(), run.log
+
+
+def read_last_steps(log):
+    return dict(re.findall(r"counts rank=(\d) (.*)", log))
+
+
+@pytest.mark.parametrize("loop", ["trainer", "lightning", "context", "task"])
+def test_every_kind_of_state_is_restored(tmp_path, loop):
+    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)})
+
+    assert job["status"]["state"] == "Succeeded"
+    assert len(list(tmp_path.glob("fault-*"))) == 4
+    assert re.findall(r"resuming at step (\d+) with the state of a surviving", log)[:2] == ["3", "6"]
+    assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 12, 12]"] * 2
+    is_unchanged_script = loop in ("trainer", "lightning")
+    reference = run_reference("forward_state.py", loop) if is_unchanged_script else run_job(tmp_path, loop, {})[1]
+    assert read_last_steps(log) == read_last_steps(reference)
+    assert find_condition(job, "RecoveryExact")["status"] == "True"

@@ -1,0 +1,150 @@
+"""A model that counts its forward passes in every kind of state, under each kind of loop.
+
+With FAULTS set to a folder, rank 1 is killed in step 4, rank 0 in step 7, and both in step 11.
+"""
+
+import argparse
+import os
+import signal
+from pathlib import Path
+
+import torch
+from torch import nn
+
+STEPS = 12
+
+
+class Net(nn.Module):
+    """Each kind of state counts the forward passes of training, and the loss depends on all of them."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(8, 1)
+        self.register_buffer("small", torch.zeros(16))
+        self.register_buffer("codebook", torch.zeros(512, 64))  # As in a vector quantizer or a queue of negatives.
+        self.teacher = nn.Parameter(torch.zeros(8), requires_grad=False)  # As in a momentum encoder.
+        self.extra = 0
+        self.own = torch.zeros(())  # It differs between the ranks, and is in no state dict.
+
+    def get_extra_state(self):
+        return torch.tensor(self.extra)
+
+    def set_extra_state(self, state):
+        self.extra = int(state)
+
+    def count(self):
+        kinds = {
+            "small": self.small[0],
+            "codebook": self.codebook[0, 0],
+            "teacher": self.teacher[0],
+            "extra": self.extra,
+        }
+        return {name: int(value) for name, value in kinds.items()}
+
+    def forward(self, x, labels):
+        self.small += 1
+        self.codebook += 1
+        self.teacher.data.add_(1)
+        self.extra += 1
+        self.own = 0.5 * self.own + x.mean()
+        step = int(self.small[0])
+        if "FAULTS" in os.environ and os.environ["RANK"] in {4: "1", 7: "0", 11: "01"}.get(step, ""):
+            kill_once(Path(os.environ["FAULTS"], f"fault-{step}-{os.environ['RANK']}"))
+        loss = nn.functional.mse_loss(self.layer(x) + self.own + sum(self.count().values()) / 50, labels)
+        if step > 1:  # A spare process may warm up at any time.
+            print(
+                f"counts rank={os.environ['RANK']} {list(self.count().values())} loss={loss.item()}\n",
+                end="",
+                flush=True,
+            )
+        return {"loss": loss}
+
+
+def kill_once(marker):
+    if not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def create():
+    torch.manual_seed(0)
+    return Net(), [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(256, 8)]
+
+
+def build():
+    from disttrain_runtime import Task
+
+    net, rows = create()
+    return Task(
+        model=net, train_data=rows, optimizer=lambda _: torch.optim.AdamW(net.layer.parameters(), 0.01), batch_size=8,
+        steps=STEPS,
+    )  # fmt: skip
+
+
+def run_trainer(net, rows, out):
+    from transformers import Trainer, TrainingArguments
+
+    settings = TrainingArguments(
+        out,
+        max_steps=STEPS,
+        per_device_train_batch_size=4,
+        learning_rate=0.01,
+        use_cpu=True,
+        ddp_backend="gloo",
+        save_strategy="no",
+        disable_tqdm=True,
+    )
+    Trainer(net, settings, train_dataset=rows).train()
+
+
+def run_lightning(net, rows, out):
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = net
+
+        def training_step(self, batch):
+            return self.net(**batch)["loss"]
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(net.layer.parameters(), 0.01)
+
+    lightning.Trainer(
+        max_steps=STEPS,
+        accelerator="cpu",
+        strategy="ddp",
+        devices=2,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        default_root_dir=out,
+    ).fit(Module(), torch.utils.data.DataLoader(rows, batch_size=4))
+
+
+def run_context(net, rows, out):
+    from disttrain_runtime import TrainingContext
+
+    optimizer = torch.optim.AdamW(net.layer.parameters(), 0.01)
+
+    def train(ctx):
+        ddp = ctx.ddp(net)
+        for _ in ctx.epochs(1):
+            for batch in ctx.batches(torch.utils.data.DataLoader(rows[ctx.rank : 8 * STEPS : 2], batch_size=4)):
+                with ctx.step():
+                    optimizer.zero_grad()
+                    ddp(**batch)["loss"].backward()
+                    optimizer.step()
+
+    TrainingContext(state={"model": net, "optimizer": optimizer}).run(train)
+
+
+LOOPS = {"trainer": run_trainer, "lightning": run_lightning, "context": run_context}
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("framework", choices=LOOPS)
+    parser.add_argument("--output-dir", default="out")
+    args = parser.parse_args()
+    LOOPS[args.framework](*create(), args.output_dir)
