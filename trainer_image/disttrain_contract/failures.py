@@ -33,7 +33,7 @@ class FailureClass(StrEnum):
     OUTAGE = "Outage"
     """An external service did not respond, such as a data store or an experiment tracker. Does not imply a bug."""
     RECOVERY = "RecoveryFailed"
-    """An in-process recovery could not be completed. All ranks restart, and it does not count as another failure."""
+    """A method of recovery could not be completed. All ranks restart, and it does not count as another failure."""
     INEXACT = "InexactRecovery"
     """A recovery could not restore state without which the job must not continue. Never retried."""
     NODE = "Node"

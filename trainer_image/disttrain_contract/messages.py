@@ -196,6 +196,8 @@ class Restore:
     """Where `resume: Never` moved the previous run."""
     call: int = 0
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
+    survivor_incarnation: int = 0
+    """If a survivor of this job wrote the checkpoint without its group, the incarnation of that group. Otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -348,6 +350,8 @@ class Report:
     """
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
+    is_idle: bool = False
+    """Whether no rank of the pod has computed or waited for a disk for a while."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     drill: DrillReport | None = None
@@ -356,6 +360,8 @@ class Report:
     """The latest message of the lowest local rank that has sent one."""
     in_process_ranks: int = 0
     """The number of ranks that would keep their process and state if the group failed now."""
+    ranks_with_state: int = 0
+    """The number of ranks that may write a checkpoint before they restart. New ranks must wait for them."""
     kept_ranks: int = 0
     """The number of running ranks that were started in an earlier incarnation."""
     non_finite: NonFinite | None = None
@@ -386,6 +392,8 @@ class Membership:
     """The value of `Assignment.joins_survivors`, for the environment of the ranks."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
+    rejects_survivors_since: int = 0
+    """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
     uses_secret: bool = True
     """False while the group has a pod from before an upgrade, whose ranks would not take part in the proof."""
     secret: str = field(default="", repr=False)
@@ -409,6 +417,8 @@ class Assignment:
     """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
     joins_survivors: bool = False
     """Ranks in mode InProcess keep running, and new ranks join them. Otherwise all ranks of a command restart."""
+    restarts_task: bool = False
+    """The ranks of a task restart, because a recovery has failed. Otherwise they join every group."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     finished_launches: int = 0
@@ -425,6 +435,8 @@ class Reconfigure:
     incarnation: int
     environment: Mapping[str, str] | None = None
     """The rank's environment variables in the new group. If None, the rank waits for a message that has them."""
+    must_restart: bool = False
+    """The new group consists of new processes, so the rank saves its state and exits."""
 
 
 class RankEvent(StrEnum):

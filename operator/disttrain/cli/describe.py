@@ -290,7 +290,7 @@ def _print_last_failure(console: Console, job: Job, now: datetime, printed: list
         soft_wrap=True,
     )
     if last.fallback:
-        fallback = f"all ranks restarted, because in-process recovery did not complete: {last.fallback}"
+        fallback = f"methods that were given up: {last.fallback}"
         console.print(Text(fallback, style="yellow"), soft_wrap=True)
     text, style = _describe_recovery(last)
     if text:

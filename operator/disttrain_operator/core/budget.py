@@ -21,7 +21,7 @@ REFILL_RUN_TIME = timedelta(hours=1)
 MIN_COMMAND_RUN_TIME = timedelta(minutes=1)
 """A command whose steps are unknown and that fails sooner than this has probably not made progress."""
 
-_DETERMINISTIC_CLASSES = frozenset({FailureClass.CODE, FailureClass.NON_FINITE})
+_DETERMINISTIC_CLASSES = frozenset({FailureClass.CODE, FailureClass.NON_FINITE, FailureClass.RECOVERY})
 """A step is a function of the state, the data and the seed, so these failures recur. Others may be transient."""
 _VARIABLE_TEXT = re.compile(
     r"(?P<code>\b(?:code|status|signal|errno|error):? \d+)|0x[0-9a-f]+|(?<![\w.])\d+(?:\.\d+)?(?:e[-+]?\d+)?(?!\w)",
@@ -95,7 +95,7 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
         return None
     if current.step is None and current.traceback is None:
         return None  # An exit code alone shows neither where nor why the program failed.
-    if previous is None or not _is_same_error(previous, current):
+    if previous is None or not is_same_error(previous, current):
         return None
     step = f" at step {current.step}" if current.step is not None else ""
     return (
@@ -104,7 +104,7 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
     )
 
 
-def _is_same_error(previous: Recovery, current: Recovery) -> bool:
+def is_same_error(previous: Recovery, current: Recovery) -> bool:
     """Compare two failures, possibly of different ranks. Messages may differ in numbers if the source line matches."""
     if (previous.failure_class, previous.step) != (current.failure_class, current.step):
         return False

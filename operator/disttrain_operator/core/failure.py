@@ -95,8 +95,10 @@ def find_root_cause(failures: tuple[MemberFailure, ...]) -> MemberFailure:
     """Return the failure that most likely caused the others.
 
     Primary failures come before secondary ones. A death comes before a hang, because a hang is only inferred. Hangs are
-    ordered by `blame_key`. The earliest failure wins a tie.
+    ordered by `blame_key`. The earliest failure wins a tie. A failed recovery explains the network errors around it.
     """
+    if any(f.failure_class is FailureClass.RECOVERY for f in failures):
+        failures = tuple(f for f in failures if f.failure_class is not FailureClass.NETWORK)
     return min(
         failures,
         key=lambda f: (f.is_secondary, blame_key(f.stall) if f.stall else _DEATH_BLAME_KEY, -f.seconds_ago, f.index),

@@ -57,16 +57,17 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
 
 
 def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
-    """Return the pods whose ranks of an earlier incarnation may still be saving after an orderly stop.
+    """Return the pods whose ranks of an earlier incarnation may still be saving, after a stop or as survivors.
 
     Ranks that started now would load the previous checkpoint. The grace period bounds the wait.
     """
     status = snapshot.job.status
-    keeps_ranks = snapshot.job.spec.runs_task or status.joins_survivors
-    if not (_is_resuming(status) or (group.is_planned_restart(status) and not keeps_ranks)):
-        return ()
+    keeps_ranks = not group.must_restart_ranks(status) if snapshot.job.spec.runs_task else status.joins_survivors
     alive = (pod for pod in snapshot.pods if not pod.foreign and pod.exit is None and pod.lost is None)
-    return tuple(pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
+    old = (pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
+    if _is_resuming(status) or (group.is_planned_restart(status) and not keeps_ranks):
+        return tuple(old)
+    return () if keeps_ranks else tuple(pod for pod in old if pod.report is not None and pod.report.ranks_with_state)
 
 
 def _is_resuming(status: Status) -> bool:
@@ -78,4 +79,5 @@ def _may_have_old_ranks(pod: Pod, incarnation: int) -> bool:
     if pod.agent is None:  # it may not have reconnected to a restarted operator yet
         return pod.deleting and pod.running_seconds is not None and pod.incarnation < incarnation
     report = pod.agent.report
-    return pod.agent.connected and 0 < report.incarnation < incarnation and report.state in _MAY_HAVE_RANKS
+    may_have_ranks = report.state in _MAY_HAVE_RANKS or report.ranks_with_state > 0
+    return pod.agent.connected and 0 < report.incarnation < incarnation and may_have_ranks

@@ -14,7 +14,8 @@ from itertools import count, islice
 from math import gcd
 
 from disttrain_contract import topology
-from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership, RecoveryMode
 from disttrain_operator.core import node_health, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -191,6 +192,22 @@ def is_planned_restart(status: Status) -> bool:
     return running is not None and running.status == "False" and running.reason in orderly
 
 
+def must_restart_ranks(status: Status) -> bool:
+    """Return whether a method of recovery has just failed, so that even the ranks of a task must restart."""
+    last = status.last_recovery
+    if last is None or last.restored_step is not None or last.recover_seconds is not None:
+        return False
+    return last.fallback is not None or last.failure_class is FailureClass.RECOVERY
+
+
+def _find_rejected_incarnation(status: Status) -> int:
+    """Return the incarnation that failed if its survivors' checkpoints have been given up, or else 0."""
+    last = status.last_recovery
+    if last is None or last.method != RecoveryMode.CHECKPOINT or not must_restart_ranks(status):
+        return 0
+    return last.incarnation
+
+
 def is_resizing(status: Status) -> bool:
     """Return whether the current incarnation was started by a resize and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
@@ -242,6 +259,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
+        rejects_survivors_since=_find_rejected_incarnation(job.status),
         uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 
@@ -287,6 +305,7 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
         incarnation=job.status.incarnation,
         planned=is_planned_restart(job.status),
         joins_survivors=job.status.joins_survivors,
+        restarts_task=job.spec.runs_task and must_restart_ranks(job.status),
     )
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):

@@ -18,7 +18,7 @@ from types import MappingProxyType
 
 from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, Report, SourceVersion
+from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
 from disttrain_operator.core.workload import QueueState
 
@@ -227,6 +227,10 @@ class Recovery:
     """The `RecoveryMode` with which training continued."""
     fallback: str | None = None
     """The methods that were given up, each with the reason."""
+
+    def add_fallback(self, method: RecoveryMode, why: str) -> Recovery:
+        """Return a copy in which `method` is given up."""
+        return replace(self, fallback="; ".join(filter(None, [self.fallback, f"{method}: {why}"])))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,12 +31,12 @@ from disttrain_operator.core import (
     etcd_rollback,
     exactness,
     failure,
+    fallback,
     finish,
     gang,
     goodput,
     graceful_stop,
     group,
-    in_process,
     launch,
     program,
     progress,
@@ -130,8 +130,12 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return restart.restart_or_fail(snapshot, deadlock, (), now)
     if (finding := script_health.find_failure(snapshot)) is not None:
         return restart.restart_or_fail(snapshot, finding, _find_pods_to_replace(snapshot, ()), now)
-    if (obstacle := in_process.describe_obstacle(snapshot, now)) is not None:
-        return restart.fall_back(snapshot, obstacle, _find_pods_to_replace(snapshot, ()), now)
+    if not snapshot.job.status.joins_survivors and program.has_resumed(snapshot.job.spec, snapshot.job.status):
+        return None
+    status = progress.apply_reports(snapshot, now)
+    method = fallback.find_pending_method(snapshot, status)
+    if method is not None and (obstacle := fallback.describe_obstacle(snapshot, status, now)) is not None:
+        return restart.fall_back(snapshot, method, obstacle, _find_pods_to_replace(snapshot, ()), now)
     return None
 
 
@@ -203,7 +207,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         None if observe_only else status.gang.release_at,
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
-        in_process.find_deadline(snapshot, now),
+        fallback.next_timeout_check(snapshot, status, now),
         next_connect_warning(snapshot, now),
         next_volume_warning(snapshot, status, now),
         next_scheduler_warning(snapshot, status, now),
@@ -223,7 +227,7 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
     kubelet_may_explain = cause.seconds_ago < _KUBELET_REASON_SECONDS
     if kubelet_may_explain and (killed := failure.find_unexplained_kill(snapshot, cause)):
         return _wait_for(snapshot, killed, cause, now)
-    if cause.failure_class is FailureClass.RECOVERY and in_process.is_joining(snapshot):
+    if cause.failure_class is FailureClass.RECOVERY and fallback.find_pending_method(snapshot, snapshot.job.status):
         return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
     if cause.is_secondary:
         if suspects := failure.find_suspects(snapshot):

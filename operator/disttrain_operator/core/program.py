@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 
-from disttrain_contract.messages import Checkpoint, Instrumentation, RecoveryMode, Report
+from disttrain_contract.messages import Checkpoint, Instrumentation, RecoveryMode, Report, Restore
 from disttrain_contract.paths import parse_call_number
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Spec, Status
@@ -70,3 +70,8 @@ def has_resumed(spec: Spec, status: Status) -> bool:
 def get_call(checkpoint: Checkpoint | None) -> int:
     """Return the number of the `train()` or `fit()` call that wrote a checkpoint, or 0 if there is no such call."""
     return parse_call_number(PurePosixPath(checkpoint.path).parent.name) if checkpoint is not None else 0
+
+
+def is_earlier_call(restore: Restore, status: Status) -> bool:
+    """Return whether a restarted script is passing a training call before the one that it was interrupted in."""
+    return 0 < restore.call < get_call(status.checkpoint)

@@ -201,9 +201,10 @@ def _track_recovery(
     last, spec = status.last_recovery, snapshot.job.spec
     if last is None or last.incarnation >= status.incarnation or last.recover_seconds is not None:
         return last
+    if restore is not None and program.is_earlier_call(restore, status):
+        return last
     if last.restored_step is None and restore is not None:
-        last = _apply_restore(spec, status, last, restore)
-        last = replace(last, method=_find_method(last).value)
+        last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or (is_in_next_call and not spec.runs_task)
@@ -215,10 +216,18 @@ def _track_recovery(
     return last
 
 
-def _find_method(last: Recovery) -> RecoveryMode:
+def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
     if last.source in ("survivor", "buddy"):
-        return RecoveryMode.IN_PROCESS
-    return RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
+        return replace(last, method=RecoveryMode.IN_PROCESS.value)
+    method = RecoveryMode.SURVIVOR_CHECKPOINT
+    if last.method is None:  # Otherwise that method has been given up.
+        if restore.survivor_incarnation >= last.incarnation:
+            return replace(last, method=method.value)
+        is_expected = last.fallback or (status.instrumentation and status.instrumentation.recovery is method)
+        if is_expected and last.lost_steps:
+            last = last.add_fallback(method, "no surviving rank saved its state")
+    method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
+    return replace(last, method=method.value)
 
 
 def _apply_restore(spec: Spec, status: Status, last: Recovery, restore: Restore) -> Recovery:

@@ -11,10 +11,12 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import (
     budget,
     drill,
     failure,
+    fallback,
     finish,
     goodput,
     graceful_stop,
@@ -65,19 +67,36 @@ def restart_or_fail(
         pods_to_replace: The UIDs of the members that cannot be reused.
         now: The current time.
     """
-    if in_process.is_failed_join(snapshot, progress.apply_reports(snapshot, now), cause.failure_class):
-        return fall_back(snapshot, f"{_describe_origin(cause)}: {cause.message}", pods_to_replace, now)
+    status = progress.apply_reports(snapshot, now)
+    method = fallback.find_failed_method(snapshot, status, cause)
+    if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
+        return fall_back(snapshot, method, f"{_describe_origin(cause)}: {cause.message}", pods_to_replace, now)
     plan = _decide(snapshot, cause, pods_to_replace, now)
+    if method is not None:  # The program is blamed only after it has also failed in new processes.
+        plan = replace(plan, status=replace(plan.status, joins_survivors=False))
     return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
 
 
-def fall_back(snapshot: JobSnapshot, why: str, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
-    """Give up joining survivors and restart all ranks. The failure that led here is already recorded and charged."""
-    status, why = progress.apply_reports(snapshot, now), why[:MAX_CAUSE_LENGTH]
+def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:
+    """Return whether the error that started the recovery has recurred, so that the recovery has not caused it."""
+    last = status.last_recovery
+    if last is None or last.recover_seconds is not None or cause.is_secondary:
+        return False
+    return budget.is_same_error(last, _build_recovery(job, status, cause, now))
+
+
+def fall_back(
+    snapshot: JobSnapshot, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
+    status = progress.apply_reports(snapshot, now)
+    why = why[:MAX_CAUSE_LENGTH]
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        last = replace(last, fallback=why, method=None, restored_step=None, source=None, lost_steps=None)
-        status = replace(status, last_recovery=last)
-    message = f"in-process recovery did not complete, so all ranks restart from the checkpoint: {why}"
+        # Whether a survivor could write a checkpoint is known only when the next incarnation has restored its state.
+        next_method = None if method is RecoveryMode.IN_PROCESS else RecoveryMode.CHECKPOINT.value
+        last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
+        status = replace(status, last_recovery=last.add_fallback(method, why))
+    message = f"recovery with the method {method} did not complete, so all ranks restart: {why}"
     delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
     return _start_next_incarnation(snapshot, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
 
@@ -147,12 +166,7 @@ def _start_next_incarnation(
     is_state_usable = failure_class is not FailureClass.NON_FINITE
     may_join = is_state_usable and failure_class is not FailureClass.RECOVERY
     joins_survivors = may_join and in_process.can_join_survivors(snapshot, status, members, pods_to_replace)
-    # Survivors that cannot be joined have steps that no checkpoint contains, so they get the time to save them.
-    loses_survivors = not snapshot.job.spec.runs_task and not joins_survivors and is_state_usable
-    is_graceful = graceful_stop.is_restart_graceful(snapshot) or (
-        loses_survivors and in_process.has_in_process_ranks(snapshot)
-    )
-    reason = "GracefulRestart" if is_graceful else "Restarting"
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
     status = set_job_condition(snapshot, status, ConditionType.RESTARTING, True, failure_class, message, now)
     status = replace(

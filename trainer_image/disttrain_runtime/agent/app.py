@@ -155,7 +155,7 @@ class App:
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
-        report = replace(report, source=self._source, port_block=port_block)
+        report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
@@ -268,8 +268,8 @@ class App:
                 members = self._command.begin_incarnation(members, group_rank, keeps_ranks=bool(self._agent.live))
                 self._starter.reassign_live_ranks(members, group_rank, self._agent.live)
                 self._start_when_ready(members, group_rank)
-            case sm.AbortGroup(incarnation):
-                self._supervisor.broadcast(Reconfigure(incarnation=incarnation))
+            case sm.AbortGroup(incarnation, must_restart):
+                self._supervisor.broadcast(Reconfigure(incarnation=incarnation, must_restart=must_restart))
             case sm.TerminateRanks(skip):
                 self._watchdog.end_group()
                 logger.info("sending SIGTERM to the ranks")
@@ -444,20 +444,26 @@ class App:
         self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, mode: RecoveryMode) -> None:
-        self._handle(sm.RankModeChanged(local_rank, mode is RecoveryMode.IN_PROCESS))
+        self._record_mode(local_rank, mode)
         if mode is RecoveryMode.IN_PROCESS and not self._config.runs_task:
             self._maintain_spares(self._processes)
 
+    def _record_mode(self, local_rank: int, mode: RecoveryMode) -> None:
+        can_save = mode is RecoveryMode.SURVIVOR_CHECKPOINT
+        self._handle(sm.RankModeChanged(local_rank, mode is RecoveryMode.IN_PROCESS, can_save))
+
     def _on_stall(self) -> None:
-        """Treat a script's rank as unable to recover in process while it is stuck, so that a new group replaces it."""
+        """Treat a script's rank as having no state while it is stuck, so that a new group does not wait for it."""
         stall = self._watchdog.stall
         stuck_rank = (
             stall.rank if stall is not None and stall.observed and not (stall.is_waiting or stall.busy) else None
         )
         for spec in (rank.spec for rank in self._supervisor.ranks):
             attached = self._rank_reports.instrumentation.get(spec.local_rank)
-            if attached is not None and attached.recovery is RecoveryMode.IN_PROCESS:
-                self._handle(sm.RankModeChanged(spec.local_rank, in_process=spec.rank != stuck_rank))
+            if attached is not None:
+                self._record_mode(
+                    spec.local_rank, attached.recovery if spec.rank != stuck_rank else RecoveryMode.RESTART
+                )
         self._notify_operator()
 
     def _on_rank_hung(self, rank: RankProcess, failure: Failure) -> None:

@@ -65,6 +65,8 @@ class RankReports:
                 return replace(self, checkpoint_problem=body)
             case RemoteCopy():
                 return replace(self, remote_copy=body)
+            case Restore() if self.restore is not None and body.call != self.restore.call:
+                return replace(self, restore=body, progress=None)  # Each training call counts its steps from 0.
             case Restore():
                 return replace(self, restore=body)
             case RecoveryReport():
@@ -171,6 +173,7 @@ def build_report(
         waiting=waiting if state is AgentState.RUNNING else None,
         instrumentation=attached[min(attached)] if attached else None,
         in_process_ranks=len(agent.survivors),
+        ranks_with_state=len(agent.ranks_with_state),
         kept_ranks=len(agent.kept),
         terminating=agent.stop_reason is StopReason.STOP,
     )

@@ -5,7 +5,8 @@ that is stale, repeated or meant for another job changes nothing, and no incarna
 
 What happens when a process group fails depends on the mode that each rank has reported. Ranks in mode InProcess keep
 running, with their state in memory, and receive their position in the next group if the operator has decided that the
-group joins survivors. All other ranks are restarted.
+group joins survivors. All other ranks are restarted. Those that have the state of a completed step first get the time
+to write it as a checkpoint.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from enum import Enum, auto
 
 from disttrain_contract.drill import DrillRequest
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.failures import SECONDARY_CLASSES
+from disttrain_contract.failures import SECONDARY_CLASSES, FailureClass
 from disttrain_contract.messages import (
     REASSIGN_WAIT_SECONDS,
     SECONDARY_FAILURE_DELAY_SECONDS,
@@ -76,6 +77,8 @@ class AgentSnapshot:
     """Live ranks that have reported a failure. They exit by themselves and join no further group."""
     in_process: frozenset[int] = frozenset()
     """Live ranks that can leave a failed process group and join another without a restart."""
+    can_save: frozenset[int] = frozenset()
+    """Live ranks in mode SurvivorCheckpoint."""
     kept: frozenset[int] = frozenset()
     """Live ranks that were started in an earlier incarnation."""
     stop_reason: StopReason | None = None
@@ -119,6 +122,11 @@ class AgentSnapshot:
         """The local ranks that would keep running if the next group joined survivors."""
         return self.in_process - self.failing if self.stop_reason is None else frozenset()
 
+    @property
+    def ranks_with_state(self) -> frozenset[int]:
+        """The local ranks that may write a checkpoint without their group."""
+        return (self.in_process | self.can_save) - self.failing
+
     def next_deadline(self) -> float | None:
         """Return the time at which the next `Tick` is due, or None if no timer is running."""
         return min((t for t in (self.kill_at, self.give_up_at, self.report_failure_at) if t is not None), default=None)
@@ -149,10 +157,11 @@ class RankGroupAborted:
 
 @dataclass(frozen=True, slots=True)
 class RankModeChanged:
-    """A rank has entered or left the mode InProcess."""
+    """A rank has entered or left the mode InProcess or SurvivorCheckpoint."""
 
     local_rank: int
     in_process: bool
+    can_save: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +207,7 @@ class AbortGroup:
     """Tell the running ranks to abort their group. They close its connections at once, so that every peer notices."""
 
     incarnation: int
+    must_restart: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +247,7 @@ def transition(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now
     if agent.exit_code is not None:
         return agent, ()
     agent, actions = _dispatch(config, agent, event, now)
+    agent = _shorten_deadline(agent, now)
     report_at, give_up_at = _compute_report_time(agent, now), _compute_give_up_time(config, agent, now)
     return replace(agent, report_failure_at=report_at, give_up_at=give_up_at), actions
 
@@ -249,8 +260,8 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
             return _on_rank_failed(config, _mark_reported(agent, local_rank), local_rank, failure, now)
         case RankGroupAborted(local_rank, failure):
             return _record_failure(config, _mark_reported(agent, local_rank), failure, now)
-        case RankModeChanged(local_rank, in_process):
-            return _on_rank_mode_changed(agent, local_rank, in_process), ()
+        case RankModeChanged():
+            return _on_rank_mode_changed(agent, event), ()
         case RankExited(local_rank, exit_failure):
             return _on_rank_exited(config, agent, local_rank, exit_failure, now)
         case ConnectionChanged(connected):
@@ -261,14 +272,25 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
             return _on_tick(config, agent, now)
 
 
-def _on_rank_mode_changed(agent: AgentSnapshot, local_rank: int, in_process: bool) -> AgentSnapshot:
-    rank = agent.live & {local_rank}
-    return replace(agent, in_process=agent.in_process | rank if in_process else agent.in_process - rank)
+def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> AgentSnapshot:
+    rank = agent.live & {event.local_rank}
+    return replace(
+        agent,
+        in_process=agent.in_process | rank if event.in_process else agent.in_process - rank,
+        can_save=agent.can_save | rank if event.can_save else agent.can_save - rank,
+    )
+
+
+def _shorten_deadline(agent: AgentSnapshot, now: float) -> AgentSnapshot:
+    """End the time for a survivor's checkpoint once no rank is left that could write one."""
+    if agent.kill_at is None or agent.graceful or agent.killed or agent.ranks_with_state:
+        return agent
+    return replace(agent, kill_at=min(agent.kill_at, now + ABANDON_SECONDS))
 
 
 def _can_reconfigure(config: AgentConfig, agent: AgentSnapshot) -> bool:
     """Return whether the ranks keep running when their process group fails, until the operator has decided."""
-    return not config.standalone and (config.runs_task or bool(agent.in_process))
+    return not config.standalone and (config.runs_task or bool(agent.in_process | agent.can_save))
 
 
 def _mark_reported(agent: AgentSnapshot, local_rank: int) -> AgentSnapshot:
@@ -299,6 +321,13 @@ def _is_secondary(failure: Failure | None) -> bool:
     return failure is not None and failure.failure_class in SECONDARY_CLASSES
 
 
+def _explains(failure: Failure, earlier: Failure | None) -> bool:
+    """Return whether a failure is more likely to be the root cause than one that was reported before it."""
+    if earlier is not None and earlier.failure_class is FailureClass.NETWORK:
+        return failure.failure_class is not FailureClass.NETWORK
+    return _is_secondary(earlier) and not _is_secondary(failure)
+
+
 def record_live_ranks(config: AgentConfig, agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
     """Record which local ranks have a process after a `StartRanks` action."""
     return replace(agent, live=local_ranks, in_process=local_ranks if config.runs_task else agent.in_process)
@@ -306,7 +335,7 @@ def record_live_ranks(config: AgentConfig, agent: AgentSnapshot, local_ranks: fr
 
 def record_handover(agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
     """Record that the command has given way to a launcher's ranks, or the reverse, leaving `local_ranks` live."""
-    return replace(agent, live=local_ranks, in_process=frozenset(), kept=frozenset())
+    return replace(agent, live=local_ranks, in_process=frozenset(), can_save=frozenset(), kept=frozenset())
 
 
 def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, now: float) -> Transition:
@@ -343,11 +372,15 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
     if assignment.incarnation > agent.incarnation:
         # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
         is_excluded = group_rank >= members.workers if members is not None else assignment.group_rank is None
-        joins_survivors = config.runs_task or assignment.joins_survivors
+        joins_survivors = not assignment.restarts_task if config.runs_task else assignment.joins_survivors
         keeps_ranks = joins_survivors and _can_reconfigure(config, agent)
         if agent.live and (is_excluded or agent.stop_reason is not None or not keeps_ranks):
             if assignment.planned and not joins_survivors:  # The ranks lose whatever they do not save now.
                 return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
+            if agent.ranks_with_state and agent.stop_reason is None and not joins_survivors:
+                # A signal handler cannot run in a rank that waits in a collective, so the group is aborted too.
+                agent, actions = _stop_ranks(agent, StopReason.ABANDON, now + config.stop_seconds)
+                return agent, (AbortGroup(assignment.incarnation, must_restart=True), *actions)
             return _stop_ranks(agent, StopReason.ABANDON, now + ABANDON_SECONDS)
         abort = (AbortGroup(assignment.incarnation),) if agent.live else ()
         agent = replace(
@@ -429,7 +462,7 @@ def _record_failure(
         return _stop_ranks(agent, StopReason.FAILURE, now + ABANDON_SECONDS, skip)
     is_undecided = agent.stop_reason is None or _can_reconfigure(config, agent)
     is_failed = agent.stop_reason is StopReason.FAILURE or (is_undecided and agent.state is AgentState.FAILED)
-    if is_failed and _is_secondary(agent.failure) and not _is_secondary(failure):
+    if is_failed and _explains(failure, agent.failure):
         return replace(agent, failure=failure), ()
     return agent, ()
 
@@ -443,6 +476,7 @@ def _on_rank_exited(
         live=agent.live - exited,
         failing=agent.failing - exited,
         in_process=agent.in_process - exited,
+        can_save=agent.can_save - exited,
         kept=agent.kept - exited,
     )
     if not agent.failing and agent.stop_reason is None:

@@ -108,7 +108,7 @@ export class FailureList {
           details.map(([name, value]) => el("div", el("dt", name), el("dd", String(value)))),
         ),
         failure.fallback &&
-          el("p", `All ranks restarted, because in-process recovery did not complete: ${failure.fallback}`),
+          el("p", `Methods that were given up: ${failure.fallback}`),
         failure.traceback && el("pre.traceback", { tabIndex: 0 }, failure.traceback.trimEnd()),
         job.hasVolume && el("button", { onclick: () => this.#onShowLog(failure) }, "Show the log"),
       ),

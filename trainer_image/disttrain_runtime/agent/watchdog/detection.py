@@ -29,6 +29,9 @@ Dumping the stacks takes up to 0.1 s more, so a hung rank is killed within two s
 """
 WAITING_SECONDS = 5.0
 """A wait for peers is reported after this long, well before any limit, so the operator can blame a silent pod."""
+IDLE_SECONDS = 10.0
+IDLE_CPU_SECONDS = 0.02
+"""A rank is idle if its main thread has used less CPU time than this in `IDLE_SECONDS`."""
 PERCENTILE_FACTOR = 5.0
 """The limit as a multiple of the 99th percentile of the step durations.
 
@@ -114,6 +117,10 @@ class StallTimer:
     """The time for which its output has not been read."""
     unresponsive_seconds: float = 0.0
     """The part of the stall since it was asked to abort its group."""
+    idle_seconds: float = 0.0
+    """The part of the stall since it last computed or waited for a disk."""
+    cpu_when_active: float = 0.0
+    """Its CPU time at that moment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,8 +151,11 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
     excused = 0.0 < paused_seconds <= PAUSED_OUTPUT_SECONDS or sample.state == "t"  # State t means a debugger.
     counted = 0.0 if excused else max(0.0, min(elapsed, MAX_GAP_SECONDS) - starved)
     unresponsive_seconds = before.unresponsive_seconds + counted if sample.ignores_reconfigure else 0.0
+    is_active = sample.state == "D" or sample.cpu_seconds - before.cpu_when_active >= IDLE_CPU_SECONDS
     return replace(
         before,
+        idle_seconds=0.0 if is_active else before.idle_seconds + counted,
+        cpu_when_active=sample.cpu_seconds if is_active else before.cpu_when_active,
         sample=sample,
         stalled_seconds=before.stalled_seconds + counted,
         paused_seconds=paused_seconds,
@@ -177,6 +187,11 @@ def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | N
     if not timers:
         return None
     return all(timer.stalled_seconds >= WAITING_SECONDS and _build_stall(policy, timer).is_waiting for timer in timers)
+
+
+def is_idle(timer: StallTimer) -> bool:
+    """Return whether a rank shows no sign of work. One that waits for a GPU polls, and so is never idle."""
+    return timer.idle_seconds >= IDLE_SECONDS
 
 
 def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:

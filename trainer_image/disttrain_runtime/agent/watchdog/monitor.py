@@ -63,6 +63,11 @@ class Watchdog:
         """Whether this pod's ranks are the whole group."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no rank has computed or waited for a disk for a while."""
+        return bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
+
     def close(self) -> None:
         """Stop sampling."""
         self._poll_timer.cancel()

@@ -1,0 +1,144 @@
+"""Decides when a method of recovery has failed, so that the next one must be tried.
+
+The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. A method is pending until all
+ranks have made a new step. An error or a stall before that is attributed to the method, and `restart.fall_back` starts
+the next incarnation without charging a failure. An error of the program recurs with the last method, and counts then.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
+from disttrain_operator.core import group, program, script_health, timing
+from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
+
+BASE_TIMEOUT_SECONDS = 120.0
+STARTUP_FACTOR = 2.0
+"""The default timeout is the base plus this multiple of the program's startup time, which a replacement repeats."""
+BUSY_FACTOR = 10
+"""Survivors that still compute, as in an evaluation or while they skip data, get this multiple of the timeout."""
+MAX_ATTEMPTS = 4
+"""The incarnation of a recovery from which a checkpoint that fails its checks counts as a failure."""
+_METHOD_ERRORS = frozenset({
+    FailureClass.CODE, FailureClass.ENTRYPOINT, FailureClass.OOM, FailureClass.DIVERGENCE, FailureClass.HANG,
+    FailureClass.NETWORK,
+})  # fmt: skip
+"""The failures that state from a survivor can cause."""
+_EXTERNAL_SIGNAL_CODES = (137, 143)
+"""The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
+_SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT)
+
+
+def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode | None:
+    """Return the method of the current incarnation, unless it has led to a new step or there is nothing to recover.
+
+    Args:
+        snapshot: The observed state.
+        status: The status with the latest reports applied.
+    """
+    last, report = status.last_recovery, _get_first_report(snapshot)
+    if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
+        return None
+    if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
+        is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
+        return RecoveryMode.IN_PROCESS if status.joins_survivors and is_known else None
+    if status.joins_survivors:
+        return RecoveryMode.IN_PROCESS
+    if last.method is None and snapshot.job.spec.runs_task and not group.must_restart_ranks(status):
+        return RecoveryMode.IN_PROCESS
+    return next((method for method in _SURVIVOR_METHODS if method == last.method), RecoveryMode.CHECKPOINT)
+
+
+def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> RecoveryMode | None:
+    """Return the method that may have caused a failure, or None if it is a failure of its own, such as a lost pod."""
+    method, last = find_pending_method(snapshot, status), status.last_recovery
+    if cause.failure_class is FailureClass.RECOVERY:
+        if method is not RecoveryMode.CHECKPOINT or last is None:
+            return method
+        # The ranks reject a checkpoint that fails their checks, so the next attempt takes an older one.
+        has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
+        return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
+    if snapshot.job.spec.runs_task and method is RecoveryMode.IN_PROCESS:
+        return None  # A task's rank starts in the same way with any method, so it is enough to replace that rank.
+    is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES
+    return method if method in _SURVIVOR_METHODS and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
+
+
+def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
+    """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
+    method = find_pending_method(snapshot, status)
+    if snapshot.job.spec.runs_task or method not in _SURVIVOR_METHODS:
+        return None
+    report, pods = _get_first_report(snapshot), group.member_pods(snapshot).values()
+    if report is None and is_true(status.conditions, ConditionType.RUNNING):
+        return None  # The operator has restarted, and does not know yet how far the ranks are.
+    is_restored = report is not None and report.restore is not None
+    if status.joins_survivors and not is_restored:
+        if finished := next((pod for pod in pods if group.is_finished(pod, status.incarnation)), None):
+            return f"the ranks in {finished.name} ended without joining the group"
+        if not any(_may_have_kept_ranks(pod, status.incarnation) for pod in pods):
+            return "no surviving rank is left in its training loop"
+    if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
+        return stall.message
+    timeout = _compute_timeout(snapshot)
+    if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
+        if method is not RecoveryMode.IN_PROCESS:
+            return None  # The next method would repeat that work, and lose steps.
+        timeout *= BUSY_FACTOR
+    if (deadline := _find_deadline(status, timeout, now)) is None or deadline > now:
+        return None
+    problem = "the ranks made no new step" if is_restored else "the state was not restored"
+    return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.inProcessTimeoutSeconds)"
+
+
+def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+    """Return when the pending method may time out."""
+    if snapshot.job.spec.runs_task or find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
+        return None
+    deadline = _find_deadline(status, _compute_timeout(snapshot), now)
+    return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
+
+
+def _find_deadline(status: Status, timeout: timedelta, now: datetime) -> datetime | None:
+    """Leave out the wait for pods, because any other method would wait for them too."""
+    running = find(status.conditions, ConditionType.RUNNING)
+    return timing.wait_end(running.since, timeout, now) if running is not None and running.status == "True" else None
+
+
+def _compute_timeout(snapshot: JobSnapshot) -> timedelta:
+    job = snapshot.job
+    default = BASE_TIMEOUT_SECONDS + STARTUP_FACTOR * (job.status.startup_seconds or 0.0)
+    return job.spec.in_process_timeout or timedelta(seconds=default)
+
+
+def _get_first_report(snapshot: JobSnapshot) -> Report | None:
+    """Return the current report of rank zero's pod, which is the only one that has the restore and the progress."""
+    pod = group.member_pods(snapshot).get(0)
+    report = pod.report if pod is not None else None
+    return report if report is not None and report.incarnation == snapshot.job.status.incarnation else None
+
+
+def _has_new_step(report: Report, status: Status) -> bool:
+    restore, progress = report.restore, report.progress
+    if restore is None:
+        return progress is not None
+    if program.is_earlier_call(restore, status):
+        return False
+    if status.joins_survivors and restore.call > 1 and restore.source != "survivor":
+        return True  # The script has gone on to its next training call.
+    if report.recovery is not None and report.recovery.step == restore.step:
+        return True
+    return progress is not None and progress.step > restore.step  # A start at step 0 has no checks to report.
+
+
+def _may_have_kept_ranks(pod: Pod, incarnation: int) -> bool:
+    if pod.exit is not None or pod.lost is not None:
+        return False
+    if pod.agent is None or not pod.agent.connected:
+        return pod.incarnation < incarnation
+    report = pod.agent.report
+    return (report.kept_ranks if report.incarnation == incarnation else report.in_process_ranks) > 0
