@@ -58,6 +58,8 @@ class JobIdentity:
     job: str = LOCAL_JOB
     job_uid: str = LOCAL_JOB
     incarnation: int = 1
+    rejects_survivors_since: int = 0
+    """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
     record: RunRecord | None = field(default=None, compare=False)
     """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
 
@@ -94,6 +96,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             job=env.get(contract.PREFIX + "JOB", LOCAL_JOB),
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
+            rejects_survivors_since=int(env.get(contract.REJECTS_SURVIVORS_SINCE, "0")),
             record=build_record(job_uid, run, env),
         ),
         run=run,

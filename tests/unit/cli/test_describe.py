@@ -166,7 +166,7 @@ def test_starting_over_is_not_called_a_recovery(recovered: FakeApi, cli: Cli) ->
     recovered.status("mnist", recovery={"count": 1, "last": last}, instrumentation=attached)
     output = " ".join(cli("describe", "mnist").out.split())
     assert "started over from step 0, 35 steps lost" in output and "recovered" not in output
-    assert "in-process recovery did not complete: no surviving rank is left" in output
+    assert "methods that were given up: no surviving rank is left" in output
     assert "Trainer: all ranks restart from the newest verified checkpoint after a failure; FSDP shards" in output
 
 

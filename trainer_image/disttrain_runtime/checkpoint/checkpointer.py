@@ -409,26 +409,31 @@ class Checkpointer:
         except (OSError, ValueError) as error:
             logger.warning("the result was saved in shards, but not as one model.safetensors: %s", error)
 
-    def save_without_group(self, step: int, now: float) -> None:
+    def save_without_group(self, step: int, now: float, *, is_awaited: bool = False) -> None:
         """Save `step` on a rank that must stop between two groups, even if rank zero is gone.
 
         A collective save is impossible without a group, so in that case only the current write is completed.
+        `is_awaited` means that all ranks restart from the result. Older checkpoints are then kept, in case that fails.
         """
-        if step < 0 or self.is_collective:  # A negative step means that this rank has no state.
-            self.wait_for_writes()
-        elif self._saver is not None:
+        self.wait_for_writes()
+        if step <= 0 or step == self._restored_step or self.is_collective or self._config.job_dir is None:
+            return
+        if self._saver is not None and not is_awaited:
             self.save_and_wait(step, now)
-        elif self._config.job_dir is not None:
-            timeout = self._config.run.grace_seconds / 2  # The other half is for the save itself.
-            event = emergency.save(
-                self._config.job_dir,
-                self._store.holder,
-                self._add_record(self._state.state_dict()),
-                self._build_metadata(step),
-                timeout,
-                self._get_constants(is_complete=True),
-            )
-            self._report_events([event] if event is not None else [])
+        else:
+            self._store.save_without_group(self._store.volume, step, lambda: self._save_alone(step, is_awaited))
+
+    def _save_alone(self, step: int, is_awaited: bool) -> None:
+        event = emergency.save(
+            self._store.volume.job_dir,
+            self._store.holder,
+            self._add_record(self._state.state_dict()),
+            self._build_metadata(step),
+            self._config.run.grace_seconds / 2,  # The other half is for the save itself.
+            self._get_constants(is_complete=True),
+            is_awaited=is_awaited,
+        )
+        self._report_events([event] if event is not None else [])
 
     def wait_for_writes(self) -> None:
         """Wait for this rank's writes, without involving other ranks."""

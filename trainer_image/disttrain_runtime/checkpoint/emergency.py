@@ -1,8 +1,8 @@
-"""The emergency checkpoint of a rank other than rank zero that must stop while there is no process group.
+"""The emergency checkpoint of a rank that must stop while there is no process group.
 
 Such a rank may hold the only copy of the latest state, but it cannot know: rank zero may be alive and saving the same
 step. So it takes nothing from rank zero. It commits under the existing claim and deletes no checkpoint. Several such
-ranks take turns, and skip a step that is already saved.
+ranks take turns through `CheckpointStore.save_without_group`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_e
 from disttrain_runtime.checkpoint.writer_main import FENCED, attempt
 from disttrain_runtime.errors import FencedError
 
-EMERGENCY_LOCK = "emergency.lock"
 TAKEOVER_SECONDS = 1.0
 """A group that continues without this rank claims the volume within this time. It forms in a tenth of it."""
 _POLL_SECONDS = 0.05
@@ -37,6 +36,8 @@ def save(
     metadata: CheckpointMetadata,
     timeout: float,
     constants: Constants = NO_CONSTANTS,
+    *,
+    is_awaited: bool = False,
 ) -> Checkpoint | CheckpointProblem | None:
     """Save `state` and wait for the disk.
 
@@ -47,6 +48,7 @@ def save(
         metadata: The manifest's description of that state.
         timeout: The most seconds to wait for rank zero's writer. A file server can keep a dead node's lock forever.
         constants: What the checkpoint may share with the existing ones.
+        is_awaited: Whether all ranks restart, so that no group continues without this checkpoint.
 
     Returns:
         The outcome, or None if a newer group continues or the step is already saved.
@@ -54,22 +56,15 @@ def save(
     volume, fence = Volume(job_dir), Fence(job_dir, holder)
     try:
         deadline = time.monotonic() + TAKEOVER_SECONDS
-        while time.monotonic() < deadline:
+        while not is_awaited and time.monotonic() < deadline:
             fence.adopt_claim()
             time.sleep(_POLL_SECONDS)
-        with file_lock(job_dir / EMERGENCY_LOCK):
-            deadline = time.monotonic() + timeout
-            while (
-                time.monotonic() < deadline
-                and _is_locked(job_dir / WRITER_LOCK)
-                and not _is_saved(volume, holder, metadata.step)
-            ):
-                time.sleep(_POLL_SECONDS)
-            return (
-                None
-                if _is_saved(volume, holder, metadata.step)
-                else _write_checkpoint(job_dir, fence.adopt_claim(), state, metadata, constants)
-            )
+        deadline = time.monotonic() + timeout
+        while not _is_saved(volume, holder, metadata.step):
+            if time.monotonic() >= deadline or not _is_locked(job_dir / WRITER_LOCK):
+                return _write_checkpoint(job_dir, fence.adopt_claim(), state, metadata, constants)
+            time.sleep(_POLL_SECONDS)
+        return None
     except FencedError:
         return None
     except OSError as error:

@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import math
-from dataclasses import replace
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from disttrain_contract.decode import build, parse_object
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, RejectedError
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -35,12 +39,26 @@ from disttrain_runtime.run_record import Action, RunRecord, build_record
 from disttrain_runtime.system.durable import replace_file, sync_directory
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 
+logger = logging.getLogger(__name__)
+
 MAX_SAVE_FRACTION = 0.1
 """The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
 REJECTIONS = "rejected"
 """The directory with one file for each checkpoint that a job has failed to restore. The file holds the reason."""
 _MAX_REASON_CHARS = 480
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
+_EMERGENCY_LOCK = "emergency.lock"
+_EMERGENCY_RECORD = "emergency.json"
+
+
+@dataclass(frozen=True, slots=True)
+class _EmergencyRecord:
+    """The latest checkpoints that ranks wrote without their group. Survivors that are a step apart may write two."""
+
+    job_uid: str = ""
+    incarnation: int = 0
+    step: int = 0
+    digests: tuple[str, ...] = ()
 
 
 class CheckpointStore:
@@ -62,6 +80,7 @@ class CheckpointStore:
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._mirror: Mirror | None = None
         self._archive: Path | None = None
+        self._last_commit: Checkpoint | None = None
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
@@ -141,6 +160,11 @@ class CheckpointStore:
             The result, and the report about it.
         """
         assert self.fence is not None
+        emergency = self._read_emergency_record()
+        if 0 < self._identity.rejects_survivors_since <= emergency.incarnation:
+            for digest in emergency.digests:
+                if not self._locate_rejection(digest).exists():
+                    self.reject(digest, "a survivor wrote it, and the ranks made no new step from it")
         mirror = self._open_mirror(volume.call)
         fetch = partial(mirror.fetch, self.fence, expected) if mirror is not None else None
         result = search(
@@ -156,6 +180,8 @@ class CheckpointStore:
         path = volume.path(manifest.step)
         mark_verified(path)
         self.upload(manifest.step, volume.call)
+        if result.verified.digest in emergency.digests:
+            message = replace(message, survivor_incarnation=emergency.incarnation)
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
 
@@ -188,9 +214,11 @@ class CheckpointStore:
     def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
         if (self.volume.checkpoints / REJECTIONS).exists():
             with CheckpointReader(path) as reader:
-                rejection = self._locate_rejection(reader.read_manifest()[1])
-            if rejection.exists():
-                raise LoadFailedError(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
+                digest = reader.read_manifest()[1]
+            if (rejection := self._locate_rejection(digest)).exists():
+                # A survivor's checkpoint must not fail a job that would have started at step 0 without it.
+                kind = RejectedError if digest in self._read_emergency_record().digests else LoadFailedError
+                raise kind(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
         return verify(path, step, expected)
 
     def _locate_rejection(self, digest: str) -> Path:
@@ -213,7 +241,46 @@ class CheckpointStore:
         """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""
         self._reporter.report_checkpoint(event)
         if isinstance(event, Checkpoint):
+            self._last_commit = event
             self.upload(event.step, call, is_new=True)
+
+    def save_without_group(self, volume: Volume, step: int, save: Callable[[], object]) -> None:
+        """Call `save` unless another rank has saved `step` or a later one. Survivors take turns.
+
+        Args:
+            volume: The directory of the checkpoint.
+            step: The last step that this rank has completed.
+            save: Commits that step, and passes the outcome to `report_save`.
+
+        Raises:
+            OSError: The volume cannot be used.
+        """
+        with file_lock(volume.job_dir / _EMERGENCY_LOCK):
+            record = self._read_emergency_record()
+            if record.incarnation < self.holder.incarnation:
+                record = _EmergencyRecord(self.holder.job_uid, self.holder.incarnation)
+            if record.step >= step or self._is_saved(volume, step):
+                return
+            previous = self._last_commit
+            save()
+            if self._last_commit is not None and self._last_commit is not previous:
+                record = replace(record, step=step, digests=(*record.digests, self._last_commit.digest))
+                replace_file(volume.job_dir / _EMERGENCY_RECORD, json.dumps(asdict(record)).encode())
+                logger.info("saved step %d without the other ranks", step)
+
+    def _is_saved(self, volume: Volume, step: int) -> bool:
+        """Return whether `step` was committed during the life of this process. An older one may have been skipped."""
+        with suppress(RejectedError), CheckpointReader(volume.path(step)) as reader:
+            manifest, first = reader.read_manifest()[0], self._config.identity
+            return manifest.job_uid == first.job_uid and manifest.incarnation >= first.incarnation
+        return False
+
+    def _read_emergency_record(self) -> _EmergencyRecord:
+        with suppress(OSError, ValueError):
+            record = build(_EmergencyRecord, parse_object((self.volume.job_dir / _EMERGENCY_RECORD).read_bytes()))
+            if record.job_uid == self._identity.job_uid:
+                return record
+        return _EmergencyRecord()
 
     # Remote storage. Without `spec.checkpoint.remote`, and on ranks other than zero, these methods do nothing.
 

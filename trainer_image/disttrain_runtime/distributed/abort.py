@@ -32,8 +32,8 @@ _MAX_IDLE_CHECKS = 8
 class GroupSockets:
     """The sockets that this process opens after the object is created. Create it just before forming a group."""
 
-    def __init__(self) -> None:
-        self._preexisting = _list_sockets()
+    def __init__(self, *, includes_existing: bool = False) -> None:
+        self._preexisting = {} if includes_existing else _list_sockets()
         self._frozen: dict[int, str] | None = None
         self._last_traffic: list[tuple[int, int]] | None = None
         self._idle_checks = 0

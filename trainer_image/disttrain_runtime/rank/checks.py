@@ -58,6 +58,10 @@ class RecoveryChecks:
         """Whether training in the current process group continues from an earlier state."""
         return self._step > 0
 
+    def is_unverified(self, step: int) -> bool:
+        """Return whether `step` was made after the restore, and the ranks have not compared their results yet."""
+        return self.is_pending and step > self._step
+
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
         self._checked.append(check.value)

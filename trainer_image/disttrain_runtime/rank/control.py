@@ -50,10 +50,15 @@ class ControlChannel:
         """Return whether a newer incarnation than this one was announced."""
         return self._latest is not None and self._latest.incarnation > incarnation
 
+    @property
+    def must_restart(self) -> bool:
+        """Whether the next group consists of new processes."""
+        return self._latest is not None and self._latest.must_restart
+
     def wait_for_environment(self, incarnation: int, is_cancelled: Callable[[], bool]) -> Mapping[str, str] | None:
-        """Wait for this rank's environment in a newer incarnation. Return None if cancelled or the agent is gone."""
+        """Wait for this rank's environment in a newer incarnation. Return None if cancelled or none will come."""
         with self._changed:
-            while not is_cancelled():
+            while not is_cancelled() and not self.must_restart:
                 latest = self._latest
                 if latest is not None and latest.incarnation > incarnation and latest.environment is not None:
                     return latest.environment

@@ -69,6 +69,7 @@ class RankRuntime:
         self._aborted_sockets: GroupSockets | None = None
         # Held from the decision to abort until the abort is done, so that it never hits the sockets of the next group.
         self._abort_lock = threading.Lock()
+        self._has_left_group = False
         self._last_position = heartbeat.at
         self._control: ControlChannel | None = None
         fd = config.report_fd
@@ -80,6 +81,11 @@ class RankRuntime:
     def can_reconfigure(self) -> bool:
         """Whether an agent can assign this process to another group when the current one fails."""
         return self._control is not None and not self._is_recovery_disabled
+
+    @property
+    def must_restart(self) -> bool:
+        """Whether the agent has announced that all ranks restart, after a survivor has saved its state."""
+        return self._control is not None and self._control.must_restart
 
     def disable_recovery(self) -> None:
         """Make every failure of the group end this process, because its program could not continue in another one."""
@@ -114,6 +120,7 @@ class RankRuntime:
             PeerGoneError: The group was superseded, or this rank was asked to stop, before all ranks had joined.
         """
         self._is_finished = False
+        self._has_left_group = False
         if self.can_reconfigure:
             configure_nccl_for_recovery()
         self.heartbeat.begin()
@@ -130,6 +137,7 @@ class RankRuntime:
     def leave_failed_group(self) -> None:
         """Abort the current group, which also releases the peers that wait for this rank, and leave it."""
         with self._abort_lock:
+            self._has_left_group = True
             self._abort()
         leave_group()
         self._set_sockets(None)
@@ -153,7 +161,7 @@ class RankRuntime:
         """Wait until the agent assigns this process a rank in a newer incarnation, and update `config`.
 
         Returns:
-            False if the rank was asked to stop, or the agent has gone, before that.
+            False if the rank was asked to stop or to restart, or the agent has gone, before that.
         """
         assert self._control is not None, "only an agent can assign a rank"
         self.heartbeat.enter(Phase.RECONFIGURING)
@@ -181,6 +189,7 @@ class RankRuntime:
         self._exit_code = failure.exit_code
         self.reporter.report_failure(failure)
         with self._abort_lock:
+            self._has_left_group = True
             self._abort()  # Otherwise two ranks that fail together wait for each other to close.
         if not keep_group:
             with suppress(Exception):
@@ -234,6 +243,11 @@ class RankRuntime:
             # The heartbeat is compared too, because NCCL's traffic does not show on the TCP sockets.
             previous, self._last_position = self._last_position, self.heartbeat.at
             if not self.is_superseded():
+                return
+            if self.must_restart:
+                # The rank may wait in a group of the script's own, whose sockets are not known. It exits anyway.
+                if not self._has_left_group and self._last_position == previous:
+                    abort_group(GroupSockets(includes_existing=True))
                 return
             if self._is_finished:
                 # The script is past `TrainingContext.run`, so the next group would wait for this rank forever.

@@ -333,7 +333,11 @@ class TrainingContext:
         message = f"after a failure all ranks restart, without in-process recovery: {obstacle}"
         if not run.in_process_recovery or self.world_size == 1:
             message = ""  # Nothing is missing that the job has asked for.
-        return Instrumentation(integration=_INTEGRATION, recovery=self._restart_mode, message=message)
+        mode = self._restart_mode
+        if message and mode is RecoveryMode.CHECKPOINT and not self.engine.checkpointer.is_collective:
+            mode = RecoveryMode.SURVIVOR_CHECKPOINT
+        self.engine.restart_mode = mode
+        return Instrumentation(integration=_INTEGRATION, recovery=mode, message=message)
 
     @property
     def _restart_mode(self) -> RecoveryMode:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 from disttrain_contract.env import ResumePolicy
-from disttrain_contract.messages import Progress
+from disttrain_contract.messages import Progress, RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.lazy import read_tensors
@@ -74,6 +74,7 @@ class RecoveryEngine:
         step: The number of completed steps, or NO_STATE.
         last_sync_step: The step of the last sync point, from which training resumes after a failure.
         total_steps: The step at which training ends, if it is known. Hooks may change it on all ranks together.
+        restart_mode: How the ranks recover if they cannot join another group.
         group: The current process group. Like `progress`, it is replaced for each group.
     """
 
@@ -92,6 +93,7 @@ class RecoveryEngine:
         self._last_finalized_step = NO_STATE
         self._step_start = 0.0
         self._keeps_group = False
+        self.restart_mode = RecoveryMode.CHECKPOINT
         self._coordinator = Coordinator()
         self._verifier = RestoreVerifier(state, self.checks)
         self.checkpointer = Checkpointer(
@@ -165,9 +167,9 @@ class RecoveryEngine:
     # The methods of `GroupClient`
 
     @property
-    def outlives_group(self) -> bool:
-        """Whether this process is still of use after its group has failed."""
-        return self._runtime.can_reconfigure
+    def recovery_mode(self) -> RecoveryMode:
+        """What this rank would do if a peer failed now."""
+        return RecoveryMode.IN_PROCESS if self._runtime.can_reconfigure else self.restart_mode
 
     def release_group(self) -> int:
         """Return the step to which the state can be rolled back, or NO_STATE."""
@@ -182,12 +184,14 @@ class RecoveryEngine:
         self.checkpointer.wait_for_writes()
         self._hooks.before_save(self)
 
-    def save_without_group(self) -> None:
+    def save_without_group(self, *, is_awaited: bool) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
         state = self._state
         state.rollback()
+        if self.last_sync_step > 0:  # The checkpoint would record the digests of whatever the rollback has produced.
+            self._verifier.verify("this rank's snapshot", {})
         if digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]:
-            self.checkpointer.save_without_group(self.last_sync_step, self._clock())
+            self.checkpointer.save_without_group(self.last_sync_step, self._clock(), is_awaited=is_awaited)
 
     # Restoring the state in a new group
 

@@ -1,7 +1,8 @@
 """The loop that carries a rank from one process group to the next.
 
 `RecoveryEngine` and `TrainingSession` are its clients. They know what the state is and how to train. This module
-decides what follows an error: the rank waits for the next group, or saves its state alone, or fails.
+decides what follows an error: the rank waits for the next group, or saves its state alone, or fails. The operator
+chooses the method of recovery, so a survivor keeps its state until the ranks have made a new step with it.
 """
 
 from __future__ import annotations
@@ -11,9 +12,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn, Protocol, TypeVar
 
+from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import is_group_aborted
 from disttrain_runtime.distributed.state_transfer import NO_STATE
-from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, is_peer_failure
+from disttrain_runtime.errors import (
+    FencedError,
+    PeerStoppedError,
+    RecoveryError,
+    TrainingStopped,
+    UsageError,
+    WorkerError,
+    is_peer_failure,
+)
 from disttrain_runtime.rank.runtime import RankRuntime
 
 logger = logging.getLogger(__name__)
@@ -28,14 +39,14 @@ class GroupClient(Protocol):
         """The number of completed steps, or NO_STATE."""
 
     @property
-    def outlives_group(self) -> bool:
-        """Whether this process is still of use after its group has failed."""
+    def recovery_mode(self) -> RecoveryMode:
+        """What this rank would do if a peer failed now."""
 
     def release_group(self) -> int:
         """Give up the interrupted step, and return the last step whose state is intact, or NO_STATE."""
 
-    def save_without_group(self) -> None:
-        """Write a checkpoint of that step, unless another rank has done so."""
+    def save_without_group(self, *, is_awaited: bool) -> None:
+        """Write a checkpoint of that step unless another rank has. `is_awaited` means that a restart waits for it."""
 
     def handle_failure(self, error: BaseException) -> None:
         """Report the error that ends training, and wait for the writes that are in progress."""
@@ -45,16 +56,22 @@ def run_in_groups(runtime: RankRuntime, client: GroupClient, train: Callable[[],
     """Call `train` until it returns. Each call forms a group, restores the state and trains. Collective.
 
     Raises:
-        TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
+        TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
+            that was possible.
         Exception: A failure of this rank, or of a peer if this rank cannot join another group.
     """
+    interrupted_step = NO_STATE
     try:
         while True:
             try:
                 return train()
             except Exception as error:
-                if not _wait_for_next_group(runtime, client, error):
+                if not _can_survive(runtime, client, error, interrupted_step):
                     raise
+                intact_step = _leave_group(runtime, client, error)
+                if client.recovery_mode is not RecoveryMode.IN_PROCESS or not runtime.wait_for_reconfigure():
+                    _save_and_exit(runtime, client, error, intact_step)
+                interrupted_step = client.step if intact_step != NO_STATE else NO_STATE
     except (TrainingStopped, KeyboardInterrupt):
         raise
     except BaseException as error:
@@ -67,18 +84,54 @@ def run_in_groups(runtime: RankRuntime, client: GroupClient, train: Callable[[],
         raise
 
 
-def _wait_for_next_group(runtime: RankRuntime, client: GroupClient, error: Exception) -> bool:
-    """Survive a peer's failure. Return False if the error is this rank's own, or no next group will come."""
-    if not client.outlives_group or not (is_peer_failure(error) or is_group_aborted()):
+def _can_survive(runtime: RankRuntime, client: GroupClient, error: Exception, interrupted_step: int) -> bool:
+    """Return whether this rank's state is still of use. `interrupted_step` is where it left the previous group."""
+    mode = client.recovery_mode
+    if mode not in (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT):
         return False
+    if isinstance(error, PeerStoppedError):
+        return mode is RecoveryMode.IN_PROCESS  # The group has saved this step.
+    if is_peer_failure(error) or is_group_aborted():
+        return True
+    if isinstance(error, WorkerError) and not isinstance(error, RecoveryError | UsageError):
+        return False
+    # Until the first new step, a survivor's own error may come from entering the script's loop a second time.
+    is_recovering = interrupted_step != NO_STATE and (client.step <= interrupted_step or runtime.checks.is_pending)
+    is_script = runtime.config.run.entrypoint is None
+    return runtime.must_restart or (is_recovering and (is_script or isinstance(error, RecoveryError)))
+
+
+def _leave_group(runtime: RankRuntime, client: GroupClient, error: Exception) -> int:
+    """Abort the group, tell the agent, and return the last step whose state is intact, or NO_STATE."""
+    if not (is_peer_failure(error) or is_group_aborted() or runtime.must_restart):
+        logger.warning("this rank failed before its first step after the recovery", exc_info=error)
+        # The cause must reach the agent before the errors that the abort raises on the other ranks.
+        runtime.report_group_aborted(error, to_optional_step(client.step), None)
+        runtime.leave_failed_group()
+        return client.release_group()
     runtime.leave_failed_group()
     intact_step = client.release_group()
     if not runtime.stop_requested:
         runtime.report_group_aborted(error, to_optional_step(client.step), to_optional_step(intact_step))
-        if runtime.wait_for_reconfigure():
-            return True
-    client.save_without_group()
-    return False
+    return intact_step
+
+
+def _save_and_exit(runtime: RankRuntime, client: GroupClient, error: Exception, intact_step: int) -> NoReturn:
+    """Write a survivor's checkpoint on a rank that joins no further group."""
+    is_awaited = runtime.must_restart or client.recovery_mode is RecoveryMode.SURVIVOR_CHECKPOINT
+    if not runtime.checks.is_unverified(intact_step):
+        runtime.heartbeat.enter(Phase.SAVING)
+        try:
+            client.save_without_group(is_awaited=is_awaited)
+        except FencedError:
+            pass  # A newer group continues without this rank.
+        except Exception:  # This must not take the place of the failure that the rank reports.
+            logger.exception("step %d could not be saved without the other ranks", intact_step)
+    if not is_awaited:
+        raise error
+    if not runtime.stop_requested:  # The agent would take the exit for a failure of the script.
+        runtime.report_failure(error, to_optional_step(intact_step))
+    raise TrainingStopped from None
 
 
 def stop_group(
@@ -93,7 +146,7 @@ def stop_group(
         save: Saves the current step. Its argument says whether to wait for the disk. A survivor does not, because
             `save_without_group` waits if no next group comes.
     """
-    is_exiting = runtime.stop_requested or not client.outlives_group
+    is_exiting = runtime.stop_requested or client.recovery_mode is not RecoveryMode.IN_PROCESS
     save(is_exiting)
     if is_exiting and runtime.config.rank_info.rank == 0:
         logger.info("stopped at step %d after SIGTERM", client.step)

@@ -6,7 +6,8 @@ hooks. It joins the parts that `RecoveryEngine` also uses: `RankRuntime`, state 
 When a peer fails, the exception unwinds the framework's loop. The rank keeps its state, joins the next group, gives
 that state to the replacement and enters the loop again. The state to which it returns is that of the last optimizer
 step: the weights are still those, the client has a snapshot of the small things, and just before each optimizer step
-the ranks exchange what differs between them. Whenever that is not enough, all ranks restart from the checkpoint.
+the ranks exchange what differs between them. Whenever that is not enough, a survivor writes that state as a
+checkpoint, and all ranks restart.
 """
 
 from __future__ import annotations
@@ -30,8 +31,6 @@ from torch import Tensor
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Instrumentation, RecoveryMode
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.emergency import EMERGENCY_LOCK
-from disttrain_runtime.checkpoint.fence import file_lock
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints, StartingPoint
 from disttrain_runtime.distributed.group import Group, destroy_groups
 from disttrain_runtime.distributed.state_transfer import (
@@ -43,7 +42,6 @@ from disttrain_runtime.distributed.state_transfer import (
     unpack_state,
 )
 from disttrain_runtime.errors import (
-    FencedError,
     LaunchError,
     PeerGoneError,
     RecoveryError,
@@ -74,7 +72,6 @@ T_co = TypeVar("T_co", covariant=True)
 STATE_FILE = "disttrain_state"
 """The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
 _FLAGS = struct.Struct(f"={len(ControlFlags().to_ints())}q")
-_EMERGENCY_MARKER = "emergency.step"
 _MAX_SNAPSHOTS_PER_STEP = 16
 
 
@@ -342,10 +339,9 @@ class TrainingSession:
 
     def _announce(self) -> None:
         """Tell the agent whether to keep this process after a failure, which is useful only while it has state."""
-        mode = RecoveryMode.CHECKPOINT if self.checkpoints.is_enabled else RecoveryMode.RESTART
         message = Instrumentation(
             integration=self._integration,
-            recovery=RecoveryMode.IN_PROCESS if self.outlives_group else mode,
+            recovery=self.recovery_mode,
             message="; ".join(self._notes),
             can_resize=False,
         )
@@ -369,9 +365,14 @@ class TrainingSession:
     # The methods of `GroupClient`
 
     @property
-    def outlives_group(self) -> bool:
-        """Whether this process is still of use after its group has failed."""
-        return self._sync_point is not None and self._is_recoverable
+    def recovery_mode(self) -> RecoveryMode:
+        """What this rank would do if a peer failed now."""
+        if self._sync_point is not None and self._is_recoverable:
+            return RecoveryMode.IN_PROCESS
+        if not self.checkpoints.is_enabled:
+            return RecoveryMode.RESTART
+        can_save = self._sync_point is not None and self.write_without_group is not None
+        return RecoveryMode.SURVIVOR_CHECKPOINT if can_save else RecoveryMode.CHECKPOINT
 
     def release_group(self) -> int:
         """Return to the last completed step, and return its number."""
@@ -390,35 +391,25 @@ class TrainingSession:
         if isinstance(error, WorkerError):
             self._runtime.report_failure(error, self.step)
 
-    def save_without_group(self) -> None:
+    def save_without_group(self, *, is_awaited: bool) -> None:
         """Write a checkpoint of the last completed step, unless another rank has done so."""
-        if self._sync_point is not None:
-            with suppress(FencedError, OSError):  # A newer group continues without this rank, or the volume has failed.
-                self._save_without_group(self._sync_point)
-
-    def _save_without_group(self, point: _SyncPoint) -> None:
-        """Save on a rank that must stop between two groups. The survivors take turns, and the first one does it."""
-        checkpoints, identity = self.checkpoints, self._runtime.config.identity
-        if self.job_dir is None or self.write_without_group is None:
-            return
-        self.heartbeat.enter(Phase.SAVING)
-        checkpoints.wait()
+        self.checkpoints.wait()
         if missing := self._state.describe_missing():
-            logger.warning("this rank cannot save step %d alone, because %s", point.step, missing)
-            return
-        marker, saved = self.job_dir / _EMERGENCY_MARKER, f"{identity.job_uid} {identity.incarnation} {point.step}"
-        with file_lock(self.job_dir / EMERGENCY_LOCK):
-            if checkpoints.committed_step == point.step or (marker.exists() and marker.read_text() == saved):
-                return
-            if (draft := checkpoints.create_draft(point.step)) is not None:
-                self._write_error = None
-                with self.catch_write_errors():
-                    self.write_without_group(draft, point.snapshot, point.locals)
-                    self._state.write_all_ranks(draft)
-                self._commit(draft, self._write_error)
-                if checkpoints.finish():
-                    marker.write_text(saved)
-                    logger.info("saved step %d without the other ranks", point.step)
+            logger.warning("this rank cannot save step %d alone, because %s", self.step, missing)
+        elif self._sync_point is not None and self.write_without_group is not None:
+            self.checkpoints.save_without_group(self._sync_point.step, self._write_sync_point)
+        if not is_awaited:  # Otherwise the next rank zero uploads it.
+            self.checkpoints.finish()
+
+    def _write_sync_point(self, draft: Path) -> None:
+        point = self._sync_point
+        assert point is not None
+        assert self.write_without_group is not None
+        self._write_error = None
+        with self.catch_write_errors():
+            self.write_without_group(draft, point.snapshot, point.locals)
+            self._state.write_all_ranks(draft)
+        self._commit(draft, self._write_error)
 
     # Restoring the state in a new group
 
@@ -457,6 +448,8 @@ class TrainingSession:
         if self.group.is_rank_zero:
             message = json.dumps(asdict(self.checkpoints.restore(named_checkpoint, read_step)), default=str).encode()
         fields = json.loads(self.group.broadcast_bytes(message))
+        name = self.checkpoints.find_call_name().encode() if self.group.is_rank_zero else None
+        self.checkpoints.set_call_name(self.group.broadcast_bytes(name).decode())
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
         if checkpoint.changed_settings:
             self.checks.add_unchecked(f"the effect of settings that have changed ({checkpoint.changed_settings})")
@@ -601,12 +594,12 @@ class TrainingSession:
     def run_sync_point(self) -> ControlFlags:
         """Report progress if that is due, and return whether the client must now `save` or `stop`. Collective."""
         flags, self._flags = self._flags, ControlFlags()
-        if flags.report or flags.stop:
-            self._report(is_final=bool(flags.stop))
         if not self._has_checked_replicas:
             self._check_replicas()
         if self.checks.is_pending:
             self._publish_checks()
+        if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
+            self._report(is_final=bool(flags.stop))
         self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
         return flags

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, Restore
+from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, RecoveryReport, Restore
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction
 from support.snapshots import (
@@ -36,6 +37,7 @@ FROM_SURVIVOR = Restore(step=25, source="survivor")
 
 def survivor(index: int, incarnation: int = 1, state: AgentState = AgentState.RUNNING, **fields: Any) -> Pod:
     fields = {"instrumentation": TRAINER, "in_process_ranks": 1, "kept_ranks": int(incarnation > 1), **fields}
+    fields.setdefault("ranks_with_state", fields["in_process_ranks"])
     return make_pod(index, make_report(incarnation, state, **fields))
 
 
@@ -134,7 +136,7 @@ def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     job.plan(21 + seconds, *pods)
     assert_fallback(job, f"within {seconds} s")
     assignments = get_assignments(job.plan(200, *pods)).values()
-    assert [(a.planned, a.joins_survivors, a.membership) for a in assignments] == [(True, False, None)] * 2, "they save"
+    assert [(a.joins_survivors, a.membership) for a in assignments] == [(False, None)] * 2, "they save"
     job.plan(201, idle(0, 3), idle(1, 3))
     restored = make_report(3, step=26, restore=Restore(step=20, source="volume"), instrumentation=TRAINER)
     job.plan(220, make_pod(0, restored), survivor(1, 3, kept_ranks=0))
@@ -156,18 +158,83 @@ def test_error_after_fallback_is_charged() -> None:
     assert (job.status.attempts, job.recovery.failure_class) == (2, FailureClass.CODE)
 
 
-def test_error_after_restore_is_charged() -> None:
+def test_error_after_new_step_is_charged() -> None:
     job = start_joining()
-    job.plan(22, survivor(0, 2, restore=FROM_SURVIVOR), crashed(1, 2))
+    job.plan(22, survivor(0, 2, restore=FROM_SURVIVOR, recovery=RecoveryReport(step=25)), crashed(1, 2))
     assert (job.status.attempts, job.status.joins_survivors) == (2, True)
 
 
-def test_no_timeout_after_restore() -> None:
+def test_no_timeout_while_ranks_compute() -> None:
     job = start_joining()
     job.plan(1000, survivor(0, 2, restore=FROM_SURVIVOR), survivor(1, 2, kept_ranks=0))
     unconnected = make_pod(0, make_report(0, AgentState.IDLE), connected=False, silent=1.0)
     job.plan(2000, unconnected, survivor(1, 2, kept_ranks=0))
     assert job.status.incarnation == 2
+
+
+@pytest.mark.parametrize(("is_idle", "seconds"), [(True, 140), (False, 1400)])
+def test_fallback_without_new_step(is_idle: bool, seconds: int) -> None:
+    job = start_joining()
+    pods = survivor(0, 2, restore=FROM_SURVIVOR, is_idle=is_idle), survivor(1, 2, is_idle=True)
+    assert job.plan(20 + seconds, *pods).requeue_at is not None and job.status.incarnation == 2
+    job.plan(21 + seconds, *pods)
+    assert_fallback(job, f"no new step within {seconds} s")
+
+
+def test_step_after_start_at_zero_completes_recovery() -> None:
+    job = start_joining()
+    job.plan(5000, survivor(0, 2, step=1, restore=Restore(step=0, source="none")), survivor(1, 2))
+    assert job.status.incarnation == 2
+
+
+def test_methods_are_tried_in_order() -> None:
+    job = start_joining()
+    job.plan(22, survivor(0, 2, restore=FROM_SURVIVOR), crashed(1, 2, failed("first", FailureClass.SIGNAL, 134)))
+    saved = Restore(step=25, source="volume", survivor_incarnation=2)
+    job.plan(23, survivor(0, 3, restore=saved), crashed(1, 3, failed("second")))
+    assignments = get_assignments(job.plan(24, idle(0, 4), idle(1, 4))).values()
+    assert [a.membership and a.membership.rejects_survivors_since for a in assignments] == [1, 1]
+    job.plan(25, survivor(0, 4, step=26, restore=Restore(step=20, source="volume")), survivor(1, 4))
+    assert (job.recovery.method, job.recovery.lost_steps, job.status.attempts) == ("Checkpoint", 5, 1)
+    assert re.fullmatch("InProcess: .*first; SurvivorCheckpoint: .*second", job.recovery.fallback or "")
+    assert len(job.status.node_failures) == len(fail_rank_one().status.node_failures)
+
+
+@pytest.mark.parametrize("kind", [FailureClass.RECOVERY, FailureClass.CODE])
+@pytest.mark.parametrize("message", ["it fails", "attempt {} fails"])
+def test_lasting_error_fails_the_job(kind: FailureClass, message: str) -> None:
+    job = start_joining()
+    for attempt in range(1, 20):
+        number = job.status.incarnation
+        error = replace(failed(message.format(attempt), kind, ago=2.0), step=25)
+        job.plan(
+            1000 * attempt,
+            survivor(0, number),
+            replace(crashed(1, number, error), uid=f"new-{attempt}", incarnation=number),
+        )
+    assert job.status.state == "Failed"
+
+
+def test_task_restarts_after_failed_check() -> None:
+    job = CommandJob()
+    job.job = replace(job.job, spec=replace(job.job.spec, runs_task=True))
+    job.plan(10, survivor(0, step=25), crashed(1, failure=KILLED))
+    pods = survivor(0, 2), crashed(1, 2, failed("it differs", FailureClass.RECOVERY))
+    job.plan(11, *pods)
+    assert_fallback(job, "InProcess: ")
+    assert [(a.restarts_task, a.membership) for a in get_assignments(job.plan(12, *pods)).values()] == [
+        (True, None)
+    ] * 2
+
+
+def test_finished_call_does_not_complete_recovery() -> None:
+    job = CommandJob(workers=1, claim=ClaimSpec(name="claim"))
+    saved = replace(make_checkpoint(7), path="/checkpoints/mnist/checkpoints/call-0002/step-00000007")
+    job.plan(10, survivor(0, step=7, checkpoint=saved))
+    job.plan(11, crashed(0))
+    job.plan(12, survivor(0, 2, step=40, restore=Restore(step=40, source="volume", call=1)))
+    job.plan(13, survivor(0, 2, step=8, restore=Restore(step=7, source="volume", call=2, survivor_incarnation=1)))
+    assert (job.recovery.method, job.recovery.restored_step) == ("SurvivorCheckpoint", 7)
 
 
 def test_refusal_of_survivor_is_not_the_root_cause() -> None:
@@ -187,7 +254,11 @@ def test_shrinking_restarts_ranks_that_cannot_resize(can_resize: bool) -> None:
     job, pod = CommandJob(min_workers=1), survivor(0, instrumentation=replace(TRAINER, can_resize=can_resize))
     job.plan(10, pod, dead(1))
     (assignment,) = get_assignments(job.plan(10, pod)).values()
-    assert (job.status.members, assignment.joins_survivors, assignment.planned) == ((0,), can_resize, not can_resize)
+    assert (job.status.members, assignment.joins_survivors, assignment.membership is None) == (
+        (0,),
+        can_resize,
+        not can_resize,
+    )
 
 
 def test_status_keeps_the_mode_of_training() -> None:

@@ -19,6 +19,7 @@ from disttrain_runtime.agent.state_machine import (
     SigtermReceived,
     StartRanks,
     TerminateRanks,
+    Tick,
 )
 from tests.support.harness.agent_simulator import EVENTS, AgentSimulator, assign, assign_waiting, failure, members
 
@@ -50,8 +51,18 @@ def test_rank_that_left_training_is_stopped() -> None:
 
 def test_survivors_restart_unless_the_group_joins_them() -> None:
     pod = running(0, 1)
-    assert pod.send(assign(2)) == (TerminateRanks(),)
+    assert pod.send(assign(2)) == (AbortGroup(2, must_restart=True), TerminateRanks())
     assert pod.agent.survivors == frozenset()
+
+
+def test_survivor_gets_time_to_save() -> None:
+    pod = running()
+    pod.send(RankModeChanged(1, in_process=False, can_save=True))
+    assert pod.send(assign_waiting(2)) == (AbortGroup(2, must_restart=True), TerminateRanks())
+    assert pod.send(Tick(), after=5.0) == ()
+    assert (pod.agent.incarnation, pod.agent.ranks_with_state) == (1, {1})
+    pod.send(RankExited(1, None))
+    assert pod.send(Tick(), after=2.0) == (KillRanks(),), "the other rank has nothing to save"
 
 
 def test_rank_before_training_is_replaced_beside_a_survivor() -> None:
@@ -78,7 +89,7 @@ def test_exit_code_zero_after_sigterm_is_not_success() -> None:
 
 MODE_EVENTS = st.one_of(
     EVENTS,
-    st.builds(RankModeChanged, st.integers(0, 1), st.booleans()),
+    st.builds(RankModeChanged, st.integers(0, 1), st.booleans(), st.booleans()),
     st.builds(join, st.builds(assign, st.integers(0, 4)) | st.builds(assign_waiting, st.integers(0, 4))),
 )
 

@@ -112,6 +112,7 @@ class FrameworkCheckpoints:
         self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
+        self._is_alone = False
         self._pending: deque[Future[Checkpoint | CheckpointProblem | None]] = deque()
         self._drafts: dict[Path, float] = {}
         """When each draft of this process was created. Any other draft is a leftover."""
@@ -126,6 +127,7 @@ class FrameworkCheckpoints:
         self._rejected: set[int] = set()
         self._store.last_save = StepTime(0, self._clock())
         self._has_failed = False
+        self._call_name = ""
         self.committed_step: int | None = None
         """The latest step of the current call that this rank has committed or restored."""
 
@@ -304,6 +306,24 @@ class FrameworkCheckpoints:
             self._stalled_seconds += self._store.save_seconds
         self._pending.append(self._executor.submit(self._commit, self._open_call(), fence, draft, step, record, script))
 
+    def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
+        """Save `step` on a rank that is about to exit, unless another rank has. No checkpoint is deleted.
+
+        Args:
+            step: The number of completed steps.
+            write: Fills a draft, and passes it to `commit` or `abandon`.
+        """
+
+        def save() -> None:
+            if (draft := self.create_draft(step)) is not None:
+                write(draft)
+                self.wait()
+
+        self.wait()
+        self._is_alone = True
+        if self.is_enabled:
+            self._store.save_without_group(self._open_call(), step, save)
+
     def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
         """Delete a draft that could not be written, and report why. Training continues."""
         self._drafts.pop(draft, None)
@@ -340,7 +360,7 @@ class FrameworkCheckpoints:
         self, volume: Volume, fence: Fence, draft: Path, step: int, record: CallRecord, script: ScriptCheckpoint | None
     ) -> Checkpoint | CheckpointProblem:
         """Commit a draft and apply retention. Runs in the background thread."""
-        is_owner = self._config.rank_info.rank == 0
+        is_owner = self._config.rank_info.rank == 0 and not self._is_alone
         try:
             if is_owner:
                 self._sweep(volume, fence)
@@ -406,6 +426,10 @@ class FrameworkCheckpoints:
         with suppress(OSError):
             return self._open_call().checkpoints.name if self.is_enabled else ""
         return ""
+
+    def set_call_name(self, name: str) -> None:
+        """Use the directory that rank zero has chosen, which depends on what the volume held at that time."""
+        self._call_name = name
 
     def _open_call(self) -> Volume:
         """Return the directory of the current call. A rank that has not restored looks it up on its first save."""

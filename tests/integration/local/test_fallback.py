@@ -1,0 +1,124 @@
+"""Tests the order of the methods of recovery, with the real planner, agents and ranks."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.harness.local_run import LocalRun
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = """
+import json, os, signal, sys, time
+import torch
+import torch.distributed as dist
+from disttrain_runtime import TrainingContext
+
+dist.init_process_group("gloo")
+pair = dist.new_group([0, 1]) if sys.argv[2] == "extra-group" else None
+faults = json.loads(sys.argv[1])
+model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5)
+
+def inject(fault):
+    if fault == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if fault == "raise":
+        raise ValueError("a bug")
+    if fault == "receive":
+        dist.recv(torch.zeros(1), 1 - ctx.rank, group=pair, tag=7)
+    if fault == "wait":
+        print("waiting", flush=True)
+        time.sleep(3600)
+
+def train(ctx):
+    ddp = ctx.ddp(model)
+    for step in range(ctx.completed_steps, 20):
+        with ctx.step():
+            dist.barrier()
+            inject(faults.get(f"{os.environ['DISTTRAIN_INCARNATION']} {ctx.rank} {step}"))
+            optimizer.zero_grad()
+            ddp(torch.full((1, 1), 3.0 * step, dtype=torch.float64)).sum().backward()
+            optimizer.step()
+
+ctx = TrainingContext({"model": model, "optimizer": optimizer})
+ctx.run(train)
+print(f"weight={model.weight.item()}", flush=True)
+"""
+Faults = dict[tuple[int, int, int], str]
+"""The fault for an incarnation, a rank and a number of completed steps."""
+
+
+def start(folder: Path, faults: Faults, groups: str = "one-group", **spec: Any) -> LocalRun:
+    (folder / "train.py").write_text(SCRIPT)
+    encoded = json.dumps({" ".join(map(str, key)): fault for key, fault in faults.items()})
+    spec = {"workers": 2, "checkpoint": {"everySteps": 5, "keep": 1, "async": False}, **spec}
+    return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], **spec)
+
+
+def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
+    """Check that the job ends with the undisturbed weight, and return its recoveries, oldest first."""
+    status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    expected = -sum(3.0 * step * (2 - 0.5 ** (19 - step)) for step in range(20))
+    assert {float(weight) for weight in re.findall(r"weight=(\S+)", run.log)} == {expected}
+    return [*status["recovery"].get("earlier", ()), status["recovery"]["last"]]
+
+
+def test_methods_are_tried_in_order(tmp_path: Path) -> None:
+    survivor_fails = {(1, 0, 7): "kill", (2, 1, 7): "raise"}
+    restart_fails_too = {(3, 1, 13): "kill", (4, 1, 13): "raise", (5, 1, 13): "raise"}
+    with start(tmp_path, survivor_fails | restart_fails_too) as run:
+        first, second = wait_for_recoveries(run)
+    assert (first["class"], first["method"], first["lostSteps"]) == ("Signal", "SurvivorCheckpoint", 0)
+    assert re.fullmatch("InProcess: rank 1 .*a bug", first["fallback"])
+    assert (second["class"], second["method"], second["restoredStep"]) == ("Signal", "Checkpoint", 10)
+    assert re.fullmatch("InProcess: .*a bug; SurvivorCheckpoint: .*a bug", second["fallback"])
+
+
+@pytest.mark.more
+def test_survivor_saves_after_stall(tmp_path: Path) -> None:
+    faults = {(1, 1, 7): "kill", (2, 0, 7): "receive"}
+    with start(tmp_path, faults, recovery={"inProcessTimeoutSeconds": 15}) as run:
+        (last,) = wait_for_recoveries(run)
+    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
+    assert "no new step within 15 s" in last["fallback"]
+
+
+@pytest.mark.more
+def test_survivors_in_another_group_are_woken(tmp_path: Path) -> None:
+    faults = {(1, 0, 7): "receive", (1, 1, 7): "receive", (1, 2, 7): "kill", (2, 0, 13): "kill"}
+    with start(tmp_path, faults, "extra-group", workers=1, processesPerWorker=3) as run:
+        recoveries = wait_for_recoveries(run)
+    assert [(r["class"], r["method"], r["lostSteps"]) for r in recoveries] == [("Signal", "SurvivorCheckpoint", 0)] * 2
+
+
+@pytest.mark.more
+def test_survivor_saves_after_lost_pod(tmp_path: Path) -> None:
+    with start(tmp_path, {(1, 0, 7): "wait"}, "extra-group") as run:
+        run.wait_for_log(r"\[rank 0\] waiting")
+        run.kill_worker(0)
+        (last,) = wait_for_recoveries(run)
+    assert (last["method"], last["restoredStep"], last.get("fallback")) == ("SurvivorCheckpoint", 7, None)
+
+
+@pytest.mark.more
+def test_rejecting_the_only_checkpoint_starts_over(tmp_path: Path) -> None:
+    with start(
+        tmp_path, {(1, 0, 3): "kill", (2, 0, 3): "raise"}, "extra-group", workers=1, processesPerWorker=2
+    ) as run:
+        (last,) = wait_for_recoveries(run)
+    assert (last["method"], last["lostSteps"]) == ("Restart", 3)
+
+
+@pytest.mark.more
+def test_bug_fails_the_job(tmp_path: Path) -> None:
+    with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["incarnation"], status["checkpoint"]["step"]) == ("Failed", 3, 7)
