@@ -68,7 +68,7 @@ def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
     assert status["state"] == "Succeeded"
     expected = -sum(3.0 * step * (2 - 0.5 ** (19 - step)) for step in range(20))
     assert {float(weight) for weight in re.findall(r"weight=(\S+)", run.log)} == {expected}
-    return [*status["recovery"].get("earlier", ()), status["recovery"]["last"]]
+    return [*status["recovery"].get("history", ()), status["recovery"]["last"]]
 
 
 def test_methods_are_tried_in_order(tmp_path: Path) -> None:

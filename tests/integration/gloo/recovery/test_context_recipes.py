@@ -94,8 +94,9 @@ def test_job_behind_torchrun_recovers_in_process(tmp_path: Path) -> None:
 def test_all_ranks_restart_from_checkpoint(tmp_path: Path, args: list[str], reason: str) -> None:
     checkpoint = {"everySteps": 4, "async": False}
     status, run = run_job(tmp_path, *args, faults="SIGKILL:1:backward:9", workers=3, checkpoint=checkpoint)
-    assert parse_starts(run.log, 2) == ([0, 8], 2)
-    assert status["instrumentation"]["recovery"] == "Checkpoint" and reason in status["instrumentation"]["message"]
+    mode, step = ("Checkpoint", 8) if args == ["fsdp"] else ("SurvivorCheckpoint", 9)
+    assert parse_starts(run.log, 2) == ([0, step], 2)
+    assert status["instrumentation"]["recovery"] == mode and reason in status["instrumentation"]["message"]
     assert run.digests == train_undisturbed(args[0], ranks=3)
 
 
