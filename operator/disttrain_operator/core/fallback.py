@@ -40,12 +40,15 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
         snapshot: The observed state.
         status: The status with the latest reports applied.
     """
-    last, report = status.last_recovery, _get_first_report(snapshot)
+    last = status.last_recovery
+    if not status.joins_survivors and (last is None or last.recover_seconds is not None):
+        return None
+    report = _get_first_report(snapshot)
     if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
     if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
         is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
-        return RecoveryMode.IN_PROCESS if status.joins_survivors and is_known else None
+        return RecoveryMode.IN_PROCESS if is_known else None
     if status.joins_survivors:
         return RecoveryMode.IN_PROCESS
     if last.method is None and snapshot.job.spec.runs_task and not group.must_restart_ranks(status):
@@ -55,7 +58,10 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
 
 def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> RecoveryMode | None:
     """Return the method that may have caused a failure, or None if it is a failure of its own, such as a lost pod."""
-    method, last = find_pending_method(snapshot, status), status.last_recovery
+    method = find_pending_method(snapshot, status)
+    last = status.last_recovery
+    if method is RecoveryMode.CHECKPOINT and _has_loaded_survivor_checkpoint(status, cause):
+        method = RecoveryMode.SURVIVOR_CHECKPOINT
     if cause.failure_class is FailureClass.RECOVERY:
         if method is not RecoveryMode.CHECKPOINT or last is None:
             return method
@@ -68,12 +74,22 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
     return method if method in _SURVIVOR_METHODS and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
 
+def _has_loaded_survivor_checkpoint(status: Status, cause: MemberFailure) -> bool:
+    """Tell that from the step of a failure that has arrived before rank zero's report of the restore."""
+    last = status.last_recovery
+    saved = status.checkpoint
+    if last is None or saved is None or last.method is not None or not program.expects_survivor_checkpoint(status):
+        return False
+    return saved.incarnation >= last.incarnation and cause.step == saved.step >= (last.step or 0)
+
+
 def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
     """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
     method = find_pending_method(snapshot, status)
     if snapshot.job.spec.runs_task or method not in _SURVIVOR_METHODS:
         return None
-    report, pods = _get_first_report(snapshot), group.member_pods(snapshot).values()
+    report = _get_first_report(snapshot)
+    pods = group.member_pods(snapshot).values()
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
@@ -123,7 +139,8 @@ def _get_first_report(snapshot: JobSnapshot) -> Report | None:
 
 
 def _has_new_step(report: Report, status: Status) -> bool:
-    restore, progress = report.restore, report.progress
+    restore = report.restore
+    progress = report.progress
     if restore is None:
         return progress is not None
     if program.is_earlier_call(restore, status):

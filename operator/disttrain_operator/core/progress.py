@@ -223,8 +223,7 @@ def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
     if last.method is None:  # Otherwise that method has been given up.
         if restore.survivor_incarnation >= last.incarnation:
             return replace(last, method=method.value)
-        is_expected = last.fallback or (status.instrumentation and status.instrumentation.recovery is method)
-        if is_expected and last.lost_steps:
+        if program.expects_survivor_checkpoint(status) and last.lost_steps:
             last = last.add_fallback(method, "no surviving rank saved its state")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)

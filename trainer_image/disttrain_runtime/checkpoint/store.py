@@ -271,7 +271,8 @@ class CheckpointStore:
     def _is_saved(self, volume: Volume, step: int) -> bool:
         """Return whether `step` was committed during the life of this process. An older one may have been skipped."""
         with suppress(RejectedError), CheckpointReader(volume.path(step)) as reader:
-            manifest, first = reader.read_manifest()[0], self._config.identity
+            manifest = reader.read_manifest()[0]
+            first = self._config.identity
             return manifest.job_uid == first.job_uid and manifest.incarnation >= first.incarnation
         return False
 

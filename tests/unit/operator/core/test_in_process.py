@@ -187,11 +187,13 @@ def test_step_after_start_at_zero_completes_recovery() -> None:
     assert job.status.incarnation == 2
 
 
-def test_methods_are_tried_in_order() -> None:
+@pytest.mark.parametrize("is_restore_reported", [True, False])
+def test_methods_are_tried_in_order(is_restore_reported: bool) -> None:
     job = start_joining()
     job.plan(22, survivor(0, 2, restore=FROM_SURVIVOR), crashed(1, 2, failed("first", FailureClass.SIGNAL, 134)))
     saved = Restore(step=25, source="volume", survivor_incarnation=2)
-    job.plan(23, survivor(0, 3, restore=saved), crashed(1, 3, failed("second")))
+    first = survivor(0, 3, restore=saved if is_restore_reported else None, checkpoint=make_checkpoint(25))
+    job.plan(23, first, crashed(1, 3, replace(failed("second"), step=25)))
     assignments = get_assignments(job.plan(24, idle(0, 4), idle(1, 4))).values()
     assert [a.membership and a.membership.rejects_survivors_since for a in assignments] == [1, 1]
     job.plan(25, survivor(0, 4, step=26, restore=Restore(step=20, source="volume")), survivor(1, 4))

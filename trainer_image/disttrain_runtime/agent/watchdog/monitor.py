@@ -35,7 +35,7 @@ class WatchdogCallbacks:
     on_killed: Callable[[RankProcess], None]
     """Receives a rank that is dying of SIGKILL but cannot be reaped yet."""
     on_stall: Callable[[], None]
-    """Called when `Watchdog.stall` or `Watchdog.waiting` has changed."""
+    """Called when `Watchdog.stall`, `waiting` or `is_idle` has changed."""
 
 
 class Watchdog:
@@ -59,14 +59,11 @@ class Watchdog:
         """If all ranks are stalled, the stall of the one that is furthest behind, as it was first observed."""
         self.waiting: bool | None = None
         """Whether all ranks are waiting for other pods, or None if no rank has a heartbeat."""
+        self.is_idle = False
+        """Whether no rank has computed or waited for a disk for a while."""
         self.is_whole_group = False
         """Whether this pod's ranks are the whole group."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether no rank has computed or waited for a disk for a while."""
-        return bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
 
     def close(self) -> None:
         """Stop sampling."""
@@ -84,6 +81,7 @@ class Watchdog:
         self.end_group()
         self._timers, self.stall, self._dump_stored = {}, None, False
         self._script_timers = {}
+        self.is_idle = False
         self.waiting = None if self.waiting is None else False
 
     def _poll(self) -> None:
@@ -182,7 +180,9 @@ class Watchdog:
             self._dump = None
 
     def _publish(self, stall: Stall | None, waiting: bool | None) -> None:
-        if _get_verdict(stall) != _get_verdict(self.stall) or waiting is not self.waiting:
+        is_idle = bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
+        if (_get_verdict(stall), waiting, is_idle) != (_get_verdict(self.stall), self.waiting, self.is_idle):
+            self.is_idle = is_idle
             self.stall, self.waiting = stall, waiting
             self._callbacks.on_stall()
 

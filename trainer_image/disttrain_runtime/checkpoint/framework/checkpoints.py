@@ -445,6 +445,7 @@ class FrameworkCheckpoints:
         assert self._config.job_dir is not None
         records = read_call_records(self._config.job_dir)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
+        name = self._call_name or name
         return Volume(self._config.job_dir, name), records.get(name)
 
     def _describe_other_calls(self) -> list[str]:
