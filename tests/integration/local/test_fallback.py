@@ -121,4 +121,4 @@ def test_rejecting_the_only_checkpoint_starts_over(tmp_path: Path) -> None:
 def test_bug_fails_the_job(tmp_path: Path) -> None:
     with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
         status = run.wait()["status"]
-    assert (status["state"], status["incarnation"], status["checkpoint"]["step"]) == ("Failed", 3, 7)
+    assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "NoProgress")

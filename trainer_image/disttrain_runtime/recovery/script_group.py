@@ -191,7 +191,7 @@ class ScriptGroup:
         """Return why the group cannot be created again, or an empty string."""
         if not dist.is_initialized() or self._world() is not dist.group.WORLD:
             return "the script has replaced its first process group"
-        if len(distributed_c10d._world.pg_map) != self._num_groups:
+        if _count_groups() != self._num_groups:
             return "the script has created further process groups"
         return self._log.obstacle
 
@@ -212,7 +212,7 @@ class ScriptGroup:
 
     def _connect(self) -> None:
         self._runtime.form_group(self._form)
-        self._world, self._num_groups = weakref.ref(dist.group.WORLD), len(distributed_c10d._world.pg_map)
+        self._world, self._num_groups = weakref.ref(dist.group.WORLD), _count_groups()
         if self._runtime.sockets is not None:  # Later connections, such as that of a logger, must survive an abort.
             self._runtime.sockets.freeze()
 
@@ -314,6 +314,11 @@ def _count_collectives() -> int:
         return int(distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except RuntimeError:  # The backend does not count. No two results are equal, so nothing is taken as repeatable.
         return next(_unknown_counts)
+
+
+def _count_groups() -> int:
+    """Return a number that grows with each new group, also on a rank that is not a member of it."""
+    return len(distributed_c10d._world.pg_map) + dist.get_pg_count()
 
 
 def _count_bytes(value: Any) -> int:

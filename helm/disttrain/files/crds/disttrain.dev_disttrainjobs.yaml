@@ -1633,14 +1633,16 @@ spec:
                     type: boolean
                     description: Whether surviving ranks keep their process and state when another rank fails. The default
                       is true, which applies to a Task, TrainingContext, Hugging Face Trainer and Lightning. If false, all
-                      ranks of a command restart from the checkpoint. See status.instrumentation for what applies to the job.
+                      ranks of a command restart from the newest verified checkpoint, and no survivor writes one. See status.instrumentation
+                      for what applies to the job.
                   inProcessTimeoutSeconds:
                     maximum: 2147483647
                     minimum: 1
                     type: integer
-                    description: Seconds that the surviving ranks of a command wait for the new ranks to start and receive
-                      the state. After that, all ranks restart from the checkpoint. The default is 120 s plus twice the time
-                      that the program took to reach its first step. Can be changed at any time.
+                    description: Seconds in which the ranks of a command must make a new step from a survivor's state. After
+                      that, the next method of recovery is tried. Ranks that have the state and still compute get more time.
+                      The default is 120 s plus twice the time that the program took to reach its first step. Can be changed
+                      at any time.
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not

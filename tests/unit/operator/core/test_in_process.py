@@ -223,7 +223,7 @@ def test_task_restarts_after_failed_check() -> None:
     job.plan(10, survivor(0, step=25), crashed(1, failure=KILLED))
     pods = survivor(0, 2), crashed(1, 2, failed("it differs", FailureClass.RECOVERY))
     job.plan(11, *pods)
-    assert_fallback(job, "InProcess: ")
+    assert_fallback(job, "InProcess")
     assert [(a.restarts_task, a.membership) for a in get_assignments(job.plan(12, *pods)).values()] == [
         (True, None)
     ] * 2
