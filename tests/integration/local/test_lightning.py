@@ -27,7 +27,9 @@ def list_restores(run: LocalRun) -> list[str]:
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
 
 
-def run_variant(folder: Path, variant: str, faults: str, *arguments: str, workers: int = 2, **spec):
+def run_variant(
+    folder: Path, variant: str, faults: str, *arguments: str, workers: int = 2, exact: str = "True", **spec
+):
     """Run a variant with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / VARIANTS, "--output-dir", OUT, "--variant", variant, *arguments]
     spec.setdefault("recovery", {"budget": {"failures": 20}, "spares": False, "rules": [FAIL_ON_HANG]})
@@ -37,6 +39,8 @@ def run_variant(folder: Path, variant: str, faults: str, *arguments: str, worker
     assert "not saved" not in run.log
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
     assert run.digests == reference_digests(VARIANTS, "--variant", variant, ranks=workers)
+    condition = run.condition("RecoveryExact")
+    assert condition["status"] == exact, condition["message"]
     return run, status
 
 
@@ -96,26 +100,47 @@ def test_stateful_loader_keeps_each_ranks_position(tmp_path):
 
 
 @pytest.mark.more
+def test_state_in_a_callback_is_restored(tmp_path):
+    faults = "1:update:5 0:forward:13 all:forward:22 1:forward:26 all:finished:30"
+    run, _ = run_variant(tmp_path, "callback", faults)
+    assert list_restores(run) == ["memory 5", "memory 13", "checkpoint 20", "memory 26", "checkpoint 30"]
+
+
+@pytest.mark.more
 @pytest.mark.parametrize(
-    ("variant", "arguments", "reason"),
+    ("variant", "faults", "steps", "reason"),
     [
-        ("manual", (), "manual optimization"),
-        ("averaged", (), "WeightAveraging keeps state"),
-        ("sharded", (), "ModelParallelStrategy"),
-        ("epochs", ("--version", "2.99.0"), "Lightning 2.99.0 is not a known version"),
+        ("manual", "0:forward:18 1:between:31", [18, 28], "manual optimization"),
+        ("averaged", "0:forward:18 1:update:25", [18, 25], "WeightAveraging keeps state"),
+        ("swa", "1:forward:10 0:forward:20 1:forward:26", [7, 20, 26], "StochasticWeightAveraging"),
     ],
+    ids=["manual", "averaged", "swa"],
 )
-def test_falls_back_to_the_checkpoint(tmp_path, variant, arguments, reason):
-    run, status = run_variant(tmp_path, variant, "1:forward:18", *arguments, checkpoint={"everySteps": 7})
-    assert list_restores(run) == ["checkpoint 14"]
-    assert status["instrumentation"]["recovery"] == "Checkpoint"
+def test_survivor_saves_its_step_if_it_is_intact(tmp_path, variant, faults, steps, reason):
+    run, status = run_variant(tmp_path, variant, faults, checkpoint={"everySteps": 7})
+    assert list_restores(run) == [f"checkpoint {step}" for step in steps]
     assert reason in status["instrumentation"]["message"]
 
 
 @pytest.mark.more
+def test_survivors_checkpoint_that_does_not_load_is_skipped(tmp_path):
+    run, _ = run_variant(tmp_path, "hooked", "0:forward:18", checkpoint={"everySteps": 7})
+    assert "KeyError: 'note'" in run.log
+    assert list_restores(run)[-1] == "checkpoint 14"
+
+
+@pytest.mark.more
+def test_sharded_model_restarts_from_the_checkpoint(tmp_path):
+    run, status = run_variant(tmp_path, "sharded", "1:forward:18", exact="Unknown", checkpoint={"everySteps": 7})
+    assert list_restores(run) == ["checkpoint 14"]
+    assert status["instrumentation"]["recovery"] == "Checkpoint"
+    assert "ModelParallelStrategy" in status["instrumentation"]["message"]
+
+
+@pytest.mark.more
 def test_finished_folds_are_restored(tmp_path):
-    run, _ = run_variant(tmp_path, "folds", "1:forward:5 0:forward:36", checkpoint={"everySteps": 4, "keep": 1})
-    assert list_restores(run) == ["memory 5", "checkpoint 20", "checkpoint 16"]
+    run, _ = run_variant(tmp_path, "folds", "1:forward:5 0:forward:37", checkpoint={"everySteps": 4, "keep": 1})
+    assert list_restores(run) == ["memory 5", "checkpoint 20", "checkpoint 17"]
     assert [path.name for path in run.job_dir.glob("checkpoints/*/step-*")] == ["step-00000020"] * 3
 
 
@@ -134,7 +159,6 @@ def test_recovers_without_a_volume(tmp_path):
     assert run.digests == expect_plain_digests()
 
 
-@pytest.mark.more
 def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path):
     command = with_fault("none", 0, 0, "lightning_fit.py", *TWO_NODES, "--resume")
     with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.2"}, workers=2) as run:

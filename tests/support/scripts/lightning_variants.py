@@ -2,7 +2,7 @@
 
 FAULTS in the environment lists kills as RANK:PLACE:STEP, where RANK may be `all`. Each happens once per output
 directory. The places are `update` (right after that optimizer step), `forward` (in the step after it), `validation`,
-`epoch-end` and `save` (inside the script's checkpoint).
+`epoch-end`, `save` (inside the script's checkpoint), `between` (two optimizers of one batch) and `finished`.
 The final digest covers the weights, the callbacks' results and the names of the script's checkpoints.
 """
 
@@ -12,22 +12,21 @@ import hashlib
 import importlib
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
-from torchmetrics.classification import MulticlassAccuracy
+from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path, required=True)
 parser.add_argument("--package", default="lightning.pytorch")
 parser.add_argument("--variant", default="epochs")
-parser.add_argument("--version", help="pretend to be this version of Lightning")
 options = parser.parse_args()
 pl = importlib.import_module(options.package)
-pl.__version__ = options.version or pl.__version__
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 DEVICES = int(os.environ["LOCAL_WORLD_SIZE"])
 completed_calls_steps = 0
@@ -47,7 +46,7 @@ def inject(place, step):
             if not marker.exists():
                 marker.parent.mkdir(parents=True, exist_ok=True)
                 marker.touch()
-                if place == "forward":
+                if place in ("forward", "between"):
                     wait_for_commits()
                 if fault.startswith("all"):
                     torch.distributed.barrier()
@@ -157,6 +156,7 @@ class Adversaries(pl.LightningModule):
         inject("forward", self.global_step)
         for optimizer, sign in zip(self.optimizers(), (1, -1), strict=True):
             loss = sign * self.critic(self.generator(batch[0] + torch.randn(16))).tanh().mean()
+            inject("between", self.global_step)
             self.manual_backward(loss)
             optimizer.step()
             optimizer.zero_grad()
@@ -186,6 +186,54 @@ class Sharded(pl.LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=1e-2)
 
 
+class Average(pl.Callback):
+    """Has no `state_dict`, and set-up hooks that have another effect when they run a second time."""
+
+    def __init__(self):
+        self.rate = 0.05
+        self.outputs = []
+        self.areas = []
+        self.area = MulticlassAUROC(4)
+        self.local = threading.local()
+
+    def setup(self, trainer, module, stage):
+        self.rate *= 2
+        module.net[4].register_forward_hook(lambda _, __, output: output * 0.9)
+
+    def on_fit_start(self, trainer, module):
+        self.shadow = {name: value.detach().clone() for name, value in module.named_parameters()}
+        assert vars(self.local).setdefault("wrapper", trainer.model) is trainer.model
+
+    def on_train_start(self, trainer, module):
+        self.initial = copy.deepcopy(module.net[0])
+        self.initial_norm = module.net[0].weight.norm().item()
+        self.distance = torch.zeros(())
+
+    @torch.no_grad()
+    def on_train_batch_end(self, trainer, module, outputs, batch, _):
+        for name, value in module.named_parameters():
+            self.shadow[name].lerp_(value, self.rate)
+        self.outputs.append(outputs["loss"])
+        self.distance += (module.net[0].weight - self.initial.weight).norm() / self.initial_norm
+        self.area.update(torch.rand(8, 4), batch[1])
+
+    def on_train_epoch_end(self, trainer, module):
+        self.areas.append(self.area.compute().item())
+        self.area.reset()
+
+    def on_train_end(self, trainer, module):
+        module.load_state_dict(self.shadow, strict=False)
+
+
+class SavedByRankZero(pl.Callback):
+    def on_save_checkpoint(self, trainer, module, checkpoint):
+        if trainer.is_global_zero:
+            checkpoint["note"] = "saved"
+
+    def on_load_checkpoint(self, trainer, module, checkpoint):
+        assert checkpoint["note"] == "saved"
+
+
 class KillInSave(pl.callbacks.ModelCheckpoint):
     def _save_checkpoint(self, trainer, filepath):
         save = torch.save
@@ -208,6 +256,7 @@ def fit(model, train, validation=None, **arguments):
         enable_progress_bar=options.variant == "epochs", enable_model_summary=False, **arguments,
     )  # fmt: skip
     trainer.fit(model, train, validation)
+    inject("finished", trainer.global_step)
     completed_calls_steps += trainer.global_step
     return trainer
 
@@ -244,7 +293,24 @@ def train_manual():
 
 def train_averaged():
     averaging = pl.callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.9), use_buffers=False)
-    return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=3, callbacks=[averaging]), []
+    loaders = make_loader(80, shuffle=True), make_loader(24, seed=2)
+    return fit(Classifier(), *loaders, max_epochs=3, callbacks=[averaging]), []
+
+
+def train_swa():
+    """Averages from step 10 on. A fifth epoch computes the statistics of BatchNorm."""
+    averaging = pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2, annealing_epochs=2)
+    return fit(Classifier("step"), make_loader(80, shuffle=True), max_epochs=4, callbacks=[averaging]), []
+
+
+def train_hooked():
+    return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=2, callbacks=[SavedByRankZero()]), []
+
+
+def train_callback():
+    average = Average()
+    trainer = fit(Classifier(), make_loader(80, shuffle=True), max_epochs=3, callbacks=[average])
+    return trainer, [sum(average.outputs).item(), average.distance.item(), average.areas]
 
 
 def train_sharded():

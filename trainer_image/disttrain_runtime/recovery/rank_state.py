@@ -19,8 +19,6 @@ from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
 
-MAX_BUFFER_BYTES = 64 * 1024
-"""The size up to which a buffer is captured in every step. Larger ones are masks, tables or quantized weights."""
 _PYTHON_STATE = struct.Struct("=625Id")
 """The Mersenne Twister's words and position, and the cached normal variate or NaN."""
 _NUMPY_STATE = struct.Struct("=2496sqqd")
@@ -76,41 +74,6 @@ def restore_rng(data: bytes) -> None:
     torch.set_rng_state(from_bytes(cpu))
     if cuda and torch.cuda.is_available():
         torch.cuda.set_rng_state(from_bytes(cuda))
-
-
-class ModuleBuffers:
-    """The small persistent buffers of a model, which a forward pass may change on each rank, as BatchNorm does."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._slots = [
-            (module, name)
-            for module in model.modules()
-            for name, buffer in module._buffers.items()
-            if name not in module._non_persistent_buffers_set
-            and type(buffer) is Tensor
-            and buffer.layout == torch.strided
-            and 0 < buffer.nbytes <= MAX_BUFFER_BYTES
-        ]
-
-    def capture(self) -> bytes:
-        """Return the values, with one copy from the device."""
-        views = [buffer.detach().reshape(-1).view(torch.uint8) for buffer in self._list_buffers()]
-        if len({view.device for view in views}) > 1:
-            views = [view.cpu() for view in views]
-        return to_bytes(torch.cat(views)) if views else b""
-
-    @torch.no_grad()
-    def restore(self, data: bytes) -> None:
-        """Set the values to what `capture` returned. Raises RecoveryError if the buffers have changed in size."""
-        buffers, offset = self._list_buffers(), 0
-        if sum(buffer.nbytes for buffer in buffers) != len(data):
-            raise RecoveryError("the buffers of the model have changed their size during training")
-        for buffer in buffers:
-            buffer.copy_(from_bytes(data[offset : offset + buffer.nbytes]).view(buffer.dtype).view(buffer.shape))
-            offset += buffer.nbytes
-
-    def _list_buffers(self) -> list[Tensor]:
-        return [buffer for module, name in self._slots if (buffer := module._buffers.get(name)) is not None]
 
 
 def export_weights(model: nn.Module) -> dict[str, Tensor]:

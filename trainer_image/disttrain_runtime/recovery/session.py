@@ -538,6 +538,15 @@ class TrainingSession:
         self.heartbeat.enter(Phase.LOADING, self.step)
         self.heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
+    def begin_early_update(self) -> None:
+        """Record that the weights are about to change, although the client calls `before_update` only afterward.
+
+        From here until `end_step`, a failure returns to the last checkpoint. This does not communicate.
+        """
+        if self._keeps_snapshots or self._captures_each_step:
+            self._state.carried.before_update()
+        self._is_updating = True
+
     def before_update(self, local: bytes = b"") -> None:
         """Agree on what follows this step, and exchange the ranks' own state. Collective.
 
@@ -551,7 +560,9 @@ class TrainingSession:
             is_report_due = self.progress.is_report_due(step, self._runtime.clock())
             flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
         carried = self._state.carried
-        if self._keeps_snapshots or self._captures_each_step:
+        if self._is_updating and self._keeps_snapshots:
+            carried.after_update()
+        elif not self._is_updating and (self._keeps_snapshots or self._captures_each_step):
             carried.before_update()
         if not carried.constant_rows:
             carried.constant_rows = carried.gather_constants(group)

@@ -108,6 +108,19 @@ def attach_ddp(ddp: DistributedDataParallel) -> None:
         ddp.register_comm_hook(state, hook)
 
 
+def reuse_ddp(released: DistributedDataParallel, new: DistributedDataParallel) -> DistributedDataParallel:
+    """Turn a released wrapper into a new one, for a framework whose set-up may create other modules and hooks."""
+    vars(released).clear()
+    vars(released).update(vars(new))
+    return released
+
+
+def has_hook_state(ddp: DistributedDataParallel) -> bool:
+    """Return whether a communication hook keeps state between steps, as PowerSGD does."""
+    states = (state for _, state in getattr(ddp, "_comm_hooks", ()))
+    return any(state is not None and not isinstance(state, dist.ProcessGroup) for state in states)
+
+
 def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
     """Return what keeps a wrapper from being released and attached to another process group, or None."""
     obstacles = {

@@ -10,9 +10,10 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files
+from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index
-from disttrain_runtime.integrations.lightning.weights import WeightWatcher, overwrite_weights
 
 pytestmark = pytest.mark.torch
 
@@ -42,21 +43,24 @@ def test_recognizes_a_torn_last_checkpoint(tmp_path, name, size, is_torn):
     assert files.is_torn_last_checkpoint(path) == is_torn
 
 
-def test_watcher_copies_weights_that_change_between_steps():
-    model = nn.ModuleDict({"student": nn.Linear(8, 8), "teacher": nn.Linear(8, 8)})
-    watcher = WeightWatcher(model)
-    assert watcher.capture() == {}
-    model.teacher.weight.data.mul_(0.5)
-    model.teacher.bias.data = model.teacher.bias.data + 1
-    assert watcher.find_changed() == {"teacher.weight", "teacher.bias"}
+def test_keeps_gradients_that_the_next_batch_adds_to():
+    model = nn.Linear(2, 1)
+    gradients = LeftoverGradients(model)
 
-    watcher.learn()
-    copies, expected = watcher.capture(), model.teacher.weight.clone()
-    model.teacher.weight.data.zero_()
-    overwrite_weights(model, copies)
-    assert copies.keys() == {"teacher.weight", "teacher.bias"}
-    assert torch.equal(model.teacher.weight, expected)
-    assert not watcher.find_changed()
+    def run_backward():
+        model.bias.grad = None
+        model(torch.ones(2)).backward()
+
+    run_backward()
+    gradients.capture()
+    run_backward()
+    with pytest.raises(RecoveryError, match="gradients of weight$"):
+        gradients.read()
+
+    gradients.before_update()
+    gradients.capture()
+    run_backward()
+    assert {name: value.tolist() for name, value in gradients.read().items()} == {"weight": [[2, 2]]}
 
 
 @pytest.mark.parametrize(

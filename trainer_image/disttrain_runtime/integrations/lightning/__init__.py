@@ -4,7 +4,8 @@ In a job this attaches itself to `lightning.pytorch` and `pytorch_lightning`. Wi
 or None, a script can call `install` itself. Outside a job it changes nothing.
 
 - `fit`: drives a `TrainingSession` from Lightning's loops, and enters them again after a failure.
-- `snapshot`, `weights`, `data`: the state of the loops, the model and the data loader after an optimizer step.
+- `roots`: the module and the callbacks, whose state the session tracks.
+- `snapshot`, `data`, `gradients`: the state of the loops, the data loader and the gradients after an optimizer step.
 - `resume`: that state in a checkpoint, and on its way to a replacement.
 - `files`: the checkpoints that the script itself saves.
 - `support`: what identifies a call, and what rules out in-process recovery.

@@ -5,17 +5,18 @@ logic repeats or skips batches, validations and scheduler steps. So all ranks ru
 with the counters set to the start of the epoch and the data moved to the last batch of that step. They compute that
 batch without an update, and then put the saved state in place. Lightning's loops go on from there by themselves.
 
-The repeated batch also recreates what exists only after a step: logged metrics, the outputs for `on_train_batch_end`,
-and DDP's final gradient buckets, on which the order of summation depends.
+The repeated batch also recreates what exists only after a step: logged metrics, and DDP's final gradient buckets, on
+which the order of summation depends. The session undoes what the batch does to the module and the callbacks.
 """
 
 from __future__ import annotations
 
+import copy
 import io
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, redirect_stdout
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,12 +28,13 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
-from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
+from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients, read_gradients, sum_gradients
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
-from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot, SnapshotTaker
-from disttrain_runtime.integrations.lightning.weights import WeightWatcher, overwrite_weights
+from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
+from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.session import (
@@ -42,7 +44,7 @@ from disttrain_runtime.recovery.session import (
     convert_to_recovery_error,
 )
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import release_ddp
+from disttrain_runtime.torch_compat.ddp import find_ddp, has_hook_state, impose_bucket_layout, release_ddp, reuse_ddp
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024
@@ -55,21 +57,23 @@ def run_fit(
     package: ModuleType, run: Callable[..., Any], trainer: Any, model: Any, ckpt_path: Any, options: dict[str, Any]
 ) -> Any:
     """Call `run`, which is Lightning's `Trainer._run`, in a session if that is possible."""
-    description = None
+    identity = None
     with guard(FEATURE):
         if not support.is_tuner_call(trainer) and connect_for_training(trainer.world_size) is not None:
             if reason := support.find_unsupported_feature(package, trainer, model):
                 switch_off(FEATURE, reason)
             else:
-                description = support.identify_call(trainer, model), support.find_limitation(package, trainer, model)
-    if description is None:
+                initial = InitialObjects(package, trainer)
+                identity = support.identify_call(trainer, model)
+    if identity is None:
         return run(ckpt_path, **options)
     trainer.strategy.setup_environment()  # This creates the process group, which the session needs first.
-    session = TrainingSession(support.NAME, *description, device=trainer.strategy.root_device)
-    if description[1]:
-        session.disable_snapshots(description[1])
+    limitation = support.find_in_process_obstacle(package, trainer)
+    session = TrainingSession(support.NAME, identity, limitation, device=trainer.strategy.root_device)
+    if not support.is_replicated(package, trainer.strategy):
+        session.disable_snapshots(support.find_snapshot_obstacle(package, trainer))
     named = files.to_local_path(ckpt_path)
-    client = FitCall(package, trainer, session, run, ckpt_path, options)
+    client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
     session.write_without_group = client.write_without_group
     if named is not None and trainer.is_global_zero and files.is_torn_last_checkpoint(named):
         session.add_note(f"{named} was skipped, because it is incomplete")
@@ -85,26 +89,29 @@ class FitCall:
         package: ModuleType,
         trainer: Any,
         session: TrainingSession,
+        initial: InitialObjects,
         run: Callable[..., Any],
         ckpt_path: Any,
         options: dict[str, Any],
     ) -> None:
         self._package, self._trainer, self._session = package, trainer, session
         self._run, self._ckpt_path, self._options = run, ckpt_path, options
-        self._model = model = trainer.lightning_module
+        self._model = trainer.lightning_module
         self._data = DataTracker(package, trainer, session)
         self._attempt: FitAttempt | None = None
         self._kept: ResumePoint | None = None
         """The state of this rank from a failure until an attempt has loaded it."""
-        self._initial_rng, self._initial_counters = capture_rng(), snapshot.read_counters(trainer)
-        self._initial_numbers = snapshot.read_numbers(package, trainer)
-        self._initial_modes = [(module, module.training) for module in model.modules()]
-        self._trainable = [(parameter, parameter.requires_grad) for parameter in model.parameters()]
-        self._empty_lists = [value for value in vars(model).values() if type(value) is list and not value]
+        self._released_ddp: DistributedDataParallel | None = None
+        self._initial = initial
+        self._initial_rng = capture_rng()
+        self._initial_counters = snapshot.read_counters(trainer)
 
     def train(self, start: Start) -> Any:
         """Run `fit` from `start` in the current process group."""
-        point, options = self._find_resume_point(start), self._options
+        if self._attempt is not None:
+            self._reset_trainer()
+        point = self._find_resume_point(start)
+        options = self._options
         ckpt_path = self._ckpt_path
         if point is not None:
             ckpt_path = point.file
@@ -116,8 +123,21 @@ class FitCall:
             self._package, self._trainer, self._session, self._data, point, options, is_finished=is_finished
         )
         with ExitStack() as patches:
-            self._attempt.attach(patches, on_resume=self._finish_resume)
+            self._attempt.attach(patches, on_start=self._track_state, on_resume=self._finish_resume)
+            if start.checkpoint is None:
+                _hook(patches, self._trainer.strategy, "_setup_model", self._wrap_model)
             return self._run(ckpt_path and str(ckpt_path), **options)
+
+    def _wrap_model(self, wrap: Callable[[Any], DistributedDataParallel], model: Any) -> DistributedDataParallel:
+        """Wrap the module for the new group. A survivor keeps its wrapper, because the script may refer to it."""
+        with impose_bucket_layout(None, skip_broadcast=True):
+            ddp = wrap(model)
+        return ddp if self._released_ddp is None else reuse_ddp(self._released_ddp, ddp)
+
+    def _track_state(self, captures_each_step: bool) -> None:
+        numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
+        roots = find_state_roots(self._package, self._trainer, **numbers)
+        self._session.track_state(roots, captures_each_step=captures_each_step)
 
     def _find_resume_point(self, start: Start) -> ResumePoint | None:
         group = self._session.group
@@ -139,8 +159,8 @@ class FitCall:
         return self._kept
 
     def _finish_resume(self) -> None:
-        self._kept = None
         self._session.confirm_restore()
+        self._kept = None
         self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
 
     def state_dict(self) -> Mapping[str, Any]:
@@ -153,58 +173,71 @@ class FitCall:
         """Write the files of all ranks from the state that `release_group` has kept."""
         point = self._kept
         assert point is not None and point.tensors is not None
+        if not all(rank_bytes):
+            raise RecoveryError(f"the state of rank {rank_bytes.index(b'')} could not be copied")
+        ranks = [snapshot.decode_rank_snapshot(own) for own in rank_bytes]
+        if len({own.gradient_sum for own in ranks}) > 1:
+            raise RecoveryError("each rank had gradients of its own that no optimizer had used yet")
+        shared = point.shared
         load_weights(self._model, point.tensors["weights"])
+        snapshot.write_counters(self._trainer, shared.counters)
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)
-        checkpoint.update(global_step=point.shared.step, optimizer_states=resume.build_optimizer_states(point))
+        checkpoint.update(
+            optimizer_states=resume.build_optimizer_states(point),
+            lr_schedulers=shared.schedulers,
+            callbacks=shared.callbacks | ranks[0].callbacks,
+        )
         with (directory / resume.CHECKPOINT_FILE).open("wb") as file:
             torch.save(checkpoint, file)
+        shared = replace(shared, callbacks={}, is_from_survivor=True)
         for rank, own in enumerate(rank_bytes):
-            if not own:
-                raise RecoveryError(f"the state of rank {rank} could not be copied")
-            resume.write_snapshots(directory, rank, resume.CHECKPOINT_FILE, point.shared, own, {})
+            resume.write_snapshots(directory, rank, resume.CHECKPOINT_FILE, shared, own, point.gradients)
 
     def parameters(self) -> Sequence[Tensor]:
-        """Return the parameters without their version counters, because `WeightWatcher` decides about changes."""
+        """Return the parameters, unless they are sharded."""
         if not support.is_replicated(self._package, self._trainer.strategy):
             return []
-        return [parameter.data for parameter in self._model.parameters()]
+        return list(self._model.parameters())
 
     def release_group(self) -> None:
-        """Keep the state of the last step, and put the trainer back to where it was before `fit`."""
+        """Keep the state of the last step, and drop the references to the failed group."""
         assert self._attempt is not None
-        trainer, model, fit_loop = self._trainer, self._model, self._trainer.fit_loop
+        trainer = self._trainer
         with convert_to_recovery_error("the state of the last step cannot be kept"):
             self._kept = self._kept or self._attempt.keep_last_step()
-            self._attempt.reset_metrics()
             if isinstance(trainer.strategy.model, DistributedDataParallel):
+                self._released_ddp = trainer.strategy.model
                 release_ddp(trainer.strategy.model)
-            trainer.strategy.model = model
+            trainer.strategy.model = self._model
             if trainer.progress_bar_callback is not None:
-                trainer.progress_bar_callback.teardown(trainer, model, "fit")
-            fit_loop.teardown()
-        for loop in (fit_loop, fit_loop.epoch_loop.val_loop):
+                trainer.progress_bar_callback.teardown(trainer, self._model, "fit")
+            trainer.fit_loop.teardown()
+        for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop):
             loop._combined_loader = None
+        self._attempt.release()
+
+    def _reset_trainer(self) -> None:
+        """Put the trainer, the module and the callbacks back to where they were before `fit`."""
+        trainer = self._trainer
+        fit_loop = trainer.fit_loop
         for loop in (fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
             loop._results.clear()
             loop._restarting = False
-        trainer.training, trainer.should_stop, model._current_fx_name = True, False, None
+        trainer.training = True
+        trainer.should_stop = False
+        self._model._current_fx_name = None
+        self._model._metric_attributes = None  # It has the IDs of metrics that the hooks may create again.
         snapshot.write_counters(trainer, self._initial_counters)
-        snapshot.write_attributes(trainer, self._initial_numbers)
-        for module, is_training in self._initial_modes:
-            module.training = is_training
-        for parameter, requires_grad in self._trainable:
-            parameter.requires_grad_(requires_grad).grad = None
+        self._initial.restore()
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None and scaler.is_enabled():
             scaler._per_optimizer_states.clear()  # An overflow in the dropped gradients would lower this rank's scale.
-        for outputs in self._empty_lists:  # The ranks may gather them, so they must be as long as a replacement's.
-            outputs.clear()
-        self._attempt.release()
 
 
 class FitAttempt:
     """The hooks into Lightning for one process group. Each takes the method that it replaces as its first argument."""
 
-    _taker: SnapshotTaker
+    _on_start: Callable[[bool], None]
+    _on_resume: Callable[[], None]
 
     def __init__(
         self,
@@ -222,9 +255,15 @@ class FitAttempt:
         self._point = point
         """Where to resume, until that is done."""
         self._data = data
-        self._on_resume: Callable[[], None] = lambda: None
-        self._watcher: WeightWatcher | None = None
-        """Set if a snapshot is taken in every step."""
+        self._has_started = False
+        self._adopts_saves = False
+        """Whether a file that the script saves after a step can become the checkpoint of that step."""
+        self._has_gradients = not self._model.automatic_optimization and support.is_replicated(
+            package, trainer.strategy
+        )
+        self._gradients = LeftoverGradients(self._model)
+        self._schedulers: list[Any] = []
+        self._outputs: Mapping[str, Any] = {}
         self._last_step: tuple[SharedSnapshot, bytes] | None = None
         self._rank_bytes: bytes | None = None
         self._torch_rng = torch.empty(0)
@@ -233,9 +272,17 @@ class FitAttempt:
         self._saved_step = session.step
         self._is_training = self._is_first_step_of_epoch = self._is_after_step = self._is_save_due = False
 
-    def attach(self, patches: ExitStack, on_resume: Callable[[], None]) -> None:
-        """Install the hooks until `patches` is closed."""
-        trainer, self._on_resume = self._trainer, on_resume
+    def attach(self, patches: ExitStack, on_start: Callable[[bool], None], on_resume: Callable[[], None]) -> None:
+        """Install the hooks until `patches` is closed.
+
+        Args:
+            patches: Undoes the changes.
+            on_start: Called after the set-up hooks, with whether the script's saves need the state of each step.
+            on_resume: Called when the weights and the optimizers have been loaded.
+        """
+        trainer = self._trainer
+        self._on_start = on_start
+        self._on_resume = on_resume
         patches.enter_context(self._data.attach(is_resuming=self._point is not None and not self._point.is_end))
         _hook(patches, trainer, "_run_stage", self._run_stage)
         # Lightning's handler communicates at whatever point the signal arrives, which can hang.
@@ -248,8 +295,7 @@ class FitAttempt:
     def _run_stage(self, run_stage: Callable[[], Any]) -> Any:
         """Train. The hooks into the loops start only here, because `on_fit_start` may run a learning rate finder."""
         trainer, loop, point = self._trainer, self._trainer.fit_loop.epoch_loop, self._point
-        self._taker = SnapshotTaker(self._package, trainer, snapshot.read_numbers(self._package, trainer))
-        if obstacle := support.find_optimizer_obstacle(trainer):
+        if obstacle := support.find_snapshot_obstacle(self._package, trainer):
             self._session.disable_snapshots(obstacle)
         if point is not None and not point.is_end:
             snapshot.write_counters(trainer, point.shared.counters)
@@ -257,6 +303,8 @@ class FitAttempt:
             snapshot.restore_param_groups(trainer, point.shared)
         with ExitStack() as patches:
             _hook(patches, trainer.fit_loop, "run", self._run_fit_loop)
+            _hook(patches, trainer.fit_loop, "on_run_start", partial(self._start_training, point))
+            _hook(patches, loop.automatic_optimization, "_training_step", self._record_outputs)
             _hook(patches, loop, "on_run_start", self._start_epoch)
             _hook(patches, loop, "advance", self._advance)
             _hook(patches, loop.automatic_optimization, "run", self._run_batch)
@@ -265,6 +313,9 @@ class FitAttempt:
             _hook(patches, trainer, "save_checkpoint", self._save_script_checkpoint)
             if hasattr(loop, "_broadcast_sigterm_tensor"):
                 _hook(patches, loop, "_broadcast_sigterm_tensor", _skip)
+            for optimizer in trainer.optimizers if self._has_gradients else ():  # The script may bypass Lightning.
+                with suppress(AttributeError):  # Some wrappers do not initialize their base class.
+                    patches.enter_context(optimizer.register_step_post_hook(lambda *_: self._begin_update()))
             if self._is_finished:
                 _hook(patches, trainer, "_run_sanity_check", _skip)
             for callback in snapshot.list_model_checkpoints(self._package, trainer) if point is not None else ():
@@ -280,22 +331,60 @@ class FitAttempt:
         else:
             self._files = point.shared.files
             if point.is_end:
-                self._restore_snapshots(point)
-        needs_snapshots = session.keeps_snapshots or session.checkpoints.is_enabled
-        if needs_snapshots and not support.find_snapshot_obstacle(self._package, trainer, self._model):
-            with guard("keeping the state of each step"):
-                self._watcher = WeightWatcher(self._model, point.shared.weights if point is not None else ())
-        if self._watcher is None:
-            session.disable_snapshots("the state of the model or of a callback cannot be kept in each step")
+                snapshot.restore(trainer, point.shared, point.own, session.checks)
+                self._point = None
         if not self._is_finished:
             trainer.should_stop = False
             run()
+        elif support.has_script_hook(self._package, trainer, "on_train_start"):  # It may create what the result fills.
+            trainer.fit_loop.setup_data()
+            trainer.fit_loop.on_run_start()
+        if not self._has_started:
+            self._start_training(point, _skip)
         session.step, self._is_training, self._is_after_step = trainer.global_step, False, False
         self._update_status()
-        self._data.check_step_count()
+        if not self._is_finished:
+            self._data.check_step_count()
         session.finish_steps()
         if not self._is_finished:
             self._save(is_finished=True)
+
+    def _start_training(self, point: ResumePoint | None, on_run_start: Callable[[], None]) -> None:
+        """Run the last of the set-up hooks, and let the session track the objects that they have created."""
+        package = self._package
+        trainer = self._trainer
+        session = self._session
+        on_run_start()
+        self._has_started = True
+        self._report_limits()
+        is_plain = support.is_replicated(package, trainer.strategy) and not support.find_checkpoint_dependency(
+            package, trainer
+        )
+        self._adopts_saves = session.checkpoints.is_enabled and is_plain
+        self._on_start(self._adopts_saves)
+        if point is None:
+            session.confirm_restore()
+        elif point.tensors is not None:  # Until now, a replacement had the weights that the hooks saw the first time.
+            load_weights(self._model, point.tensors["weights"])
+        elif point.is_end:
+            if support.has_script_hook(package, trainer, "on_fit_start", "on_train_start"):
+                self._load_tensors(point)
+            if self._is_finished:
+                snapshot.restore(trainer, point.shared, point.own, session.checks)
+            self._on_resume()
+
+    def _report_limits(self) -> None:
+        """Report what only the set-up hooks reveal, because they may add callbacks and communication hooks."""
+        trainer = self._trainer
+        session = self._session
+        if obstacle := support.find_in_process_obstacle(self._package, trainer):
+            session.limit(obstacle)
+        if self._is_finished:
+            return
+        if (ddp := find_ddp(trainer.strategy.model)) is not None and has_hook_state(ddp):
+            session.checks.add_not_restored("the state of DDP's communication hook")
+        if any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers):
+            session.checks.add_unchecked("the sharded optimizer state")
 
     # Steps
 
@@ -323,8 +412,8 @@ class FitAttempt:
         trainer = self._trainer
         if point.world_size == trainer.world_size and point.file is None:
             raise RecoveryError("the data loader has another length than before the failure")
-        self._session.add_note(
-            "the number of ranks or the length of an epoch has changed, so the position in the data is approximate"
+        self._session.checks.add_not_restored(
+            "the data position and the random state (the number of ranks or the length of an epoch has changed)"
         )
         index = resume.convert_batch_index(
             point, trainer.world_size, trainer.num_training_batches, trainer.accumulate_grad_batches
@@ -333,6 +422,7 @@ class FitAttempt:
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         self._is_after_step = False
+        self._outputs = {}
         self._session.begin_step()
         try:
             advance(fetcher)
@@ -348,8 +438,11 @@ class FitAttempt:
         if self._point is not None:
             return self._repeat_batch(partial(run, *args), self._point)
         trainer, session = self._trainer, self._session
-        previous_step, self._rank_bytes, self._is_updating = trainer.global_step, None, False
+        previous_step = trainer.global_step
+        self._rank_bytes = None
+        self._is_updating = False
         outputs = run(*args)
+        self._outputs = outputs
         self._record_batch(outputs, args[-1].get("batch"))
         if trainer.global_step == previous_step:
             return outputs
@@ -367,20 +460,40 @@ class FitAttempt:
             session.stop()
         return outputs
 
+    def _record_outputs(self, training_step: Callable[..., Any], *args: Any) -> Any:
+        result = training_step(*args)
+        self._outputs = result.asdict() if result.loss is not None else {}
+        return result
+
     def _after_closure(self, after_closure: Callable[..., None], *args: Any) -> None:
         after_closure(*args)
-        if not self._is_updating:  # With manual optimization, later calls see the changes of earlier optimizers.
-            self._is_updating = True
-            if self._watcher is not None:
-                self._watcher.learn()
-            if self._session.keeps_snapshots:
-                self._exchange()
+        self._begin_update()
+
+    def _begin_update(self) -> None:
+        if self._is_updating or self._point is not None:
+            return
+        self._is_updating = True
+        if self._session.keeps_snapshots and self._model.automatic_optimization:
+            self._exchange()
+            return
+        self._session.begin_early_update()  # With manual optimization, the rest of the batch changes the rank's state.
+        if self._has_gradients and self._session.keeps_snapshots:
+            self._gradients.before_update()
+
+    @property
+    def _takes_snapshots(self) -> bool:
+        return self._session.keeps_snapshots or self._adopts_saves
+
+    def _capture_rank(self) -> bytes:
+        total = sum_gradients(self._model) if self._has_gradients and self._session.keeps_snapshots else 0.0
+        return snapshot.capture_rank(self._package, self._trainer, self._data.capture(), self._outputs, total)
 
     def _exchange(self) -> None:
-        """Give the other ranks this rank's state, before any of them updates its weights if they can recover."""
-        session, self._rank_bytes = self._session, b""
-        if self._watcher is not None:
-            self._rank_bytes = self._try_capture(lambda: self._taker.capture_rank(self._data.capture())) or b""
+        """Give the other ranks this rank's state. Collective."""
+        session = self._session
+        self._rank_bytes = b""
+        if self._takes_snapshots:
+            self._rank_bytes = self._try_capture(self._capture_rank) or b""
         if session.keeps_snapshots and self._is_first_step_of_epoch:
             sizes = session.group.all_gather_int(len(self._rank_bytes))
             if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
@@ -391,14 +504,20 @@ class FitAttempt:
 
     def _keep_snapshot(self) -> None:
         self._last_step = None
-        if self._watcher is None:
+        if not self._takes_snapshots:
             return
         if not torch.equal(self._torch_rng, torch.get_rng_state()):
             self._session.disable_snapshots("the optimizer draws random numbers")
-            self._rank_bytes = self._try_capture(lambda: self._taker.capture_rank(self._data.capture()))
-        if (shared := self._try_capture(self._taker.capture_shared)) is not None and self._rank_bytes:
-            shared.weights, shared.files = self._watcher.capture(), self._files
-            self._last_step = shared, self._rank_bytes
+            self._rank_bytes = self._try_capture(self._capture_rank)
+        shared = self._try_capture(lambda: snapshot.capture_shared(self._trainer, self._files))
+        if shared is not None and self._rank_bytes:
+            self._set_last_step(shared, self._rank_bytes)
+
+    def _set_last_step(self, shared: SharedSnapshot, rank_bytes: bytes) -> None:
+        self._last_step = (shared, rank_bytes)
+        self._schedulers = snapshot.list_schedulers(self._trainer)
+        if self._has_gradients and self._session.keeps_snapshots:
+            self._gradients.capture()
 
     def _try_capture(self, capture: Callable[[], Any]) -> Any:
         try:
@@ -438,46 +557,43 @@ class FitAttempt:
             state["param_groups"] = [group["params"] for group in state["param_groups"][: len(groups)]]
         weights = {name: tensor.to("cpu", copy=True) for name, tensor in export_weights(self._model).items()}
         return ResumePoint(
-            shared=shared,
+            shared=replace(shared, callbacks=copy.deepcopy(snapshot.read_callbacks(self._trainer, large=True))),
             own=snapshot.decode_rank_snapshot(rank_bytes),
             rank_bytes=rank_bytes,
             world_size=self._trainer.world_size,
             tensors={"weights": weights, "optimizers": optimizers},
+            gradients=self._gradients.read(),
         )
 
     def _get_last_step(self) -> tuple[SharedSnapshot, bytes]:
-        """Return the snapshots of the last step. Raises RecoveryError unless the current weights complete them."""
-        if self._last_step is None or self._watcher is None:
+        """Return the snapshots of the last step. Raises RecoveryError if they do not describe the trainer."""
+        if self._last_step is None:
             raise RecoveryError(f"the state of the last step could not be copied ({self._capture_error[:300]})")
-        if changed := self._watcher.find_changed() - self._last_step[0].weights.keys():
-            raise RecoveryError(f"the script has changed the parameter {min(changed)} since the last optimizer step")
+        if self._schedulers != snapshot.list_schedulers(self._trainer):
+            raise RecoveryError("a learning rate scheduler has been replaced since the last optimizer step")
         return self._last_step
-
-    def reset_metrics(self) -> None:
-        """Drop the running values of the torchmetrics objects."""
-        if hasattr(self, "_taker"):
-            self._taker.reset_metrics()
 
     def release(self) -> None:
         """Drop the references to the state."""
-        self._point = self._last_step = self._watcher = None
+        self._point = None
+        self._last_step = None
+        self._outputs = {}
 
     # Resuming
 
     def _restore_modules(self, restore: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Load the weights and the callbacks when Lightning would, because later hooks may depend on them."""
+        """Load the file and the callbacks when Lightning would, because later hooks may depend on them."""
         point = self._point
         assert point is not None
-        snapshot.restore_checkpoint_directories(self._package, self._trainer, point.own)
-        restore(*args, **kwargs)
-        if point.tensors is not None:
-            load_weights(self._model, point.tensors["weights"])
-        snapshot.restore_callbacks(self._package, self._trainer, point.shared, point.own)
+        snapshot.restore_checkpoint_fields(self._trainer, point.own)
+        with _reject_on_error() if point.shared.is_from_survivor else ExitStack():
+            restore(*args, **kwargs)
+        snapshot.restore_callbacks(self._trainer, point.shared, point.own)
         if point.own.data is not None:
             self._data.load_datamodule(point.own.data)
 
     def _restore_datamodule(self, restore: Callable[[], None]) -> None:
-        if self._point is None or self._point.is_end:  # Within an epoch, `DataTracker` does this.
+        if self._point is not None and self._point.is_end:  # Within an epoch, `DataTracker` does this.
             restore()
 
     def _repeat_batch(self, run: Callable[[], Any], point: ResumePoint) -> Any:
@@ -488,29 +604,34 @@ class FitAttempt:
             with patch_attribute(trainer.strategy, "optimizer_step", _run_closure), redirect_stdout(io.StringIO()):
                 outputs = run()
         is_last_batch = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
-        if point.tensors is None:
-            trainer._checkpoint_connector.restore(str(point.file), **self._options)
-        else:
-            with convert_to_recovery_error("the state of the survivors cannot be loaded"):
-                load_weights(self._model, point.tensors["weights"])
-                for optimizer, state in zip(trainer.optimizers, resume.build_optimizer_states(point), strict=True):
-                    optimizer.load_state_dict(state)
-        if not self._model.automatic_optimization and support.is_replicated(self._package, trainer.strategy):
+        self._load_tensors(point)
+        if self._has_gradients:
             for name, parameter in self._model.named_parameters():
                 parameter.grad = point.gradients[name].to(parameter.device) if name in point.gradients else None
-        self._restore_snapshots(point)
+        snapshot.restore(trainer, point.shared, point.own, self._session.checks)
+        self._point = None
+        self._set_last_step(replace(point.shared, callbacks={}, is_from_survivor=False), point.rank_bytes)
+        self._on_resume()
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()
-        if self._watcher is not None:
-            self._last_step = replace(point.shared, weights=self._watcher.capture()), point.rank_bytes
-        return outputs
+        recomputed = ", ".join(str(name) for name in outputs if name not in point.own.outputs)
+        if recomputed and support.has_script_hook(self._package, trainer, "on_train_batch_end"):
+            self._session.checks.add_unchecked(
+                f"the outputs of one training_step that were computed again ({recomputed})"
+            )
+        return outputs | point.own.outputs
 
-    def _restore_snapshots(self, point: ResumePoint) -> None:
-        overwrite_weights(self._model, point.shared.weights)
-        self._taker.restore(point.shared, point.own)
-        self._point = None
-        self._on_resume()
+    def _load_tensors(self, point: ResumePoint) -> None:
+        """Load the weights and the optimizers, which hooks and the repeated batch may have changed."""
+        trainer = self._trainer
+        if point.tensors is None:
+            trainer._checkpoint_connector.restore(str(point.file), **self._options)
+            return
+        with convert_to_recovery_error("the state of the survivors cannot be loaded"):
+            load_weights(self._model, point.tensors["weights"])
+            for optimizer, state in zip(trainer.optimizers, resume.build_optimizer_states(point), strict=True):
+                optimizer.load_state_dict(state)
 
     def _start_validation_workers(self) -> None:
         """Start the persistent workers that an earlier validation had started, which draws a random number."""
@@ -543,8 +664,8 @@ class FitAttempt:
                         torch.save(checkpoint, file)
             else:
                 type(trainer).save_checkpoint(trainer, path, False)
-            shared = replace(self._taker.capture_shared(), files=self._files)
-            own = self._taker.capture_rank(None if is_finished else self._data.capture())
+            shared = snapshot.capture_shared(trainer, self._files)
+            own = snapshot.capture_rank(self._package, trainer, None, {}) if is_finished else self._capture_rank()
             self._write_snapshots(directory, path.name, shared, own)
 
     def _save_script_checkpoint(
@@ -554,10 +675,11 @@ class FitAttempt:
         session, path = self._session, files.to_local_path(filepath)
         is_new = session.checkpoints.is_enabled and not weights_only and session.step != self._saved_step
         is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
-        last_step = self._try_capture(self._get_last_step) if is_new and self._is_after_step else None
+        can_adopt = is_new and self._adopts_saves and self._is_after_step and not session.find_lost_state()
+        last_step = self._try_capture(self._get_last_step) if can_adopt else None
         if is_new and is_plain and path is not None and all(session.group.all_gather_int(last_step is not None)):
             self._saved_step = session.step
-            with session.save(source=path) as directory:
+            with session.save(source=path, at_sync_point=True) as directory:
                 save(filepath, weights_only, *args, **kwargs)
                 if directory is not None:
                     with session.catch_write_errors():
@@ -569,10 +691,18 @@ class FitAttempt:
         self._files |= {os.fspath(filepath)}
 
     def _write_snapshots(self, directory: Path, name: str, shared: SharedSnapshot, own: bytes) -> None:
-        trainer, gradients = self._trainer, {}
-        if not self._model.automatic_optimization and support.is_replicated(self._package, trainer.strategy):
-            gradients = {key: p.grad for key, p in self._model.named_parameters() if p.grad is not None}
-        resume.write_snapshots(directory, trainer.global_rank, name, shared, own, gradients)
+        gradients = read_gradients(self._model) if self._has_gradients else {}
+        resume.write_snapshots(directory, self._trainer.global_rank, name, shared, own, gradients)
+
+
+@contextmanager
+def _reject_on_error() -> Iterator[None]:
+    """Reject a survivor's checkpoint that does not load, as when a hook adds its state only on rank zero."""
+    try:
+        with convert_to_recovery_error("the checkpoint that a survivor has written cannot be loaded"):
+            yield
+    except RecoveryError as error:
+        raise StateMismatchError(str(error)) from error
 
 
 def _hook(patches: ExitStack, owner: Any, name: str, hook: Callable[..., Any]) -> None:

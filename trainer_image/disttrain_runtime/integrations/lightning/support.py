@@ -14,6 +14,7 @@ import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.torch_compat.ddp import find_attach_obstacle, find_ddp
 
 NAME = "Lightning"
 KNOWN_VERSIONS = ("2.5", "2.6")
@@ -43,6 +44,8 @@ def find_unsupported_feature(package: ModuleType, trainer: Any, model: Any) -> s
         return f"Lightning {package.__version__} is not supported; use {' or '.join(KNOWN_VERSIONS)}"
     if "dataloader_iter" in inspect.signature(model.training_step).parameters:
         return "training_step takes dataloader_iter, so the position in the data is not known"
+    if any(isinstance(callback, package.callbacks.ModelPruning) for callback in trainer.callbacks):
+        return "ModelPruning replaces parameters during training, and its checkpoints do not restore the masks"
     return ""
 
 
@@ -56,11 +59,15 @@ def is_replicated(package: ModuleType, strategy: Any) -> bool:
     return type(strategy) in (package.strategies.DDPStrategy, package.strategies.SingleDeviceStrategy)
 
 
-def find_snapshot_obstacle(package: ModuleType, trainer: Any, model: Any) -> str:
-    """Return why the state of a step cannot be kept while training goes on, or an empty string."""
-    if not is_replicated(package, trainer.strategy):
-        return f"{type(trainer.strategy).__name__} does not support it"
-    # Such a hook is the only way to that state, and may be too slow, or have too many effects, to call in every step.
+def has_script_hook(package: ModuleType, trainer: Any, *names: str) -> bool:
+    """Return whether code other than Lightning's implements one of these hooks in the module or in a callback."""
+    hooks = (getattr(owner, name) for owner in (trainer.lightning_module, *trainer.callbacks) for name in names)
+    return not all(str(getattr(hook, "__module__", "")).startswith(f"{package.__name__}.") for hook in hooks)
+
+
+def find_checkpoint_dependency(package: ModuleType, trainer: Any) -> str:
+    """Return why only a checkpoint of the very end of a step can restore the call, or an empty string."""
+    model = trainer.lightning_module
     for owner, base in ((model, package.LightningModule), *((c, package.Callback) for c in trainer.callbacks)):
         if type(owner).on_save_checkpoint is not base.on_save_checkpoint:
             return f"{type(owner).__name__} keeps state through on_save_checkpoint"
@@ -69,21 +76,20 @@ def find_snapshot_obstacle(package: ModuleType, trainer: Any, model: Any) -> str
     return ""
 
 
-def find_limitation(package: ModuleType, trainer: Any, model: Any) -> str:
-    """Return why the call cannot recover in process, or an empty string."""
-    if ".".join(package.__version__.split(".")[:2]) not in KNOWN_VERSIONS:
-        return f"Lightning {package.__version__} is not a known version ({', '.join(KNOWN_VERSIONS)})"
-    if obstacle := find_snapshot_obstacle(package, trainer, model):
-        return obstacle
-    if not model.automatic_optimization:
+def find_in_process_obstacle(package: ModuleType, trainer: Any) -> str:
+    """Return why a survivor cannot enter `fit` again, or an empty string."""
+    if not trainer.lightning_module.automatic_optimization:
         return "with manual optimization, a failure can fall between two optimizer steps of one batch"
-    if getattr(trainer.strategy, "_ddp_comm_state", None) is not None:
-        return "the communication hook has state"
-    return ""
+    ddp = find_ddp(trainer.strategy.model)
+    return (
+        find_checkpoint_dependency(package, trainer) or (find_attach_obstacle(ddp) if ddp is not None else None) or ""
+    )
 
 
-def find_optimizer_obstacle(trainer: Any) -> str:
-    """Return why a survivor cannot give a replacement the optimizer's state, or an empty string."""
+def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:
+    """Return why a survivor does not have the state of the last step, or an empty string."""
+    if not is_replicated(package, trainer.strategy):
+        return f"{type(trainer.strategy).__name__} does not support it"
     for optimizer in trainer.optimizers:
         if hasattr(optimizer, "consolidate_state_dict"):
             return f"{type(optimizer).__name__} shards its state"

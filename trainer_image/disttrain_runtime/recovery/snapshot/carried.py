@@ -169,6 +169,12 @@ class CarriedState:
             with self._guard():
                 self.tracker.before_update()
 
+    def after_update(self) -> None:
+        """Find what else has changed, if the row is packed only after the optimizer step."""
+        if self.tracker is not None:
+            with self._guard():
+                self.tracker.find_changes(is_full=self.tracker.is_full_check_due)
+
     def gather_constants(self, group: Group) -> list[bytes]:
         """Return the value for `constant_rows`. Collective."""
         return group.all_gather_bytes(json.dumps(self._list_constants()).encode())
@@ -266,13 +272,18 @@ class CarriedState:
 
     # Other processes
 
-    def export(self, *, at_sync_point: bool) -> Export:
-        """Return this rank's state, as it is now or as it was at the last sync point. Tensors are not copied."""
+    def export(self, *, at_sync_point: bool, with_later_entries: bool = False) -> Export:
+        """Return this rank's state, as it is now or as it was at the last sync point. Tensors are not copied.
+
+        `with_later_entries` adds the initial values of what has changed only since then, which a framework's file has
+        in its present state.
+        """
         if (tracker := self.tracker) is not None:
             with self._guard():
                 lost = tracker.find_lost(with_weights=False)
                 tracker.forget_unreachable()
-                entries, failures = tracker.encode(at_sync_point=at_sync_point)
+                keys = tracker.keys if with_later_entries else None
+                entries, failures = tracker.encode(at_sync_point=at_sync_point, keys=keys)
                 failures += tracker.list_untracked()
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(at_sync_point=False, keys=self._select_constants(tracker, checksums))
@@ -284,6 +295,13 @@ class CarriedState:
                     unchecked=["the attributes of a sharded model"] if tracker.roots.is_sharded else [],
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
+
+    def add_all_constants(self, export: Export) -> Export:
+        """Return this rank's export with references to its large constants too, which hooks may create again."""
+        if self.tracker is None:
+            return export
+        tensors = [path for path in export.checksums if self.tracker.is_tensor(path)]
+        return replace(export, constants=export.constants | self.tracker.encode(at_sync_point=False, keys=tensors)[0])
 
     def _list_constants(self) -> dict[str, str]:
         if (tracker := self.tracker) is None:

@@ -23,7 +23,7 @@ from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classi
 MISSING: Any = object()
 """The value of a variable that does not exist."""
 _MEMBER_TABLES = ("_parameters", "_buffers", "_modules")
-_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _MODULE_INTERNALS = frozenset({*vars(nn.Module()), "forward", "_original_forward", "_compiled_call_impl"})
 _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
@@ -230,7 +230,7 @@ def list_slots(cls: type) -> list[str]:
 
 def list_script_hooks(module: nn.Module) -> list[Any]:
     """Return the forward and backward hooks that the user's own code has given a module."""
-    hooks = [hook for name in _HOOK_TABLES for hook in vars(module).get(name, {}).values()]
+    hooks = [hook for name in HOOK_TABLES for hook in vars(module).get(name, {}).values()]
     return [hook for hook in hooks if is_script_function(hook)]
 
 

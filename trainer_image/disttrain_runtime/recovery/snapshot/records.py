@@ -91,8 +91,8 @@ class CheckedState:
         self._has_own_objects = False
         self.carried.track(roots)
 
-    def _take_record(self, *, at_sync_point: bool) -> StateRecord:
-        export = self.carried.export(at_sync_point=at_sync_point)
+    def _take_record(self, *, at_sync_point: bool, with_later_entries: bool = False) -> StateRecord:
+        export = self.carried.export(at_sync_point=at_sync_point, with_later_entries=with_later_entries)
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
@@ -125,7 +125,7 @@ class CheckedState:
         own = self._take_record(at_sync_point=True)
         exports = self.carried.derive_exports(own.export, rank, self.carried.rows, at_sync_point=True)
         self._records = [replace(own, export=export) for export in exports]
-        self._pending = own
+        self._pending = replace(own, export=self.carried.add_all_constants(own.export))
         self._has_own_objects = True
 
     def describe_missing(self, ranks: list[int] | None = None) -> str:
@@ -172,7 +172,7 @@ class CheckedState:
 
     def prepare_save(self, group: Group, *, at_sync_point: bool) -> Callable[[Path], None]:
         """Return a function that writes this rank's record into a checkpoint. Collective."""
-        record = self._take_record(at_sync_point=at_sync_point)
+        record = self._take_record(at_sync_point=at_sync_point, with_later_entries=True)
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]

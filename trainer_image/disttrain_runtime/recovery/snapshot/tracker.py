@@ -98,7 +98,8 @@ def is_full_check_step(steps: int) -> bool:
     return steps & (steps - 1) == 0 or steps % _MAX_FULL_CHECK_INTERVAL == 0
 
 
-def _build_graph(roots: StateRoots) -> ObjectGraph:
+def build_graph(roots: StateRoots) -> ObjectGraph:
+    """Return the objects that are reachable from the roots or that the script has registered."""
     registered = get_registered_state()
     excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
     excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
@@ -136,7 +137,7 @@ class StateTracker:
     def __init__(self, roots: StateRoots, device: torch.device) -> None:
         self.roots = roots
         self._device = device
-        self._graph = _build_graph(roots)
+        self._graph = build_graph(roots)
         self._entries: dict[str, tuple[Scope, str] | None] = {}
         """The scope and the name of each variable, or None for an object whose key is its path."""
         self._resource_owners: set[Scope] = set()
@@ -345,7 +346,7 @@ class StateTracker:
         """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
         if not self.constants.checksums or not self._entries.keys() - {MODES}:
             return
-        reachable = _build_graph(self.roots)
+        reachable = build_graph(self.roots)
         if reachable.data - self._graph.data:  # A container has grown so large that it was not searched.
             return
         replaced = [path for path in self.constants.checksums if id(self._graph.objects[path]) not in reachable.paths]
@@ -483,6 +484,10 @@ class StateTracker:
     def list_paths(self, values: Iterable[object]) -> set[str]:
         """Return the paths of those objects that existed before training."""
         return {self._graph.paths[id(value)] for value in values if id(value) in self._graph.paths}
+
+    def is_tensor(self, path: str) -> bool:
+        """Return whether a path names a tensor, which unlike an array is encoded without a copy."""
+        return isinstance(self._graph.objects[path], Tensor)
 
     def count_bytes(self, path: str) -> int:
         """Return the size of a tensor or an array."""

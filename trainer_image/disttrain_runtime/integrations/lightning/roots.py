@@ -1,0 +1,133 @@
+"""Says where the state of a module and its callbacks is, and undoes what Lightning's set-up hooks have done to them.
+
+The session tracks what changes after `on_train_start`, and expects each process to get the rest by running the hooks.
+A survivor runs them a second time, so it first returns its objects to what they were before `fit`. A hook that appends
+to a list, scales a number or registers a forward hook then has the same effect as in the replacement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from types import ModuleType
+from typing import Any
+
+from typing_extensions import override
+
+from disttrain_runtime.recovery.snapshot.graph import HOOK_TABLES, MISSING, Scope, list_assigned_attributes
+from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, copy_items, replace_items
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
+from disttrain_runtime.recovery.snapshot.watchers import have_same_items
+
+_MODEL = "model"
+_TRACKED_ATTRIBUTES = {"_hparams", "_average_model", "n_averaged", "_latest_update_epoch", "_latest_update_step"}
+"""The attributes of Lightning's own classes that are tracked. Its `state_dict` methods cover the others."""
+_ATTACHED_METHODS = {"log", "log_dict", "file_exists"}
+
+
+def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> StateRoots:
+    """Return the module, the callbacks and `objects`, without what the integration restores itself."""
+    model = trainer.lightning_module
+    strategy = trainer.strategy
+    # A public name that a method of the base class assigns to belongs to another object.
+    ignored = {_MODEL: {name for name in _list_base_attributes(package, model) if name.startswith("_")}}
+    for callback in trainer.callbacks:
+        name = type(callback).__name__
+        while name in objects:
+            name += "'"
+        objects[name] = callback
+        ignored[name] = _list_base_attributes(package, callback) | _ATTACHED_METHODS
+    excluded = {"trainer": trainer, "trainer.strategy": strategy, "trainer.datamodule": trainer.datamodule}
+    for name, values in {
+        "trainer.loggers": trainer.loggers,
+        "model.optimizers()": strategy._lightning_optimizers,
+        "model.lr_schedulers()": [config.scheduler for config in trainer.lr_scheduler_configs],
+    }.items():
+        excluded |= {f"{name}[{index}]": value for index, value in enumerate(values)}
+    kinds = package.strategies
+    is_deepspeed = isinstance(strategy, kinds.DeepSpeedStrategy)
+    return StateRoots(
+        models={_MODEL: model},
+        objects=objects,
+        get_optimizers=lambda: [] if is_deepspeed else trainer.optimizers,
+        excluded=excluded,
+        ignored=ignored,
+        is_sharded=is_deepspeed or not isinstance(strategy, kinds.DDPStrategy | kinds.SingleDeviceStrategy),
+    )
+
+
+_list_assigned_attributes = cache(list_assigned_attributes)
+
+
+def _list_base_attributes(package: ModuleType, owner: object) -> set[str]:
+    bases = (base for base in type(owner).__mro__ if base.__module__.startswith(f"{package.__name__}."))
+    return {name for base in bases for name in _list_assigned_attributes(base)} - _TRACKED_ATTRIBUTES
+
+
+class InitialObjects:
+    """The attributes and items that the module and the callbacks had before `fit`. No tensor is copied."""
+
+    def __init__(self, package: ModuleType, trainer: Any) -> None:
+        self._trainer = trainer
+        roots = find_state_roots(package, trainer)
+        graph = build_graph(roots)
+        self._is_sharded = roots.is_sharded
+        self._scopes = {_MODEL: Scope(_MODEL, vars(trainer.lightning_module)), **graph.scopes}
+        self._variables = {path: scope.read() for path, scope in self._scopes.items()}
+        self._modes = [(module, module.training) for module in graph.list_modules().values()]
+        self._trainable = [(p, p.requires_grad) for module, _ in self._modes for p in module.parameters(recurse=False)]
+        containers = list(graph.by_kind[Kind.CONTAINER].values())
+        containers += [getattr(module, name) for module, _ in self._modes for name in HOOK_TABLES]
+        self._containers = [(container, copy_items(container)) for container in containers]
+
+    def restore(self) -> None:
+        """Undo all assignments and all changes to containers. The values of tensors stay as they are."""
+        for path, scope in self._scopes.items():
+            initial = self._variables[path]
+            for name in initial | scope.read():
+                if name not in scope.ignored:
+                    scope.set(name, initial.get(name, MISSING))
+        for container, items in self._containers:
+            if not have_same_items(container, items):
+                replace_items(container, items)
+        for module, is_training in self._modes:
+            module.training = is_training
+        for parameter, requires_grad in self._trainable:
+            parameter.requires_grad_(requires_grad).grad = None
+
+    def find_assigned_numbers(self) -> Adapter:
+        """Return the numbers that the set-up hooks have assigned, and all of a sharded module, which is not tracked."""
+        variables = [
+            (path, name)
+            for path, scope in self._scopes.items()
+            for name, value in scope.read().items()
+            if type(value) in (int, float) and name not in scope.ignored
+            if value is not self._variables[path].get(name) or (self._is_sharded and path == _MODEL)
+        ]
+        trainer = self._trainer
+        return _Numbers(self._scopes, variables, [trainer.world_size, trainer.max_epochs, trainer.max_steps])
+
+
+class _Numbers(Adapter):
+    """Variables that a repeated hook may compute from later weights or counters.
+
+    They may also follow from `settings`, as a total number of steps does, so they are not loaded under other settings.
+    """
+
+    def __init__(self, scopes: Mapping[str, Scope], variables: list[tuple[str, str]], settings: list[int]) -> None:
+        self._scopes = scopes
+        self._variables = variables
+        self._settings = settings
+
+    @override
+    def read(self) -> Any:
+        values = {(path, name): self._scopes[path].get(name) for path, name in self._variables}
+        return self._settings, {key: value for key, value in values.items() if type(value) in (int, float)}
+
+    @override
+    def write(self, state: Any) -> None:
+        settings, values = state
+        if settings == self._settings:
+            for (path, name), value in values.items():
+                self._scopes[path].set(name, value)
+            self._variables = list(values)
