@@ -274,9 +274,7 @@ class RecoveryEngine:
         config = self._runtime.config
         if state.module_snapshot is None and (roots := state.find_roots()) is not None:
             allows_changes = config.run.checkpoint.resume == ResumePolicy.ALWAYS
-            state.module_snapshot = ModuleSnapshot(
-                roots, self.group, self.checks, job_uid=config.identity.job_uid, allows_changes=allows_changes
-            )
+            state.module_snapshot = ModuleSnapshot(roots, self.group, self.checks, allows_changes=allows_changes)
         if state.module_snapshot is not None:
             state.module_snapshot.load(read_tensors(record.get(TRACKED_STATE, {})), is_older=is_older)
 

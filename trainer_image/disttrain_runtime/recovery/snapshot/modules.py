@@ -29,15 +29,11 @@ class ModuleSnapshot:
         roots: The registered modules.
         group: The current process group.
         checks: Receives the outcome of each restore.
-        job_uid: The current job.
         allows_changes: Whether the script may differ from that of an earlier job. Its constants are then kept.
     """
 
-    def __init__(
-        self, roots: StateRoots, group: Group, checks: RecoveryChecks, *, job_uid: str, allows_changes: bool
-    ) -> None:
+    def __init__(self, roots: StateRoots, group: Group, checks: RecoveryChecks, *, allows_changes: bool) -> None:
         self._checks = checks
-        self._job_uid = job_uid
         self._allows_changes = allows_changes
         self._carried = CarriedState(group.device)
         self._carried.track(roots)
@@ -132,7 +128,7 @@ class ModuleSnapshot:
         if not any(any(export.state_dict().values()) for export in (own, *exports)):
             return {}
         ranks = [pack_state(export.state_dict(export.list_shared(own)), sys.maxsize) for export in exports]
-        return {"job_uid": self._job_uid, "own": own.state_dict(), "ranks": ranks}
+        return {"own": own.state_dict(), "ranks": ranks}
 
     def load(self, state: Mapping[str, Any], *, is_older: bool) -> None:
         """Load the result of `state_dict`, after the state dicts of the modules.
@@ -148,8 +144,10 @@ class ModuleSnapshot:
         is_same_size = len(state.get("ranks", ())) == self._group.world_size
         if is_same_size:
             export = Export.from_state_dict(unpack_state(state["ranks"][self._group.rank]), export)
-        if not is_same_size or (self._allows_changes and state["job_uid"] != self._job_uid):
+        if not is_same_size:
             export = replace(export, checksums={}, constants={})
+        elif self._allows_changes:
+            export = replace(export, constants={})
         if is_older and (tracker := self._carried.tracker) is not None:
             loaded = tracker.list_paths(tracker.roots.list_weights().values())
             if newer := sorted(set(tracker.keys) - export.entries.keys() - loaded - self._initial_keys):
