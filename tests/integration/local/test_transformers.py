@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -10,7 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, find_condition, reference_digests, with_fault
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import (
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    build_environment,
+    find_condition,
+    reference_digests,
+    with_fault,
+)
+from tests.support.pretrained import download_vit
 
 pytestmark = pytest.mark.torch
 
@@ -24,15 +35,21 @@ def list_restores(run: LocalRun) -> list[str]:
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
 
 
-def run_recipe(folder: Path, recipe: str, faults: str, *, workers: int = 2, out: str = OUT, env=None, **spec):
+def run_recipe(
+    folder: Path, recipe: str, faults: str, *, workers: int = 2, out: str = OUT, env=None, overlay=None, **spec
+):
     """Run a recipe with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / RECIPES, "--output-dir", out, recipe]
     spec.setdefault("recovery", MANY_FAILURES)
-    with LocalRun(folder, command, env={"FAULTS": faults, **(env or {})}, workers=workers, **spec) as run:
+    packages = {}
+    if overlay:
+        packages["PYTHONPATH"] = f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"
+    with LocalRun(folder, command, env={"FAULTS": faults, **packages, **(env or {})}, workers=workers, **spec) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
-    assert run.digests == reference_digests(RECIPES, recipe, ranks=workers)
+    assert run.digests == reference_digests(RECIPES, recipe, ranks=workers, env=packages)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
     return run, status
 
 
@@ -112,13 +129,65 @@ def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("version", [None, "99.0.0"])
-def test_each_call_resumes_from_its_own_checkpoints(tmp_path, version):
-    env = {"STEP_SECONDS": "0.2"} | ({"TRANSFORMERS_VERSION": version} if version else {})
+@pytest.mark.parametrize("has_own_loop", [False, True])
+def test_each_call_resumes_from_its_own_checkpoints(tmp_path, has_own_loop):
+    env = {"OWN_LOOP": "1"} if has_own_loop else {}
     run, status = run_recipe(tmp_path, "folds", "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2", env=env)
-    first = "checkpoint 3" if version else "memory 5"
-    assert list_restores(run) == [first, "checkpoint 8", "checkpoint 8", "checkpoint 3"]
-    assert (version or "first training call") in status["instrumentation"]["message"]
+    first = "checkpoint 5" if has_own_loop else "memory 5"
+    assert list_restores(run) == [first, "checkpoint 8", "checkpoint 8", "checkpoint 5"]
+    assert ("has its own" if has_own_loop else "first training call") in status["instrumentation"]["message"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("version", ["5.25", "5.26"])
+def test_recent_versions_recover_in_process(tmp_path, version):
+    faults = "0:on_substep_end:3 1:on_prediction_step:8"
+    run, _ = run_recipe(tmp_path, "evaluation", faults, overlay=f"transformers-{version}")
+    assert list_restores(run) == ["memory 3", "memory 8"]
+
+
+@pytest.mark.more
+def test_old_version_loses_no_step(tmp_path):
+    faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
+    run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57")
+    assert list_restores(run) == [f"checkpoint {step}" for step in (3, 8, 10, 14, 20)]
+    assert "has no Trainer._run_epoch" in status["instrumentation"]["message"]
+
+
+@pytest.mark.more
+def test_old_version_resumes_a_stream_and_its_result(tmp_path):
+    faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
+    run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57")
+    assert list_restores(run) == ["checkpoint 9", "checkpoint 18", "checkpoint 18"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("recipe", "faults"), [("experts", "1:on_step_begin:2 0+1:on_step_begin:5"), ("vision", "1:on_train_end:8")]
+)
+def test_converted_weights_are_restored(tmp_path, recipe, faults):
+    run, _ = run_recipe(tmp_path, recipe, faults, env={"STEP_SECONDS": "0.2"})
+    assert list_restores(run)[-1].startswith("checkpoint")
+    assert set(re.findall(r"best model is loaded: (\w+)", run.log)) == {"True"}
+
+
+@pytest.mark.more
+def test_pretrained_vit_resumes_exactly(tmp_path):
+    model = f"--model={download_vit()}"
+    with LocalRun(tmp_path, ["python", SCRIPTS / "hf_vit.py", model], workers=2, env={"PAUSE": "0.3"}) as run:
+        run.wait_for_log("2 steps are done")
+        run.kill_worker(0, 1, number=signal.SIGTERM)
+        job = run.wait()
+    assert list_restores(run)[-1].startswith("checkpoint")
+    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert run.digests == reference_digests("hf_vit.py", model)
+
+
+@pytest.mark.more
+def test_loss_keeps_its_ddp_wrapper(tmp_path):
+    faults = "1:on_step_begin:3 0+1:on_step_begin:7"
+    run, _ = run_recipe(tmp_path, "embeddings", faults, overlay="libraries", env={"STEP_SECONDS": "0.2"})
+    assert list_restores(run) == ["memory 3", "checkpoint 4"]
 
 
 @pytest.mark.more
@@ -132,7 +201,6 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
     assert list_restores(run) == ["checkpoint 4"]
 
 
-@pytest.mark.more
 def test_sigterm_saves_and_a_finished_run_does_not_train_again(tmp_path):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:

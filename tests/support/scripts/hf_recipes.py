@@ -32,6 +32,8 @@ from transformers import (
     set_seed,
 )
 
+SIZES = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+
 
 class Faults(TrainerCallback):
     def on_event(self, event, args, state):
@@ -49,7 +51,15 @@ class Faults(TrainerCallback):
         self.on_event("on_step_begin", args, state)
 
 
-for name in ("on_optimizer_step", "on_substep_end", "on_prediction_step", "on_log", "on_save", "on_epoch_end"):
+for name in (
+    "on_train_end",
+    "on_optimizer_step",
+    "on_substep_end",
+    "on_prediction_step",
+    "on_log",
+    "on_save",
+    "on_epoch_end",
+):
     setattr(Faults, name, lambda self, args, state, control, event=name, **_: self.on_event(event, args, state))
 
 
@@ -234,7 +244,61 @@ def train_after_naming_the_run(output_dir):
     return trainer, []
 
 
+def train_converted_model(output_dir, model, rows):
+    """Loads the best model of a class whose weights have another format on disk."""
+    arguments = make_arguments(
+        output_dir, max_steps=8, eval_strategy="steps", eval_steps=3, save_steps=3, load_best_model_at_end=True,
+        metric_for_best_model="loss", greater_is_better=True, optim="adafactor",
+    )  # fmt: skip
+    trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:8], callbacks=[Faults()])
+    trainer.train()
+    best = type(model).from_pretrained(trainer.state.best_model_checkpoint).state_dict()
+    is_loaded = all(torch.equal(value, best[name]) for name, value in model.state_dict().items())
+    print(f"best model is loaded: {is_loaded}\n", end="", flush=True)
+    model.float().load_state_dict(best)  # The Trainer alone skips most of it.
+    last = type(model).from_pretrained(f"{output_dir}/checkpoint-8").float()
+    return trainer, list(last.state_dict().values())
+
+
+def train_experts(output_dir):
+    """Fused experts in bfloat16, with optimizer state in float32."""
+    config = transformers.MixtralConfig(**SIZES, vocab_size=32, num_key_value_heads=2, num_local_experts=2)
+    return train_converted_model(output_dir, transformers.MixtralForCausalLM(config).bfloat16(), make_sequences(40))
+
+
+def train_vision(output_dir):
+    model = transformers.ViTForImageClassification(transformers.ViTConfig(**SIZES, image_size=8, patch_size=4))
+    rows = [{"pixel_values": torch.randn(3, 8, 8), "labels": index % 2} for index in range(40)]
+    return train_converted_model(output_dir, model, rows)
+
+
+def train_embeddings(output_dir):
+    """The loss of sentence-transformers keeps the DDP wrapper, and its trainer has its own loader of weights."""
+    import sentence_transformers as st
+    from datasets import Dataset
+    from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
+
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrst"]
+    folder = f"{output_dir}/base-{os.getpid()}"
+    transformers.BertModel(transformers.BertConfig(**SIZES, vocab_size=len(words))).save_pretrained(folder)
+    transformers.BertTokenizer(vocab={word: index for index, word in enumerate(words)}).save_pretrained(folder)
+    model = st.SentenceTransformer(folder, device="cpu")
+    texts = [" ".join(random.choices(words[5:], k=6)) for _ in range(48)]
+    rows = Dataset.from_list([{"anchor": text[:7], "positive": text} for text in texts])
+    arguments = make_arguments(
+        output_dir, st.SentenceTransformerTrainingArguments, max_steps=10, save_steps=4, ddp_find_unused_parameters=True
+    )
+    trainer = st.SentenceTransformerTrainer(
+        model, arguments, rows, loss=MultipleNegativesRankingLoss(model), callbacks=[Faults()]
+    )
+    trainer.train()
+    return trainer, []
+
+
 RECIPES = {
+    "experts": train_experts,
+    "vision": train_vision,
+    "embeddings": train_embeddings,
     "timestamp": train_after_naming_the_run,
     "evaluation": train_with_evaluation,
     "workers": train_with_workers,
@@ -251,7 +315,9 @@ def main():
     parser.add_argument("recipe", choices=RECIPES)
     parser.add_argument("--output-dir", default="out")
     options = parser.parse_args()
-    transformers.__version__ = os.environ.get("TRANSFORMERS_VERSION", transformers.__version__)
+    if os.environ.get("OWN_LOOP"):
+        loop = Trainer._inner_training_loop
+        Trainer._inner_training_loop = lambda *args, **kwargs: loop(*args, **kwargs)
     torch.set_num_threads(1)
     set_seed(0)
     trainer, results = RECIPES[options.recipe](options.output_dir)

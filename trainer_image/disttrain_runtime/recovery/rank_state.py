@@ -11,13 +11,15 @@ import math
 import random
 import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.system.patching import patch_attribute
 
 _PYTHON_STATE = struct.Struct("=625Id")
 """The Mersenne Twister's words and position, and the cached normal variate or NaN."""
@@ -94,3 +96,22 @@ def load_weights(model: nn.Module, weights: Mapping[str, Any]) -> None:
         raise RecoveryError("the model of the replacement has other parameters or buffers than that of the survivors")
     for name, tensor in own.items():
         tensor.copy_(weights[name])
+
+
+@contextmanager
+def keep_optimizer_dtypes(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Keep `load_state_dict` from rounding the state to the dtype of its parameter, as for Adafactor in bfloat16."""
+    load = optimizer.load_state_dict
+
+    def load_state_dict(state: dict[str, Any]) -> None:
+        load(state)
+        indices = (index for group in state.get("param_groups", ()) for index in group["params"])
+        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        for index, parameter in zip(indices, parameters, strict=False):
+            live = optimizer.state.get(parameter, {})
+            for name, saved in state["state"].get(index, {}).items():
+                if type(saved) is type(live.get(name)) is Tensor and saved.dtype != live[name].dtype:
+                    live[name] = saved.to(live[name].device, copy=True)
+
+    with patch_attribute(optimizer, "load_state_dict", load_state_dict):
+        yield

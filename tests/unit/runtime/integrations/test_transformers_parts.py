@@ -56,3 +56,23 @@ def test_position_and_end_follow_a_new_batch_size():
     assert data.convert_position(data.DataPosition(batches=12), old, new).batches == 8
     assert data.plan_remaining_training(position, new, step=17, max_steps=-1, epochs=3) == (17 + 3 + 4, 3)
     assert data.plan_remaining_training(position, new, step=17, max_steps=25, epochs=3) == (25, 4)
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [
+        (lambda self, trial, num_train_samples, start_time, option=None: None, ""),
+        (lambda self, trial, num_train_samples, start_time, required: None, "Trainer._finalize_training"),
+        (lambda self, trial, start_time, num_train_samples: None, "Trainer._finalize_training"),
+        (None, "Trainer._finalize_training"),
+    ],
+)
+def test_signatures_count_instead_of_the_version(tmp_path, monkeypatch, method, expected):
+    from transformers import Trainer, TrainingArguments
+
+    from disttrain_runtime.integrations.transformers import private_api
+
+    trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True))
+    monkeypatch.setattr("transformers.__version__", "99.0.0")
+    monkeypatch.setattr(Trainer, "_finalize_training", method)
+    assert private_api.find_mismatch(trainer, private_api.IN_PROCESS).rpartition(" ")[2] == expected

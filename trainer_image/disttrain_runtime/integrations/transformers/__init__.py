@@ -3,9 +3,11 @@
 `install` wraps `Trainer.train`. In a job, each call then runs in a `TrainingSession`, with hooks that are set on the
 trainer object for the duration of the call. Outside a job nothing changes.
 
-- `call`: progress, checkpoints and stops, through the parts of `Trainer` that are the same in all versions.
-- `exact_call`: in-process recovery and exact resumes, for the versions whose training loop is known.
-- `data`, `attributes`, `best_model`: the data position, the state of callbacks, and a copy of the best checkpoint.
+- `call`: progress, sync points, checkpoints and stops, through the parts of `Trainer` that all versions have.
+- `exact_call`: in-process recovery, for a training loop that has the methods in `private_api`.
+- `restarting_call`: resumes any other loop from a checkpoint, such as one that a survivor has written.
+- `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
+- `weights`, `best_model`: loading every weight, and checking and keeping the best checkpoint.
 """
 
 from __future__ import annotations

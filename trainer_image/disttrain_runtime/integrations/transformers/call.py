@@ -1,4 +1,4 @@
-"""`TrainerCall`: progress, verified checkpoints and graceful stops for one call of `Trainer.train`.
+"""`TrainerCall`: progress, sync points, verified checkpoints and graceful stops for one call of `Trainer.train`.
 
 It relies on the callback events and on `_save_checkpoint`, which have been stable since transformers 4.4x. The hooks
 wrap the trainer's `CallbackHandler` rather than join its list, so that they run before or after all callbacks.
@@ -14,15 +14,17 @@ import json
 import math
 import shutil
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
-from transformers.trainer_utils import TrainOutput, get_last_checkpoint
+from transformers import TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.integrations.transformers import weights
@@ -31,10 +33,21 @@ from disttrain_runtime.integrations.transformers.best_model import (
     compare_best_model,
     record_best_model,
 )
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.integrations.transformers.loop_state import (
+    LoopState,
+    SavedLoop,
+    Stage,
+    get_rng,
+    read_saved_loop,
+    write_saved_loop,
+)
+from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
+from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
+from disttrain_runtime.recovery.rank_state import capture_rng, keep_optimizer_dtypes, restore_rng
 from disttrain_runtime.recovery.session import Start, TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.ddp import find_ddp, read_bucket_layout
 
 Method = Callable[..., Any]
 
@@ -57,10 +70,6 @@ def _select_metrics(logs: Mapping[str, Any]) -> dict[str, float]:
     }
 
 
-class _AlreadyFinished(BaseException):
-    """Leaves the trainer's loop, which would otherwise train one more step after the last one."""
-
-
 def is_sharded(trainer: Any) -> bool:
     """Return whether the ranks hold different parts of the model or of the optimizer."""
     parallelism = getattr(trainer.accelerator, "parallelism_config", None)
@@ -73,7 +82,7 @@ def is_sharded(trainer: Any) -> bool:
 
 
 class TrainerCall:
-    """One call of `Trainer.train`, as the client of a `TrainingSession`. After a failure all ranks restart."""
+    """One call of `Trainer.train`, as the client of a `TrainingSession`. A subclass resumes the loop."""
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
         """Prepare the call `train(trainer, **arguments)`, where `train` is the method without the integration."""
@@ -83,21 +92,33 @@ class TrainerCall:
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
         self._has_finished = False
+        self._loop = LoopState(trainer, DataRecorder(session.checks))
+        self._saved: SavedLoop | None = None
+        self._local: bytes | None = None
+        """What this rank has sent to the others in the current step."""
+        self._has_begun = False
+        self._has_layout = False
+        session.write_without_group = self._write_without_group
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
         with ExitStack() as hooks:
             for owner, name, hook in self._list_hooks():
-                hooks.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
+                if hasattr(owner, name):  # `private_api` lists those that must exist.
+                    hooks.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
             return self._session.run(self, self._find_named_checkpoint(), _read_step)
 
     def _list_hooks(self) -> list[tuple[Any, str, Method]]:
         """Return the methods to intercept. Each hook receives the original method first."""
         trainer, handler = self._trainer, self._trainer.callback_handler
         return [
+            (handler, "on_train_begin", self._on_train_begin),
+            (trainer, "get_batch_samples", self._load_batches),
             (handler, "on_step_begin", self._on_step_begin),
             (trainer, "training_step", self._add_loss),
+            (handler, "on_pre_optimizer_step", self._before_update),
             (handler, "on_step_end", self._on_step_end),
+            (handler, "on_epoch_end", self._on_epoch_end),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),
@@ -116,26 +137,75 @@ class TrainerCall:
     # The interface of a `SessionClient`
 
     def train(self, start: Start) -> Any:
-        """Call the trainer with the checkpoint that the session has chosen."""
-        self._start, checkpoint = start, start.checkpoint
-        path = checkpoint.path if checkpoint is not None else None
-        if path is not None:
+        """Enter the trainer's loop where the session has decided."""
+        self._start = start
+        self._step_loss = None
+        self._saved = read_saved_loop(start, self._session.group.rank)
+        self._session.layout = self._saved.layout if self._saved is not None else None
+        self._has_layout = self._session.layout is not None
+        if not self._is_restored_result:
+            return self._enter_loop(start)
+        # A call that finished earlier must not delete the checkpoints in `output_dir`, which a later call wrote.
+        with patch_attribute(self._trainer.args, "save_total_limit", None):
+            return self._enter_loop(start)
+
+    def _enter_loop(self, start: Start) -> Any:
+        path = start.checkpoint.path if start.checkpoint is not None else None
+        if path is not None and self._saved is None:
             self._check_world_size(path)
-        try:
-            return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
-        except _AlreadyFinished:
-            return self._return_earlier_result(path)
+        return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters, unless they are sharded."""
         return [] if self._is_sharded else list(self._trainer.model.parameters())
 
     def state_dict(self) -> Mapping[str, Any]:
-        """Never called, because the session of this class does not recover in process."""
+        """Return what a replacement needs, which is nothing unless the call recovers in process."""
         return {}
 
     def release_group(self) -> None:
-        """Never called, like `state_dict`."""
+        """Prepare for the next group, if the call recovers in process."""
+
+    # Resuming
+
+    def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        control = original(*args, **kwargs)
+        self._session.track_state(find_state_roots(self._trainer, is_sharded=self._is_sharded))
+        self._has_begun = True
+        for logs in self._trainer.state.log_history:
+            self._record_metrics({name: value for name, value in logs.items() if name != "step"})
+        return control
+
+    def _restore(self) -> Stage:
+        """Restore and check what the trainer has not loaded, and return how far the last step had come."""
+        assert self._saved is not None
+        stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
+        self._saved = None
+        self._session.confirm_restore()
+        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        return stage
+
+    def _send_event(self, event: str) -> None:
+        """Call the callbacks without the hooks of this class."""
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
+
+    def _log_save_evaluate(self, start_time: float) -> None:
+        """Do what the callbacks have asked for after the restored step."""
+        loop = self._loop
+        model = self._trainer.model_wrapped
+        ignored = self._arguments.get("ignore_keys_for_eval")
+        self._trainer._maybe_log_save_evaluate(
+            loop.loss,
+            loop.grad_norm,
+            model,
+            None,
+            loop.position.epoch,
+            ignored,
+            start_time,
+            learning_rate=loop.learning_rate,
+        )
 
     def _load_weights(self, original: Method, checkpoint: str, *args: Any, **kwargs: Any) -> None:
         """Load all weights of the checkpoint from which training resumes, and change nothing else."""
@@ -169,6 +239,8 @@ class TrainerCall:
         array = numpy.zeros(1, dtype="uint32")
         with torch.serialization.safe_globals([array.__reduce__()[0], numpy.ndarray, numpy.dtype, type(array.dtype)]):
             original(checkpoint)
+        if not self._loop.position.batches:  # The epoch starts from these generators.
+            self._loop.start_epoch(self._loop.position)
 
     def _load_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Load to `cpu` where older versions of transformers ask for `cpu:0`, which torch rejects."""
@@ -177,7 +249,11 @@ class TrainerCall:
         def restore_location(storage: Any, location: str) -> Any:
             return restore(storage, "cpu" if location.startswith("cpu:") else location)  # type: ignore[no-untyped-call]
 
-        with patch_attribute(torch.serialization, "default_restore_location", restore_location):
+        is_exact = self._saved is not None and not self._is_sharded
+        with (
+            patch_attribute(torch.serialization, "default_restore_location", restore_location),
+            keep_optimizer_dtypes(self._trainer.optimizer) if is_exact else ExitStack(),
+        ):
             original(*args, **kwargs)
 
     def _check_world_size(self, path: Path) -> None:
@@ -193,27 +269,21 @@ class TrainerCall:
         """Whether the call had finished before this process was started."""
         return self._start.checkpoint is not None and self._start.checkpoint.is_finished
 
-    def _return_earlier_result(self, path: Path | None) -> Any:
-        trainer = self._trainer
-        trainer._load_rng_state(path and str(path))
-        self._finish()
-        if trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
-            trainer._load_best_model()
-        trainer.control = trainer.callback_handler.on_train_end(trainer.args, trainer.state, trainer.control)
-        trainer.is_in_train = False
-        summary: dict[str, Any] = next(
-            (entry for entry in reversed(trainer.state.log_history) if "train_loss" in entry), {}
-        )
-        metrics = {name: value for name, value in summary.items() if name != "step"}
-        return TrainOutput(trainer.state.global_step, metrics.get("train_loss", 0.0), metrics)
-
     # Steps
 
-    def _on_step_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        state = self._trainer.state
-        if self._is_restored_result or 0 < state.max_steps <= state.global_step == self._start.step:
-            raise _AlreadyFinished
+    def _load_batches(self, original: Method, iterator: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
+        if self._loop.is_exhausted:  # The trainer asks a stream that has ended once for every remaining step.
+            return original(iterator, count, *args, **kwargs)
         self._session.begin_step()
+        with self._loop.recorder.record_load(iterator) as batches:
+            result = original(batches, count, *args, **kwargs)
+        self._loop.position = replace(self._loop.position, batches=self._loop.recorder.batches)
+        self._loop.is_exhausted = not result[0]
+        if len(result[0]) < count:
+            self._loop.recorder.end_data(self._loop.position.epoch, find_length(self._loop.loader))
+        return result
+
+    def _on_step_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._session.heartbeat.enter(Phase.BACKWARD)
         return original(*args, **kwargs)
 
@@ -223,12 +293,53 @@ class TrainerCall:
             self._step_loss = loss.detach().mean() + (self._step_loss if self._step_loss is not None else 0)
         return loss
 
+    def _record_grad_norm(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._loop.grad_norm = original(*args, **kwargs)
+        return self._loop.grad_norm
+
+    def _before_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        control = original(*args, **kwargs)
+        session = self._session
+        if not self._has_layout and (ddp := find_ddp(self._trainer.model_wrapped)) is not None:
+            # With two ranks, a sum does not depend on the order.
+            session.layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
+        self._has_layout = True
+        self._loop.learning_rate = self._trainer._get_learning_rate()
+        self._local = self._loop.capture_local() if session.keeps_snapshots else b""
+        session.before_update(self._local)
+        return control
+
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._session.before_update()
-        self._session.end_step(self._trainer.state.global_step, {})
-        self._trainer.control = original(*args, **kwargs)
+        trainer = self._trainer
+        session = self._session
+        local = self._local
+        self._local = None
+        if local is None or not self._has_begun:
+            session.disable_snapshots("the training loop does not send on_train_begin and on_pre_optimizer_step")
+        if local is None:
+            session.before_update()
+        snapshot = self._loop.take_snapshot(Stage.UPDATE) if session.keeps_snapshots else {}
+        session.end_step(trainer.state.global_step, snapshot)
+        trainer.control = original(*args, **kwargs)
+        # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
+        if snapshot and local and self._has_step_callback() and self._is_current(local):
+            session.set_snapshot(self._loop.take_snapshot(Stage.CALLBACKS))
         self._run_sync_point()
-        return self._trainer.control
+        return trainer.control
+
+    def _is_current(self, local: bytes) -> bool:
+        return capture_rng() == get_rng(local) and not self._loop.recorder.has_changed()
+
+    def _has_step_callback(self) -> bool:
+        return any(
+            is_custom(callback) and getattr(type(callback), "on_step_end", None) is not TrainerCallback.on_step_end
+            for callback in self._trainer.callback_handler.callbacks
+        )
+
+    def _on_epoch_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._loop.is_epoch_ending = True
+        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        return original(*args, **kwargs)
 
     def _run_sync_point(self) -> None:
         """Report, save and stop. This precedes the trainer's evaluation, which may outlast the grace period."""
@@ -273,6 +384,9 @@ class TrainerCall:
     def _finish(self) -> None:
         """Save the result before the best model replaces it, so that a later start does not train again."""
         if not self._has_finished:
+            state = self._trainer.state
+            is_stopped = self._trainer.control.should_training_stop or self._is_restored_result
+            self._loop.recorder.check_step_count(state.global_step, None if is_stopped else state.max_steps)
             if not self._is_restored_result:
                 self._copy_final_best_model()
                 self._save(is_finished=True)
@@ -415,7 +529,30 @@ class TrainerCall:
         folder.rmdir()
 
     def _write_state(self, draft: Path | None, *, after_script_save: bool) -> None:
-        """Add files to a checkpoint. Collective."""
+        """Add the state of the loop to a checkpoint. Collective."""
+        session = self._session
+        locals_ = session.group.all_gather_bytes(self._loop.capture_local())
+        stage = Stage.EPOCH if self._loop.is_epoch_ending else Stage.STEP if after_script_save else Stage.CALLBACKS
+        if self._loop.grad_norm is not None:  # On all ranks, because reading a sharded norm may communicate.
+            self._loop.grad_norm = float(self._loop.grad_norm)
+        if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:
+            with session.catch_write_errors():
+                write_saved_loop(draft, self._loop.describe(stage), locals_, session.layout)
+
+    def _write_without_group(self, draft: Path, snapshot: Mapping[str, Any], locals_: Sequence[bytes]) -> None:
+        """Write the checkpoint that the ranks would have written when the snapshot was taken."""
+        trainer = self._trainer
+        act_as_rank = partial(patch_attribute, trainer.args.distributed_state, "process_index")
+        vars(trainer.state).update(snapshot["state"])
+        self._loop.restore_schedule(snapshot)
+        with act_as_rank(0), patch_attribute(trainer, "store_flos", lambda: None):
+            self._write_trainer_files(draft)
+        self._move_trainer_files(draft)
+        for rank, local in enumerate(locals_):
+            restore_rng(get_rng(local))
+            with act_as_rank(rank):
+                trainer._save_rng_state(str(draft))
+        write_saved_loop(draft, snapshot, locals_, self._session.layout)
 
 
 def _read_step(checkpoint: Path) -> int:

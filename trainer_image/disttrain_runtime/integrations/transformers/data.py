@@ -88,7 +88,7 @@ def resume_epoch(
     """
 
     def open_at(first: int) -> Iterator[Any]:
-        _set_epoch(loader, epoch)
+        set_epoch(loader, epoch)
         return iter(skip(loader, first) if first else loader)
 
     rng = capture_rng()
@@ -101,7 +101,7 @@ def resume_epoch(
     methods = [ResumeMethod(first, partial(open_at, first))]
     if first and getattr(loader, "persistent_workers", False):
         # Starting the workers in the next epoch would draw a number that no undisturbed run draws.
-        _set_epoch(loader, epoch)
+        set_epoch(loader, epoch)
         iter(getattr(loader, "base_dataloader", loader))
     elif first and not is_stream(loader):  # A stream skips its batches by loading them anyway.
         methods.append(ResumeMethod(0, partial(open_at, 0)))
@@ -114,7 +114,8 @@ def resume_epoch(
     return resumed.iterator
 
 
-def _set_epoch(loader: Any, epoch: int) -> None:
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Tell a loader and its sampler the epoch, as the trainer does."""
     for target in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
         if target is not None and hasattr(target, "set_epoch"):
             target.set_epoch(epoch)

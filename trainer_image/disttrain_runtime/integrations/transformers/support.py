@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
+from disttrain_runtime.integrations.transformers.restarting_call import RestartingTrainerCall
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.session import TrainingSession
 
 INTEGRATION = "Trainer"
-KNOWN_VERSIONS = {"transformers": ("5.27",), "accelerate": ("1.16",)}
-"""The releases whose private training loop `ExactTrainerCall` is tested with."""
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")
 _SETTINGS = (
     "learning_rate", "weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon", "max_grad_norm", "optim", "optim_args",
@@ -33,29 +32,25 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     if getattr(trainer, "is_distributed_loading_by_transformers", False):
         switch_off("resuming this Trainer", "transformers cannot save the optimizer of a model sharded at load time")
         return None
-    versions = {package: sys.modules[package].__version__ for package in KNOWN_VERSIONS}
-    unknown_loop = describe_unknown_version(versions) or _describe_unknown_loop(trainer)
+    if mismatch := private_api.find_mismatch(trainer, private_api.CHECKPOINTS):
+        switch_off("resuming this Trainer", mismatch)
+        return None
+    unknown_loop = private_api.find_mismatch(trainer, private_api.IN_PROCESS) or _describe_unknown_loop(trainer)
     sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
     identity = _describe_call(trainer)
     session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)
     if sharding:
         session.disable_snapshots(sharding)
-    return (TrainerCall if unknown_loop else ExactTrainerCall)(trainer, session, train, arguments)
-
-
-def describe_unknown_version(versions: Mapping[str, str]) -> str:
-    """Return which of the packages has a version that is not known, or an empty string."""
-    for package, known in KNOWN_VERSIONS.items():
-        if ".".join(versions[package].split(".")[:2]) not in known:
-            return f"{package} {versions[package]} is not one of the supported versions ({', '.join(known)})"
-    return ""
+    elif trainer.args.device.type not in private_api.DEVICES:
+        session.disable_snapshots(f"the random state of {trainer.args.device.type} devices cannot be captured")
+    return (RestartingTrainerCall if unknown_loop else ExactTrainerCall)(trainer, session, train, arguments)
 
 
 def _describe_unknown_loop(trainer: Any) -> str:
     for name in _LOOP_METHODS:
         if getattr(getattr(trainer, name, None), "__module__", None) != "transformers.trainer":
             return f"{type(trainer).__name__} has its own {name}"
-    if trainer.args.device.type not in ("cpu", "cuda"):
+    if trainer.args.device.type not in private_api.DEVICES:
         return f"the device is {trainer.args.device.type}"
     return "auto_find_batch_size is set" if trainer.args.auto_find_batch_size else ""
 
