@@ -14,18 +14,26 @@ from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, build_enviro
 pytestmark = pytest.mark.torch
 
 SCRIPT = "data_sources.py"
+LIBRARIES = ("webdataset", "datasets", "litdata")
+IMPORTS = {name: f"import {name}" for name in ("lightning", *LIBRARIES)} | {
+    "trainer": "from transformers import Trainer"
+}
 FAULTS = "1:6 0:16 1:22 0:25 all:38"
 """In the first epoch, at its end, twice in a later epoch, and on all ranks."""
 
 
 def build_overlay_environment(arguments: str) -> dict[str, str]:
-    if not {"webdataset", "datasets", "litdata"} & set(arguments.split()):
+    if not set(LIBRARIES) & set(arguments.split()):
         return {}
     return {"PYTHONPATH": f"{ensure_overlay('libraries')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
 
 
 def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
-    command = ["python", SCRIPTS / SCRIPT, "--output-dir", OUT, *arguments.split()]
+    # For the script itself, the fork server would import the libraries of all cases.
+    imports = [line for word, line in IMPORTS.items() if word in arguments.split()]
+    start = f"runpy.run_path({str(SCRIPTS / SCRIPT)!r}, run_name='__main__')"
+    (folder / "main.py").write_text("\n".join(["import runpy", "import torch", *imports, start]))
+    command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
     recovery = {"budget": {"failures": 20}, "spares": False}
     with LocalRun(folder, command, env=env, workers=2, checkpoint={"everySteps": 5}, recovery=recovery) as run:

@@ -15,6 +15,7 @@ import tarfile
 import tempfile
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -74,7 +75,8 @@ def write_shards(folder):
     if args.source == "litdata":
         from litdata.streaming.writer import BinaryWriter
 
-        writer = BinaryWriter(str(folder), chunk_size=SAMPLES // SHARDS)
+        with patch.dict(os.environ, WORLD_SIZE="1"):  # It would wait for the chunks of the other ranks.
+            writer = BinaryWriter(str(folder), chunk_size=SAMPLES // SHARDS)
         for index in range(SAMPLES):
             writer[index] = {"ids": index}
         writer.done()
@@ -134,7 +136,7 @@ class Tally(torch.nn.Module):
         super().__init__()
         self.steps = torch.nn.Parameter(torch.zeros(SAMPLES))
 
-    def forward(self, step, ids, scale=1.0):
+    def forward(self, step, ids, scale=1.0, **_):
         inject_fault(step)
         return -((step + torch.rand(())) * scale * self.steps[ids]).sum().float()
 
