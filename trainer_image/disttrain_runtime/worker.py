@@ -11,12 +11,14 @@ import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 
 import torch
 
 from disttrain_contract import env as contract
 from disttrain_contract.drill import process_name
 from disttrain_contract.exits import ExitCode, from_signal
+from disttrain_contract.verification import PLAN_VARIABLE
 from disttrain_runtime.config import from_command_line, from_env
 from disttrain_runtime.distributed.rendezvous import select_device
 from disttrain_runtime.errors import EntrypointError, TrainingStopped, WorkerError
@@ -47,7 +49,12 @@ def main(argv: Sequence[str], env: Mapping[str, str]) -> int:
     set_process_name(process_name(None if config.spare else config.rank_info.rank))
     runtime = RankRuntime(config, Heartbeat.from_env(env), prints_failures=True)
     try:
-        return _run(runtime)
+        with ExitStack() as on_exit:  # `leave` does not run exit handlers.
+            if PLAN_VARIABLE in env:
+                from disttrain_runtime import verification
+
+                verification.install(on_exit.callback)
+            return _run(runtime)
     except KeyboardInterrupt:
         return from_signal(signal.SIGINT)
     except BaseException as error:

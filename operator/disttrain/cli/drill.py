@@ -160,7 +160,7 @@ def _format_row(result: DrillResult) -> tuple[str, ...]:
     from disttrain.cli.render.formatting import NONE
 
     cause = " ".join((result.cause or "").split())
-    recovered = _format_seconds(result.recover_seconds) if result.recovered else "no"
+    recovered = format_seconds(result.recover_seconds) if result.recovered else "no"
     if result.injected is False:
         recovered, cause = NONE, f"not injected: {cause}"
     elif result.incarnation is not None and not (result.injected or result.recovered or result.failure_class):
@@ -170,7 +170,7 @@ def _format_row(result: DrillResult) -> tuple[str, ...]:
         result.where,
         str(result.step),
         result.failure_class or NONE,
-        _format_seconds(result.detect_seconds),
+        format_seconds(result.detect_seconds),
         recovered,
         result.source or NONE,
         NONE if result.lost_steps is None else str(result.lost_steps),
@@ -178,7 +178,8 @@ def _format_row(result: DrillResult) -> tuple[str, ...]:
     )
 
 
-def _format_seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
+    """Format a duration that may be unknown."""
     from disttrain.cli.render.formatting import NONE
 
     return NONE if value is None else f"{value:.2f} s"

@@ -17,6 +17,8 @@ class CliExitCode(IntEnum):
     """The job failed, or was deleted while it was being followed."""
     REFUSED = 2
     """Invalid usage, an invalid file, no cluster, or an error from the API server."""
+    INCONCLUSIVE = 3
+    """`disttrain verify` has found no difference, but could not test or compare everything."""
     DEFECT = 70
     """An internal error of disttrain (EX_SOFTWARE)."""
     TIMEOUT = 124

@@ -43,11 +43,7 @@ def run_locally(
         detach: Whether --detach was given, which has no effect.
         dry_run: Whether to only print the job.
     """
-    if sys.platform != "linux":
-        raise BadInput(
-            f"run --local needs Linux, but this system is {sys.platform}",
-            hint="use WSL 2 on Windows, or a Linux container or virtual machine on macOS",
-        )
+    require_linux()
     if options.resume_job is not None and output_dir is not None:
         raise BadInput("--resume and --output-dir both name the directory of a local run", hint="remove one of them")
     from disttrain.local import adapt, directory, runner
@@ -55,7 +51,7 @@ def run_locally(
     from disttrain.local.options import adapt_options
 
     local_options = adapt_options(options, list_gpus(os.environ), detach=detach)
-    job, objects = _load_job(local_options.options)
+    job, objects = load_job(local_options.options)
     view = LocalRunView(sys.stderr if output else sys.stdout)
     for notice in local_options.notices:
         view.show_notice(notice)
@@ -81,6 +77,15 @@ def run_locally(
     return _get_exit_code(final, result.stop_signal)
 
 
+def require_linux() -> None:
+    """Raise `BadInput` on a system that cannot run a job locally."""
+    if sys.platform != "linux":
+        raise BadInput(
+            f"--local needs Linux, but this system is {sys.platform}",
+            hint="use WSL 2 on Windows, or a Linux container or virtual machine on macOS",
+        )
+
+
 def _get_exit_code(final: Job, stop_signal: int | None) -> int:
     if final.finished:
         return CliExitCode.SUCCEEDED if final.succeeded else CliExitCode.FAILED
@@ -89,7 +94,7 @@ def _get_exit_code(final: Job, stop_signal: int | None) -> int:
     return CliExitCode.INTERRUPTED if stop_signal == signal.SIGINT else CliExitCode.TERMINATED
 
 
-def _load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
+def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
     """Return the job and the other objects of its file, after the validation that an API server would do."""
     if options.filename is not None:
         base, objects = manifest.read_with_objects(options.filename)

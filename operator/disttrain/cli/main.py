@@ -23,6 +23,7 @@ from disttrain.cli import (
     session,
     submit,
     tune,
+    verify,
 )
 from disttrain.cli import run as run_command
 from disttrain.cli.exits import CliExitCode
@@ -59,6 +60,7 @@ app.command("resume")(control.resume)
 app.command("delete")(control.delete)
 app.command("wait")(control.wait)
 app.command("drill")(drill.drill)
+app.command("verify", context_settings=run_command.CONTEXT_SETTINGS)(verify.verify)
 app.command("nodes")(nodes.nodes)
 app.command("doctor")(doctor.doctor)
 app.command("tune")(tune.tune)

@@ -245,16 +245,16 @@ def run(
         cpus=cpus,
         runtime=runtime,
         queue=queue,
-        memory=_check_size("--memory", memory),
+        memory=check_size("--memory", memory),
         env=tuple(env or ()),
         secrets=tuple(secrets or ()),
         volumes=tuple(volumes or ()),
-        pip=tuple(text for text in pip or () if _is_requirements_file(text)),
-        packages=tuple(text for text in pip or () if not _is_requirements_file(text)),
+        pip=tuple(text for text in pip or () if is_requirements_file(text)),
+        packages=tuple(text for text in pip or () if not is_requirements_file(text)),
         include=tuple(include or ()),
         exclude=tuple(exclude or ()),
-        max_upload_bytes=_parse_size("--max-upload-size", max_upload_size) if max_upload_size else MAX_UPLOAD_BYTES,
-        storage_size=_check_size("--storage-size", storage_size),
+        max_upload_bytes=parse_size("--max-upload-size", max_upload_size) if max_upload_size else MAX_UPLOAD_BYTES,
+        storage_size=check_size("--storage-size", storage_size),
         storage_class=storage_class,
         access_mode=access_mode and access_mode.value,
         claim=claim,
@@ -286,14 +286,14 @@ def run(
     return cluster_run.run_on_cluster(connect(), job, detach=detach, output=output)
 
 
-def _is_requirements_file(text: str) -> bool:
+def is_requirements_file(text: str) -> bool:
     """Tell a file, even a missing one, from a requirement such as `peft`, `./my-package` or a wheel."""
     if "://" in text or text.endswith((".whl", ".tar.gz", ".zip")):
         return False
     return text.endswith((".txt", ".in")) or os.path.isfile(text)  # noqa: PTH113 - It accepts any string.
 
 
-def _parse_size(option: str, text: str) -> int:
+def parse_size(option: str, text: str) -> int:
     """Return the bytes in a quantity such as `500Mi` or `2G`."""
     from disttrain.sdk.errors import BadInput
 
@@ -304,7 +304,8 @@ def _parse_size(option: str, text: str) -> int:
     return int(float(match[1]) * base ** ("KMGT".index(match[2][0].upper()) + 1))
 
 
-def _check_size(option: str, text: str | None) -> str | None:
+def check_size(option: str, text: str | None) -> str | None:
+    """Return the value of an option, or raise `BadInput` if it is not a size."""
     if text is not None:
-        _parse_size(option, text)
+        parse_size(option, text)
     return text

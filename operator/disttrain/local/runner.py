@@ -52,8 +52,10 @@ class RunResult:
     stop_signal: int | None
 
 
-def run_job(job: LocalJob, output_dir: Path, listener: RunListener) -> RunResult:
+def run_job(job: LocalJob, output_dir: Path, listener: RunListener, timeout: float | None = None) -> RunResult:
     """Run a job until it has finished or a signal has stopped it. Call this on the main thread.
+
+    After `timeout` seconds, the job is suspended.
 
     Raises:
         BadInput: The job cannot run on this machine, or the output directory is unusable.
@@ -80,6 +82,8 @@ def run_job(job: LocalJob, output_dir: Path, listener: RunListener) -> RunResult
             stopper = SignalHandler(api, kubelet, listener)
             api.on_change = _call_all(controller.request_reconcile, publisher.notify)
             stopper.install(early_signals)
+            if timeout is not None:
+                asyncio.get_running_loop().call_later(timeout, api.suspend_job)
             async with publisher:
                 await controller.run(server_socket)
             return stopper.first_signal

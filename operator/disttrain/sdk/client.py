@@ -620,12 +620,18 @@ class Client:
         """Request that a suspended job continue from its checkpoint. Returns without waiting."""
         return self._set_suspend(name, suspend=False)
 
-    def delete(self, name: str, *, wait: bool = False, timeout: float | None = None) -> Job:
-        """Delete a job and its pods, but not its checkpoints. With `wait`, block until the pods are gone."""
+    def delete(self, name: str, *, wait: bool = False, timeout: float | None = None, with_claim: bool = False) -> Job:
+        """Delete a job and its pods. With `wait`, block until the pods are gone.
+
+        The checkpoints are kept, unless `with_claim` is set and the claim was created for this job.
+        """
         job = self.get(name)
         # With foreground deletion the job is removed last, so waiting for it also waits for its pods.
         query = {"propagationPolicy": "Foreground" if wait else "Background"}
         self._send("DELETE", paths.job(job.namespace, name), query=query)
+        if with_claim and job.claim_name and "claimName" not in job.spec["checkpoint"]["volume"]:
+            with suppress(errors.NotFound):
+                self._send("DELETE", paths.core(job.namespace, "persistentvolumeclaims", job.claim_name))
         if wait:
             with suppress(errors.NotFound):  # It is already gone.
                 self.wait(name, until=lambda current: current.uid != job.uid, timeout=timeout)

@@ -26,6 +26,8 @@ from disttrain_runtime.rank.import_hooks import when_imported
 SITE_DIRECTORY = os.path.join(os.path.dirname(__file__), "site")  # noqa: PTH118, PTH120 - pathlib is slow to import
 LEVEL_VARIABLE = "DISTTRAIN_INSTRUMENTATION"
 """The same as `disttrain_contract.env.INSTRUMENTATION`, which takes too long to import for every Python process."""
+VERIFY_VARIABLE = "_DISTTRAIN_VERIFY"
+"""Likewise the same as `disttrain_contract.verification.PLAN_VARIABLE`."""
 OBSERVE_LEVEL = "Observe"
 PRELOAD_CONFLICT_VARIABLE = "DISTTRAIN_PRELOAD_CONFLICT"
 """Why a forked rank has executed its command again."""
@@ -73,6 +75,8 @@ def install() -> None:
     if _is_installed or level is None:
         return
     _is_installed = True
+    if VERIFY_VARIABLE in os.environ:
+        importlib.import_module("disttrain_runtime.verification").install()
     launch.install()
     if reason := os.environ.pop(PRELOAD_CONFLICT_VARIABLE, None):
         switch_off("preloading", reason)

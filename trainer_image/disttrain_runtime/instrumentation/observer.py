@@ -167,6 +167,7 @@ class ScriptObserver:
             self._counted_step = self._heartbeat.step
             if self._reported_step is None:  # The first step marks the end of a recovery.
                 self.report_progress()
+            self._heartbeat.announce_step(self._counted_step)
         if time.monotonic() >= self._check_at:
             self._check_periodically()
 

@@ -73,6 +73,8 @@ _IS_TIMED = tuple(phase in _STEP_PHASES for phase in Phase)
 """Indexed by phase: whether it is part of every step. Occasional phases have their own time limits."""
 _IS_LOCAL = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase in Phase)
 """Indexed by phase: whether it is part of every step and never waits for other ranks."""
+STEP_LISTENERS: list[Callable[[int, Heartbeat], None]] = []
+"""Called with the number of each completed step, whichever loop has made it."""
 
 
 class ExitState(IntEnum):
@@ -185,6 +187,11 @@ class Heartbeat:
             self._next_step()
         self._phase, self._since = phase, now
         _pack_position(self._page, 0, self.step, phase, now)
+
+    def announce_step(self, step: int) -> None:
+        """Tell `STEP_LISTENERS` that a step has updated the weights, before the ranks save or stop."""
+        for listener in STEP_LISTENERS:
+            listener(step, self)
 
     def set_observed(self, is_observed: bool) -> None:
         """Record whether the rank is an unchanged script, whose hangs are reported and not ended by the agent."""

@@ -39,12 +39,15 @@ _EXTERNAL_EVENTS = frozenset({
     "fcntl.flock", "fcntl.lockf", "os.exec", "os.fork", "os.forkpty", "os.kill", "os.killpg", "os.posix_spawn",
     "os.system", "socket.connect", "socket.sendmsg", "socket.sendto", "sqlite3.connect", "subprocess.Popen",
 })  # fmt: skip
-_NATIVE_FUNCTIONS = (
+NATIVE_WRITERS = (
     ("torch.serialization", "_open_zipfile_writer", "torch.save"),
-    ("torch.distributed.distributed_c10d", "rendezvous", "init_process_group"),
     ("safetensors.torch", "serialize_file", "safetensors.torch.save_file"),
     ("safetensors.numpy", "serialize_file", "safetensors.numpy.save_file"),
     ("h5py._hl.files", "make_fid", "h5py.File"),
+)
+_NATIVE_FUNCTIONS = (
+    *NATIVE_WRITERS,
+    ("torch.distributed.distributed_c10d", "rendezvous", "init_process_group"),
     ("multiprocessing.util", "spawnv_passfds", "multiprocessing"),
 )
 """The module and the name of each function whose side effect raises no audit event, and what the user has called."""
@@ -92,21 +95,26 @@ def is_waiting() -> bool:
 
 def has_side_effect(event: str, arguments: tuple[Any, ...], private_directories: Collection[Path] = ()) -> bool:
     """Return whether the action of an audit event could be noticed outside this process."""
+    if event == "socket.bind":
+        return not (isinstance(arguments[1], tuple) and arguments[1][1] == 0)  # urllib3 tests for IPv6 with port 0.
+    changed = list_changed_paths(event, arguments)
+    return event in _EXTERNAL_EVENTS or any(not any(map(path.is_relative_to, private_directories)) for path in changed)
+
+
+def list_changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
+    """Return the absolute paths that the action of an audit event changes, except for bytecode files."""
     if event == "open":
         paths = arguments[:1] if arguments[2] & _WRITE_FLAGS and not isinstance(arguments[0], int) else ()
     elif event in _FILE_EVENTS:
         paths = arguments[: _FILE_EVENTS[event]]
-    elif event == "socket.bind":
-        return not (isinstance(arguments[1], tuple) and arguments[1][1] == 0)  # urllib3 tests for IPv6 with port 0.
     else:
-        return event in _EXTERNAL_EVENTS
+        return []
     directory = arguments[1] if event in ("os.remove", "os.rmdir") else -1
-    for path in (_resolve(path, directory) for path in paths):
-        is_private = any(path.is_relative_to(private) for private in private_directories)
-        is_harmless = path == Path(os.devnull) or "__pycache__" in path.parts or (event == "os.mkdir" and path.is_dir())
-        if not (is_private or is_harmless):
-            return True
-    return False
+    return [
+        path
+        for path in (_resolve(path, directory) for path in paths)
+        if not (path == Path(os.devnull) or "__pycache__" in path.parts or (event == "os.mkdir" and path.is_dir()))
+    ]
 
 
 def wait_for_promotion(action: str = "training") -> None:

@@ -333,6 +333,7 @@ class RecoveryEngine:
         state = self._state
         state.end_step(self.step + 1)
         self.step += 1
+        self._heartbeat.announce_step(self.step)
         if state.is_sync_step(self.step):
             if state.module_snapshot is not None:
                 state.module_snapshot.capture()

@@ -594,6 +594,7 @@ class TrainingSession:
             if is_first:
                 self._announce()
         self.heartbeat.enter(Phase.COORDINATING, step)
+        self.heartbeat.announce_step(step)
 
     def set_snapshot(self, snapshot: Mapping[str, Any]) -> None:
         """Replace the snapshot of the last step with a later one, unless rank-local state may have changed."""

@@ -1,0 +1,64 @@
+"""Refuses changes to files outside the scratch directory of a run.
+
+An absolute output path would be shared by all runs of a verification, and may hold the user's earlier results. Like a
+spare, the guard sees the interpreter's audit events and the common native writers. It is not a security boundary.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from disttrain_contract import env, paths
+from disttrain_contract.verification import RecordKind
+from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.rank.spare import NATIVE_WRITERS, list_changed_paths
+from disttrain_runtime.verification.files import RecordFiles
+
+_HOME_CACHES = (".cache", ".config", ".lightning", ".local", ".nv", ".triton")
+_CACHE_VARIABLE_SUFFIXES = ("_CACHE", "_CACHE_DIR", "_CACHE_HOME", "HF_HOME", "TORCH_HOME", "PYTHONPYCACHEPREFIX")
+
+
+def list_cache_directories(environment: Mapping[str, str]) -> list[Path]:
+    """Return the directories in which libraries keep files that are not results."""
+    named = [Path(value) for name, value in environment.items() if name.endswith(_CACHE_VARIABLE_SUFFIXES)]
+    in_home = [Path(environment.get("HOME", "/"), name) for name in _HOME_CACHES]
+    in_pod = [Path(paths.SCRATCH)] if environment.get(env.IMAGE) != env.LOCAL_IMAGE else []
+    return [path for path in (*named, *in_home, *in_pod) if path.is_absolute()]
+
+
+def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
+    """Record each later write outside the job's directory, the caches and `writable`, and raise PermissionError."""
+    roots = (files.job_dir, tempfile.gettempdir(), "/dev", "/proc", *list_cache_directories(os.environ), *writable)
+    allowed = [Path(root).resolve() for root in roots]
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in ("os.link", "os.symlink"):  # The source does not change.
+            arguments = (arguments[1], *arguments[1:])
+        for changed in list_changed_paths(event, arguments):
+            path = changed.resolve() if event == "open" and changed.parts[1:2] not in [("dev",), ("proc",)] else changed
+            if not any(path.is_relative_to(root) for root in allowed):
+                files.append(RecordKind.REFUSED_WRITE, path=str(path))
+                raise PermissionError(errno.EACCES, "disttrain verify protects files outside its directory", str(path))
+
+    def wrap_writer(name: str, module: ModuleType) -> None:
+        def check_and_write(*args: Any, **kwargs: Any) -> Any:
+            names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
+            if names and names[1:] != ["r"]:  # The second one is a mode.
+                audit("open", (names[0], None, os.O_WRONLY))
+            return write(*args, **kwargs)
+
+        if hasattr(module, name):
+            write = getattr(module, name)
+            setattr(module, name, check_and_write)
+
+    for module_name, function_name, _ in NATIVE_WRITERS:
+        when_imported(module_name, partial(wrap_writer, function_name))
+    sys.addaudithook(audit)
