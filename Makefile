@@ -143,6 +143,10 @@ test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on th
 model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
 	@PYTHONPATH=tests $(PY) -c "from support.scenarios.hub_matrix import main; main()"
 
+.PHONY: compatibility
+compatibility: setup ## verify recipes on real libraries and write docs/compatibility.md (20 minutes; ONLY='trl_sft vit')
+	@$(PY) -m benchmarks.compatibility $(OPTIONS) $(ONLY)
+
 .PHONY: accuracy
 accuracy: setup ## compare the accuracy of asynchronous strategies with five synchronous runs
 	@$(PY) -m pytest -q -m accuracy

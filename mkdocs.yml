@@ -77,6 +77,8 @@ nav:
           - Prometheus and Grafana: guides/monitoring.md
       - Recover:
           - Failure recovery: guides/recovery.md
+          - Verify your script: guides/verify.md
+          - Tested libraries: compatibility.md
           - Drills: guides/drills.md
       - Examples:
           - All examples: examples/README.md

@@ -1,0 +1,87 @@
+"""The recipes, and how one of them is verified."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from dev.overlays import ensure_overlay
+
+SCRIPTS = Path(__file__).parent / "recipes"
+RUN_SECONDS = 240
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A script in `recipes/`.
+
+    Attributes:
+        name: The file's name without its suffix.
+        packages: The distributions whose versions the table shows.
+        is_held_out: Whether it was written after the recovery was finished. The table then also shows its first result.
+    """
+
+    name: str
+    packages: tuple[str, ...]
+    is_held_out: bool = False
+
+    @property
+    def description(self) -> str:
+        """The first line of the script's docstring."""
+        return ast.get_docstring(ast.parse((SCRIPTS / f"{self.name}.py").read_text())).splitlines()[0].rstrip(".")
+
+
+RECIPES = (
+    Recipe("trl_sft", ("trl", "transformers")),
+    Recipe("trl_dpo", ("trl", "transformers")),
+    Recipe("trl_grpo", ("trl", "transformers")),
+    Recipe("sentence_ranking", ("sentence-transformers", "transformers")),
+    Recipe("sentence_classifier", ("sentence-transformers", "transformers")),
+    Recipe("peft_lora", ("peft", "transformers")),
+    Recipe("vit", ("transformers",)),
+    Recipe("speech_ctc", ("transformers",)),
+    Recipe("mixture_of_experts", ("transformers",)),
+    Recipe("trainer_average", ("torch-ema", "transformers")),
+    Recipe("trainer_teacher", ("transformers",)),
+    Recipe("trainer_webdataset", ("webdataset", "transformers")),
+    Recipe("lightning_average", ("lightning",)),
+    Recipe("lightning_litdata", ("lightning", "litdata")),
+    Recipe("context_datasets", ("datasets", "torchdata")),
+)
+
+
+class RecipeError(Exception):
+    """A recipe cannot be verified, for example because it fails without a fault."""
+
+
+def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
+    """Return the JSON report of `disttrain verify`, which keeps its logs in `directory`. Raises `RecipeError`."""
+    shutil.copytree(SCRIPTS, directory, dirs_exist_ok=True)
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(ensure_overlay("libraries")), os.environ.get("PYTHONPATH")])),
+        "CUDA_VISIBLE_DEVICES": "",
+        "HF_HUB_OFFLINE": "1",
+    }
+    # The ranks of one worker share a fork server, so each run imports the libraries only once.
+    command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
+               f"--timeout={RUN_SECONDS}", "--output=json", "--", "python", f"{recipe.name}.py"]  # fmt: skip
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    if not done.stdout:
+        raise RecipeError(f"{recipe.name} cannot be verified:\n{done.stderr}")
+    return json.loads(done.stdout)
+
+
+def read_versions(recipe: Recipe) -> dict[str, str]:
+    """Return the versions of the recipe's packages and of torch."""
+    path = [str(ensure_overlay("libraries")), *sys.path]
+    names = (*recipe.packages, "torch")
+    return {name: next(iter(metadata.distributions(name=name, path=path))).version for name in names}

@@ -1,0 +1,33 @@
+from benchmarks.compatibility.catalog import RECIPES, SCRIPTS, Recipe
+from benchmarks.compatibility.table import CellCounts, count_cells, format_page, update_result
+from disttrain_contract.verification import PlannedFault
+
+
+def make_result(*cells):
+    faults = [
+        {"fault": fault, "verdict": verdict, "recoveryExact": exact, "method": "InProcess", "lostSteps": 0}
+        for fault, (verdict, exact) in zip(PlannedFault, cells, strict=True)
+    ]
+    return {"commit": "abc", "versions": {"torch": "2"}, "faults": faults}
+
+
+MIXED = make_result(("Identical", "True"), ("Different", "False"), ("Different", "Unknown"), ("Failed", None))
+EXACT = make_result(*[("Identical", "True")] * 4)
+
+
+def test_every_script_is_listed():
+    scripts = {path.stem for path in SCRIPTS.glob("*.py") if not path.stem.startswith("common")}
+    assert scripts == {recipe.name for recipe in RECIPES}
+
+
+def test_difference_is_silent_unless_condition_is_false():
+    assert count_cells({RECIPES[0]: MIXED}) == CellCounts(total=4, identical=1, silent=1)
+
+
+def test_held_out_recipe_keeps_first_result():
+    recipe = Recipe("vit", (), is_held_out=True)
+    stored = None
+    for result in (MIXED, EXACT, EXACT):
+        stored = update_result(recipe, stored, result)
+    page = format_page({recipe: stored})
+    assert "4 of 4 cells are identical" in page and "0 of 1 passed at the first try" in page
