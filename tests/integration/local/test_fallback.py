@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun
+from tests.support.harness.local_run import LocalRun, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
 
@@ -50,6 +50,20 @@ def train(ctx):
 ctx = TrainingContext({"model": model, "optimizer": optimizer})
 ctx.run(train)
 print(f"weight={model.weight.item()}", flush=True)
+"""
+DEADLOCK_AFTER_JOIN = """
+import os, runpy, sys
+import torch
+from transformers import Trainer
+
+def training_step(*args, original=Trainer.training_step, **kwargs):
+    if (os.environ["DISTTRAIN_JOINS_SURVIVORS"], os.environ["RANK"]) == ("1", "0"):
+        torch.distributed.recv(torch.zeros(1), 1, tag=7777)
+    return original(*args, **kwargs)
+
+Trainer.training_step = training_step
+sys.argv = sys.argv[1:]
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
 Faults = dict[tuple[int, int, int], str]
 """The fault for an incarnation, a rank and a number of completed steps."""
@@ -122,3 +136,14 @@ def test_bug_fails_the_job(tmp_path: Path) -> None:
     with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "NoProgress")
+
+
+@pytest.mark.more
+def test_trainer_survivor_saves_after_deadlock(tmp_path: Path) -> None:
+    (tmp_path / "deadlock.py").write_text(DEADLOCK_AFTER_JOIN)
+    command = ["python", str(tmp_path / "deadlock.py"), *with_fault("kill", 0, 25, "hf_trainer.py")[1:]]
+    with LocalRun(tmp_path, command, processesPerWorker=2, workers=1, recovery={"inProcessTimeoutSeconds": 15}) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
+    assert "no new step within 15 s" in last["fallback"]
+    assert run.digests == reference_digests("hf_trainer.py", ranks=2)

@@ -197,8 +197,8 @@ def test_finished_fold_loads_its_own_best_model(tmp_path):
 
 @pytest.mark.more
 def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
-    run, _ = run_recipe(tmp_path, "skipped-folds", "1:on_step_begin:6", env={"STEP_SECONDS": "0.2"})
-    assert list_restores(run) == ["checkpoint 4"]
+    run, _ = run_recipe(tmp_path, "skipped-folds", "1:on_step_begin:6")
+    assert list_restores(run) == ["checkpoint 6"]
 
 
 def test_sigterm_saves_and_a_finished_run_does_not_train_again(tmp_path):
@@ -243,7 +243,7 @@ def test_new_world_size_continues_at_the_same_sample(tmp_path):
 @pytest.mark.more
 def test_replacement_with_another_broadcast_restarts_all(tmp_path):
     run, status = run_recipe(tmp_path, "timestamp", "0:on_step_begin:5", env={"STEP_SECONDS": "0.2"})
-    assert list_restores(run) == ["checkpoint 3"]
+    assert list_restores(run) == ["checkpoint 5"]
     assert "broadcast_object_list" in status["recovery"]["last"]["fallback"]
 
 

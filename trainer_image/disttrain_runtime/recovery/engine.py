@@ -187,9 +187,11 @@ class RecoveryEngine:
     def save_without_group(self, *, is_awaited: bool) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
         state = self._state
+        if self.last_sync_step == NO_STATE:
+            self.checkpointer.wait_for_writes()
+            return
         state.rollback()
-        if self.last_sync_step > 0:  # The checkpoint would record the digests of whatever the rollback has produced.
-            self._verifier.verify("this rank's snapshot", {})
+        self._verifier.verify("this rank's snapshot", {})  # The checkpoint would record the digests of a wrong result.
         if digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]:
             self.checkpointer.save_without_group(self.last_sync_step, self._clock(), is_awaited=is_awaited)
 
