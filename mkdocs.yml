@@ -79,6 +79,7 @@ nav:
           - Failure recovery: guides/recovery.md
           - Verify your script: guides/verify.md
           - Tested libraries: compatibility.md
+          - Exact recovery: guides/exact-recovery.md
           - Drills: guides/drills.md
       - Examples:
           - All examples: examples/README.md

@@ -23,10 +23,19 @@ See the [guide](../guides/sdk.md) for examples."""
 RUNTIME_INTRODUCTION = """\
 # TrainingContext and Task
 
-Training code imports `TrainingContext`, `init_process_group`, `Task` and `load_extra_state` from `disttrain_runtime`,
+Training code imports `TrainingContext`, `Task` and the functions below from `disttrain_runtime`,
 and `Counted` and `TaskEvent` from `disttrain_runtime.task`. Every worker pod has this package. See the guides for
 [your own loop](../guides/training-context.md) and for [tasks](../guides/task.md)."""
-RUNTIME_NAMES = ("TrainingContext", "init_process_group", "Task", "task.Counted", "task.TaskEvent", "load_extra_state")
+RUNTIME_NAMES = (
+    "TrainingContext",
+    "init_process_group",
+    "Task",
+    "task.Counted",
+    "task.TaskEvent",
+    "load_extra_state",
+    "register_state",
+    "ignore_state",
+)
 MAX_SIGNATURE_LENGTH = 88
 
 

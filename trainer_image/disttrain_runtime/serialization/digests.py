@@ -32,6 +32,9 @@ def flatten_to_bytes(tensor: Tensor) -> Tensor:
 
 def list_dense_parts(tensor: Tensor) -> list[Tensor]:
     """Return the ordinary, non-empty tensors that hold the values of a sharded, quantized, sparse or ordinary one."""
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
+    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj()):  # The common case is kept fast.
+        return [tensor] if tensor.numel() else []
     if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
         return []
     if hasattr(tensor, "__tensor_flatten__"):

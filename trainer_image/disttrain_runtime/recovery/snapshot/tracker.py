@@ -7,6 +7,7 @@ entries are copied, sent and saved, because another process gets everything else
 from __future__ import annotations
 
 import copy
+import functools
 import json
 import sys
 from collections import deque
@@ -304,6 +305,7 @@ class StateTracker:
         previous = self._saved
         self._saved = {}
         self._device_bytes = 0
+        self._copies: list[tuple[Tensor, Tensor]] = []
         pending = list(self._saved_variables.values())
         for key in self._entries.keys() - self._saved_variables.keys():
             pending += self._save(self._graph.objects[key], previous)
@@ -314,6 +316,8 @@ class StateTracker:
                 pending += value
             elif kind in _MUTABLE and id(value) not in self._graph.paths and id(value) not in self._saved:
                 pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
+        _copy_in_batches(self._copies)
+        self._copies = []
 
     def _save(self, value: Any, previous: Mapping[int, tuple[Any, Any]]) -> Iterable[Any]:
         """Copy the contents of one object, and return the objects in it that need a copy too."""
@@ -340,7 +344,8 @@ class StateTracker:
             with torch.inference_mode(False):
                 reusable = [torch.empty_like(part, device="cpu" if is_too_large else None) for part in parts]
         self._device_bytes += sum(target.nbytes for target in reusable if not target.is_cpu)
-        return [target.copy_(part) for target, part in zip(reusable, parts, strict=True)]
+        self._copies += zip(reusable, parts, strict=True)
+        return reusable
 
     def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
@@ -407,7 +412,7 @@ class StateTracker:
             scope, name = self._entries.get(key) or (None, "")
             if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
                 parts = read(tensor)
-                encoded[key] = Encoded(json.dumps([[str(part.dtype), *part.shape] for part in parts]), parts)
+                encoded[key] = Encoded(_format_layout(*[(part.dtype, part.shape) for part in parts]), parts)
                 continue
             if scope is None:
                 value = read(self._graph.objects[key])
@@ -506,6 +511,11 @@ class StateTracker:
         return found
 
 
+@functools.lru_cache(maxsize=1024)
+def _format_layout(*parts: tuple[torch.dtype, torch.Size]) -> str:
+    return json.dumps([[str(dtype), *shape] for dtype, shape in parts])
+
+
 def _read_contents(value: Any) -> Any:
     """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
     return _READERS.get(classify(value), read_attributes)(value)
@@ -523,6 +533,19 @@ _READERS: dict[Kind, Callable[[Any], Any]] = {
 def _copy_contents(value: Any) -> Any:
     contents = _read_contents(value)
     return _copy_nested(contents) if classify(value) in (Kind.TENSOR, Kind.ARRAY, Kind.ADAPTER) else contents
+
+
+def _copy_in_batches(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Copy each source to its target, with one kernel for each dtype and device."""
+    batches: dict[tuple[object, ...], list[tuple[Tensor, Tensor]]] = {}
+    for target, source in pairs:
+        batches.setdefault((source.dtype, source.device, target.device), []).append((target, source))
+    for (dtype, *_), batch in batches.items():
+        if dtype in (torch.float32, torch.float16, torch.bfloat16, torch.int64):
+            torch._foreach_copy_(*zip(*batch, strict=True))
+        else:
+            for target, source in batch:
+                target.copy_(source)
 
 
 def _copy_nested(value: Any) -> Any:

@@ -59,7 +59,8 @@ def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _concatenate(vectors: Sequence[Tensor]) -> Tensor:
-    return torch.cat([vector.to(vectors[0].device) for vector in vectors])
+    device = vectors[0].device
+    return torch.cat([vector if vector.device == device else vector.to(device) for vector in vectors])
 
 
 def have_same_items(first: Any, second: Any) -> bool:
