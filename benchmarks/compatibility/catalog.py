@@ -55,6 +55,12 @@ RECIPES = (
     Recipe("lightning_average", ("lightning",)),
     Recipe("lightning_litdata", ("lightning", "litdata")),
     Recipe("context_datasets", ("datasets", "torchdata")),
+    Recipe("timm_mixup", ("timm", "lightning", "torchmetrics"), is_held_out=True),
+    Recipe("lightning_gan", ("lightning",), is_held_out=True),
+    Recipe("peft_adalora", ("peft", "transformers"), is_held_out=True),
+    Recipe("whisper_best_model", ("transformers",), is_held_out=True),
+    Recipe("trainer_pruning", ("transformers",), is_held_out=True),
+    Recipe("context_lstm", (), is_held_out=True),
 )
 
 

@@ -16,7 +16,7 @@ from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
-EXACTNESS_GUIDE = "docs/guides/recovery.md#exact-recovery"
+EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
 
 
