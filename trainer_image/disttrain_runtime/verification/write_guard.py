@@ -40,6 +40,8 @@ def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
     allowed = [Path(root).resolve() for root in roots]
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if arguments and isinstance(arguments[0], int):  # A descriptor was checked when it was opened, or has no path.
+            return
         if event in ("os.link", "os.symlink"):  # The source does not change.
             arguments = (arguments[1], *arguments[1:])
         for changed in list_changed_paths(event, arguments):
