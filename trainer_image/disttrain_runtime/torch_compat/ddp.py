@@ -127,9 +127,14 @@ def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
         "uses mixed_precision": ddp.mixed_precision is not None,
         "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),
         "uses the Python reducer": ddp._use_python_reducer,
-        "has a communication hook with state": any(state is not None for _, state in getattr(ddp, "_comm_hooks", ())),
+        "has a communication hook with state": has_hook_state(ddp),
     }
     return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
+
+
+def has_hook_state(ddp: DistributedDataParallel) -> bool:
+    """Return whether a communication hook was registered with a state, as that of PowerSGD is."""
+    return any(state is not None for _, state in getattr(ddp, "_comm_hooks", ()))
 
 
 def rebuild_buckets(ddp: DistributedDataParallel, *, in_parameter_order: bool = False) -> None:

@@ -47,7 +47,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, keep_optimizer_dt
 from disttrain_runtime.recovery.session import Start, TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import find_ddp, read_bucket_layout
+from disttrain_runtime.torch_compat.ddp import find_ddp, has_hook_state, read_bucket_layout
 
 Method = Callable[..., Any]
 
@@ -182,6 +182,9 @@ class TrainerCall:
         stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
         self._saved = None
         self._session.confirm_restore()
+        ddp = find_ddp(self._trainer.model_wrapped)
+        if ddp is not None and has_hook_state(ddp) and not self._is_restored_result:
+            self._session.checks.add_unchecked("the state of the DDP communication hook")
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return stage
 
