@@ -8,6 +8,7 @@ import itertools
 import random
 from collections import defaultdict, deque
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 
 import numpy as np
@@ -131,7 +132,40 @@ def make_class(_):
     return Shared()
 
 
+def keep_best(c):
+    c.value += 1
+    if c.value % 5 == 1:
+        c.best = c.model.bias.detach().repeat(10_000)
+    return c.best.sum()
+
+
+def count_beside_distribution(c):
+    c.posterior = torch.distributions.Normal(0.0, 1.0)
+    c.elapsed = timedelta(seconds=c.value)
+    return assign(c, "value", c.value + 1)
+
+
+def accumulate_gradients(c):
+    (parameter,) = c.value.param_groups[0]["params"]
+    parameter.square().backward()
+    return parameter.grad
+
+
+def grow_scale(c):
+    c.value.scale(torch.ones(()))
+    c.value.update(c.value.get_scale() + 1)
+    return c.value.get_scale()
+
+
 KINDS = {
+    "idle copy": (lambda _: 0, keep_best),
+    "counter beside a scratch object": (lambda _: 0, count_beside_distribution),
+    "gradients of another optimizer": (lambda _: torch.optim.SGD([nn.Parameter(torch.ones(()))]), accumulate_gradients),
+    "loss scale": (lambda _: torch.GradScaler("cpu"), grow_scale),
+    "many named tensors": (
+        lambda _: {i: {"m": torch.zeros(())} for i in range(300)},
+        lambda c: c.value[7]["m"].add_(1),
+    ),
     "number": (lambda _: 0, lambda c: assign(c, "value", c.value + 1 + c.rank)),
     "new attribute": (lambda _: 0, lambda c: assign(c, "count", getattr(c, "count", np.float32(0)) + 1)),
     "large tensor through data": (lambda _: torch.zeros(50_000), lambda c: c.value.data[777].add_(1 + c.rank)),
@@ -211,15 +245,47 @@ def open_once(c):
         (lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_),
         (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
         (lambda _: False, open_once),
+        (lambda _: [], lambda c: c.value.append({"file": io.StringIO()}) or 0),
         (lambda _: torch.full((5_000_000,), random.random()), lambda c: 0),
     ],
-    ids=["iterator", "foreign object", "function", "flag of a file", "large random constant"],
+    ids=["iterator", "foreign object", "function", "flag of a file", "list with a file", "large random constant"],
 )
 def test_state_that_cannot_be_carried_is_named(create, advance, tmp_path):
     rank = restart(create, advance, tmp_path)
     (description,) = rank.publish().not_restored
     assert "callback.value" in description
     train([rank], 1)
+
+
+def test_flag_is_not_restored_without_its_object(tmp_path):
+    def advance(c):
+        if not c.value:
+            c.numbers = itertools.count()
+            c.value = True
+        return next(c.numbers)
+
+    assert train([restart(lambda _: False, advance, tmp_path)], 1) == [[0]]
+
+
+@pytest.mark.more
+def test_metrics_that_share_their_state_count_once(tmp_path):
+    from torchmetrics import MetricCollection, Precision, Recall
+
+    def advance(c):
+        c.value.update(torch.ones(2), torch.ones(2))
+        return c.value["BinaryRecall"].tp
+
+    rank = restart(lambda _: MetricCollection([Precision("binary"), Recall("binary")]), advance, tmp_path)
+    assert train([rank], 1) == [[8]]
+
+
+def test_hidden_write_to_an_idle_tensor_is_refused():
+    rank = Rank(*KINDS["idle copy"])
+    train([rank], 9)
+    rank.callback.best.data[777] = 5
+    train([rank], 1)
+    with pytest.raises(RecoveryError, match="cannot be undone"):
+        rank.state.roll_back(0)
 
 
 def test_small_constant_is_carried(tmp_path):

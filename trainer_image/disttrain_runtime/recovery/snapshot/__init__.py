@@ -7,7 +7,7 @@ the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 - `modules`: `ModuleSnapshot`, with which the engine does the same for a `Task` and a `TrainingContext`.
 - `carried`: `CarriedState`, which knows which values differ between ranks.
 - `tracker`: finds the entries that change, copies them at each sync point and rolls them back.
-- `watchers`: notice changes cheaply, without copying what stays the same.
+- `watchers`, `copies`: notice changes cheaply, without copying what stays the same.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
 - `kinds`: which objects hold training state, and how their contents are read and written.

@@ -9,21 +9,23 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import torch
 import xxhash
+from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.encoding import Encoded
-from disttrain_runtime.recovery.snapshot.tracker import MODES, SMALL_BYTES, StateRoots, StateTracker
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, copy_to_host
+from disttrain_runtime.recovery.snapshot.tracker import MODES, StateRoots, StateTracker
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, copy_to_host, hash_bytes
 from disttrain_runtime.serialization.digests import flatten_to_bytes, summarize_names
 from disttrain_runtime.system.buffers import view_bytes
 
@@ -90,9 +92,11 @@ class Export:
         return cls(**values)
 
 
-def checksum_entries(entries: Mapping[str, Encoded]) -> dict[str, str]:
+def checksum_entries(
+    entries: Mapping[str, Encoded], hash_part: Callable[[Tensor], bytes] = hash_bytes
+) -> dict[str, str]:
     """Return a checksum of each entry."""
-    checksums = compute_checksums([entry.tensors for entry in entries.values()])
+    checksums = compute_checksums([entry.tensors for entry in entries.values()], hash_part)
     pairs = zip(entries.items(), checksums, strict=True)
     return {key: xxhash.xxh3_64_hexdigest((entry.text + checksum).encode()) for (key, entry), checksum in pairs}
 
@@ -184,7 +188,7 @@ class CarriedState:
         if self.tracker is not None:
             with self._guard():
                 entries, failures = self.tracker.encode(at_sync_point=False, abridge=True)
-                self._sent = checksum_entries(entries)
+                self._sent = checksum_entries(entries, self.tracker.copies.hash_part)
                 room = max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES)
                 return _Row(self._sent, self._select_values(entries, room), failures).encode()
         return b""

@@ -6,8 +6,10 @@ Unlike pickle, decoding imports nothing and calls no function that the data name
 
 from __future__ import annotations
 
+import datetime
 import enum
 import json
+import marshal
 import random
 import sys
 from collections import OrderedDict, defaultdict, deque
@@ -18,6 +20,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 import torch
+import xxhash
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_script_function, list_slots
@@ -37,7 +40,7 @@ from disttrain_runtime.system.buffers import view_bytes
 _MAX_SCALARS = 2048
 _MAX_ITEMS = 256
 _ABRIDGED_ITEMS = 32
-"""Where the time per step matters, a longer container is represented by its length and this many of its last items."""
+"""Where the time per step matters, a longer list of objects is represented by its length and its last items."""
 
 
 class EncodingError(Exception):
@@ -150,9 +153,11 @@ class Encoder:
         return self._encode_list(sorted(items, key=repr) if is_set else list(items), are_keys=is_set)
 
     def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
-        is_flat = SCALAR_TYPES.issuperset(map(type, items[:_MAX_SCALARS] if self._abridge else items))
+        is_flat = SCALAR_TYPES.issuperset(map(type, items))
         if self._abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
             self._result.is_abridged = True
+            if is_flat and not are_keys:  # Version 2 of the format does not depend on which items are shared.
+                return [xxhash.xxh3_64_hexdigest(marshal.dumps(items, 2))]
             return [len(items), *self._encode_list(items[-_ABRIDGED_ITEMS:], are_keys=are_keys)]
         if are_keys:  # `id(parameter)` is a common key, and differs in another process.
             paths = self._graph.paths
@@ -167,6 +172,10 @@ def _encode_value(value: Any) -> list[Any]:
         return ["class", _name_class(value)]
     if type(value).__module__ == "numpy":
         return ["number", value.dtype.str, value.tobytes().hex()]
+    if isinstance(value, datetime.datetime):
+        return ["time", value.isoformat()]
+    if isinstance(value, datetime.timedelta):
+        return ["duration", value.days, value.seconds, value.microseconds]
     if isinstance(value, range):
         return ["range", value.start, value.stop, value.step]
     if isinstance(value, torch.device):
@@ -199,6 +208,8 @@ class Decoder:
             "enum": lambda name, member: self._find_class(name).__members__[member],
             "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
             "range": range,
+            "time": datetime.datetime.fromisoformat,
+            "duration": datetime.timedelta,
             "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
             "bytes": bytes.fromhex,
             "dtype": _find_dtype,

@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.snapshot.adapters import ModuleExtraState
-from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, is_script_module
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, get_first_item, is_script_module
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
@@ -88,6 +88,7 @@ class ObjectGraph:
         scopes: The variables of the objects that were entered.
         by_kind: The objects of each kind by their path, without the excluded ones.
         data: The paths of the containers that are too large to be entered.
+        library_paths: The paths of the objects that are attributes of a library's object.
     """
 
     def __init__(self, excluded: Mapping[str, object], ignored: Mapping[str, Collection[str]]) -> None:
@@ -97,6 +98,7 @@ class ObjectGraph:
         self.scopes: dict[str, Scope] = {}
         self.by_kind: dict[Kind, dict[str, Any]] = {kind: {} for kind in Kind}
         self.data: set[str] = set()
+        self.library_paths: set[str] = set()
         self._ignored = ignored
         self._visited: set[object] = set()
         self._num_items = 0
@@ -147,7 +149,7 @@ class ObjectGraph:
 
     def _enter_container(self, path: str, container: Any) -> Iterator[tuple[str, Any]]:
         first = next(iter(container.values() if isinstance(container, dict) else container), None)
-        limit = _MAX_TENSOR_ITEMS if isinstance(first, Tensor | nn.Module) else _MAX_ITEMS
+        limit = _MAX_TENSOR_ITEMS if _holds_tensors(first, is_named=isinstance(container, dict)) else _MAX_ITEMS
         if len(container) > limit or (limit == _MAX_ITEMS and self._num_items > _MAX_TOTAL_ITEMS):
             self.data.add(path)
         elif not isinstance(container, set | frozenset):  # The order of a set differs between processes.
@@ -213,6 +215,8 @@ class ObjectGraph:
         self.scopes[scope.path if scope.names is None else f"{scope.path}:variables"] = scope
         for name, value in scope.read().items():
             if name not in scope.ignored and type(value) not in SCALAR_TYPES:
+                if not scope.is_script:
+                    self.library_paths.add(scope.format_path(name))
                 yield scope.format_path(name), value
 
     def _visit(self, key: object) -> bool:
@@ -220,6 +224,17 @@ class ObjectGraph:
         is_first = key not in self._visited
         self._visited.add(key)
         return is_first
+
+
+def _holds_tensors(item: Any, *, is_named: bool) -> bool:
+    """Return whether an item looks like the state of one parameter. A list of dicts of tensors is a dataset."""
+    parts = item.values() if is_named and isinstance(item, dict) else [get_first_item(item) if is_named else item]
+    return any(isinstance(part, Tensor | nn.Module) for part in parts)
+
+
+def count_hooks(modules: Iterable[nn.Module]) -> int:
+    """Return the number of forward and backward hooks."""
+    return sum(len(vars(module).get(name, ())) for module in modules for name in HOOK_TABLES)
 
 
 def list_slots(cls: type) -> list[str]:

@@ -7,6 +7,7 @@ bar would break it.
 from __future__ import annotations
 
 import argparse
+import datetime
 import enum
 import functools
 import io
@@ -80,13 +81,14 @@ def classify(value: object) -> Kind:
     """Return the kind of an object. A library's object counts as training state if it holds tensors or modules."""
     kind = classify_type(value_type := type(value))
     if kind is Kind.FOREIGN and value_type.__dictoffset__:
-        items = (_get_first_item(item) for item in list(vars(value).values()))
+        items = (get_first_item(item) for item in list(vars(value).values()))
         if any(issubclass(type(item), Tensor | nn.Module) for item in items):
             return Kind.OBJECT
     return kind
 
 
-def _get_first_item(value: Any) -> Any:
+def get_first_item(value: Any) -> Any:
+    """Return the first value of a dict, a list or a tuple, and any other object itself."""
     if issubclass(type(value), dict):
         return next(iter(dict.values(value)), None)
     return value[0] if type(value) in (list, tuple) and value else value
@@ -109,6 +111,7 @@ def _classify_by_base(cls: type) -> Kind | None:
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),
         ((DistributedDataParallel, DataLoader, Dataset, Sampler, io.IOBase, random.SystemRandom), Kind.RESOURCE),
+        ((datetime.datetime, datetime.timedelta), Kind.VALUE),
         (Tensor, Kind.TENSOR),
         ((tuple, frozenset), Kind.TUPLE),
         ((dict, list, deque, set), Kind.CONTAINER),
@@ -132,7 +135,8 @@ def _classify_by_origin(cls: type) -> Kind:
     if issubclass(cls, Iterator):
         return Kind.ITERATOR
     if package in _FRAMEWORKS:
-        return Kind.OBJECT if cls.__name__.endswith("Config") else Kind.RESOURCE
+        is_state = cls.__name__.endswith("Config") or (package == "torch" and hasattr(cls, "state_dict"))
+        return Kind.OBJECT if is_state else Kind.RESOURCE
     if package in _OWN_PACKAGES or package in sys.stdlib_module_names:
         return Kind.RESOURCE
     return Kind.OBJECT if is_dataclass(cls) or hasattr(cls, "state_dict") else Kind.FOREIGN

@@ -28,6 +28,7 @@ from disttrain_runtime.recovery.snapshot.adapters import (
     get_ignored_state,
     get_registered_state,
 )
+from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES, TensorCopies
 from disttrain_runtime.recovery.snapshot.encoding import (
     Decoder,
     Encoded,
@@ -36,22 +37,27 @@ from disttrain_runtime.recovery.snapshot.encoding import (
     read_attributes,
     write_attributes,
 )
-from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, Scope, is_script_function, list_script_hooks
+from disttrain_runtime.recovery.snapshot.graph import (
+    MISSING,
+    ObjectGraph,
+    Scope,
+    count_hooks,
+    is_script_function,
+    list_script_hooks,
+)
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify
 from disttrain_runtime.recovery.snapshot.watchers import ConstantWatcher, ItemWatcher, WeightWatcher, have_same_items
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
 
-SMALL_BYTES = 64 * 1024
-"""The size up to which a tensor is copied in advance, so that even its first change can be undone."""
 MODES = "training modes"
-_MAX_DEVICE_BYTES = 256 * 1024 * 1024
-"""Copies beyond this total are kept in host memory, so that they do not take the room that training needs."""
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
-"""A larger array, or tensor outside a module, is data. It may be mapped from a file, so it is never read."""
+"""A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
 _MAX_FULL_CHECK_INTERVAL = 256
 _MAX_FIXED_LIST = 32
 """A longer list whose items come and go is a log or a queue. Its items are not expected to change in place."""
+_MAX_FIXED_DICT = 4096
+"""Likewise, a larger dict has an item for each sample rather than for each parameter."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
 _MUTABLE = frozenset({Kind.CONTAINER, Kind.OBJECT, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.ADAPTER})
@@ -141,7 +147,11 @@ class StateTracker:
         self._graph = build_graph(roots)
         self._entries: dict[str, tuple[Scope, str] | None] = {}
         """The scope and the name of each variable, or None for an object whose key is its path."""
-        self._resource_owners: set[Scope] = set()
+        self.copies = TensorCopies()
+        self._resource_steps: dict[tuple[Scope, str], int] = {}
+        """The step in which each variable was last given a resource."""
+        self._lasting_resources: set[tuple[Scope, str]] = set()
+        """Those of the variables that do not get a new one in every step."""
         self._logs: set[int] = set()
         self._num_steps = 0
 
@@ -163,9 +173,9 @@ class StateTracker:
         parameters = [] if roots.is_sharded else [p for model in roots.models.values() for p in model.parameters()]
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         self._weights = WeightWatcher({} if roots.copies_weights else weights)
-        views = ((identify_view(part), path) for path, p in weights.items() for part in list_dense_parts(p))
-        self._weight_views: dict[Hashable, str] = dict(views)
-        self._weight_storages = {address for parameter in parameters for address in _list_storages(parameter)}
+        self._parameters = weights
+        self._addresses: list[int] | None = None
+        self._locate_weights()
         restored = [p for value in roots.excluded.values() if isinstance(value, nn.Module) for p in value.parameters()]
         known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_sharded else [g for o in roots.get_optimizers() for g in o.param_groups]
@@ -175,6 +185,9 @@ class StateTracker:
                 {"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter}
             )
             self._entries |= {graph.paths[id(parameter)]: None for parameter in external}
+        own = [value for value in graph.by_kind[Kind.OBJECT].values() if isinstance(value, Optimizer)]
+        if auxiliary := [p for o in own for group in o.param_groups for p in group["params"] if id(p) not in known]:
+            graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
         modules = list(graph.list_modules().values())
         if roots.has_modes:
             graph.add({MODES: Modes(modules, parameters)})
@@ -184,10 +197,21 @@ class StateTracker:
             path: value
             for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()
             if path not in weights and path not in self._entries and self._has_own_values(value)
-            if id(value) in members or _count_bytes(value) <= _MAX_ARRAY_BYTES
+            if isinstance(value, Tensor) or _count_bytes(value) <= _MAX_ARRAY_BYTES
         }
-        self.constants = ConstantWatcher(values)
+        large = {path for path, v in values.items() if id(v) not in members and _count_bytes(v) > _MAX_ARRAY_BYTES}
+        shapes = {parameter.shape for parameter in parameters if large and not nn.parameter.is_lazy(parameter)}
+        self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
         self._initial = {path: _copy_contents(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
+
+    def _locate_weights(self) -> None:
+        """Record the memory of the parameters, which changes when the script assigns to `.data`."""
+        addresses = [p.data_ptr() for p in self._parameters.values() if type(p) is nn.Parameter]
+        if addresses != self._addresses:
+            self._addresses = addresses
+            parts = [(part, path) for path, p in self._parameters.items() for part in list_dense_parts(p)]
+            self._weight_views: dict[Hashable, str] = {identify_view(part): path for part, path in parts}
+            self._weight_storages = {part.untyped_storage().data_ptr() for part, _ in parts}
 
     def _has_own_values(self, value: Any) -> bool:
         if isinstance(value, Tensor):
@@ -272,10 +296,17 @@ class StateTracker:
             return False
         kind = classify(value)
         if kind is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths:
-            self._resource_owners.add(scope)
+            if self._resource_steps.get((scope, name)) == self._num_steps - 1:
+                self._lasting_resources.discard((scope, name))
+            elif (scope, name) not in self._resource_steps:
+                self._lasting_resources.add((scope, name))
+            self._resource_steps[scope, name] = self._num_steps
             return False
-        # A library's private flag records what this process has done, such as installing hooks on first use.
-        return scope.is_script or not (type(value) is bool and name.startswith("_"))
+        if scope.is_script or type(value) is not bool or not name.startswith("_"):
+            return True
+        # A library's private flag may record what this process has done, such as installing hooks on first use.
+        owner = self._graph.objects.get(scope.path)
+        return isinstance(owner, nn.Module) and not count_hooks(owner.modules())
 
     def _add_object(self, path: str, *, is_recent: bool = True) -> None:
         if path in self._entries:
@@ -304,8 +335,7 @@ class StateTracker:
         self._saved_variables = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry}
         previous = self._saved
         self._saved = {}
-        self._device_bytes = 0
-        self._copies: list[tuple[Tensor, Tensor]] = []
+        self._locate_weights()
         pending = list(self._saved_variables.values())
         for key in self._entries.keys() - self._saved_variables.keys():
             pending += self._save(self._graph.objects[key], previous)
@@ -316,18 +346,19 @@ class StateTracker:
                 pending += value
             elif kind in _MUTABLE and id(value) not in self._graph.paths and id(value) not in self._saved:
                 pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
-        _copy_in_batches(self._copies)
-        self._copies = []
+        self.copies.finish()
 
     def _save(self, value: Any, previous: Mapping[int, tuple[Any, Any]]) -> Iterable[Any]:
         """Copy the contents of one object, and return the objects in it that need a copy too."""
         _, earlier = previous.get(id(value), (None, None))
         if isinstance(value, Tensor):
-            self._saved[id(value)] = (value, self._copy_parts(list_dense_parts(value), earlier or []))
+            self._saved[id(value)] = (value, self.copies.update(value, is_full=self._is_capture_full))
             return ()
         contents = _copy_contents(value)
         self._saved[id(value)] = (value, contents)
         if classify(value) not in (Kind.CONTAINER, Kind.OBJECT):
+            return ()
+        if isinstance(value, dict) and len(value) > _MAX_FIXED_DICT:
             return ()
         if isinstance(value, list | deque) and len(value) > _MAX_FIXED_LIST and earlier:
             if id(value) in self._logs or not have_same_items(earlier, contents):
@@ -337,15 +368,6 @@ class StateTracker:
             self._logs.discard(id(value))
         items = contents.values() if isinstance(contents, dict) else contents
         return () if SCALAR_TYPES.issuperset(map(type, items)) else items
-
-    def _copy_parts(self, parts: list[Tensor], reusable: list[Tensor]) -> list[Tensor]:
-        if [(t.shape, t.dtype) for t in parts] != [(t.shape, t.dtype) for t in reusable]:
-            is_too_large = self._device_bytes + sum(part.nbytes for part in parts) > _MAX_DEVICE_BYTES
-            with torch.inference_mode(False):
-                reusable = [torch.empty_like(part, device="cpu" if is_too_large else None) for part in parts]
-        self._device_bytes += sum(target.nbytes for target in reusable if not target.is_cpu)
-        self._copies += zip(reusable, parts, strict=True)
-        return reusable
 
     def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
@@ -365,7 +387,8 @@ class StateTracker:
         self.find_changes(is_full=is_full)
         if with_weights:
             self._find_changed_weights(is_full=is_full)
-        return self._lost
+        outdated = self.copies.find_outdated() if is_full else []
+        return self._lost + [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
 
     def restore(self, *, with_weights: bool = True) -> None:
         """Return to the last sync point, in place.
@@ -405,6 +428,10 @@ class StateTracker:
     ) -> tuple[dict[str, Encoded], list[str]]:
         """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
         read = self._read_saved if at_sync_point else _read_contents
+        if not at_sync_point:
+            self._locate_weights()
+        incomplete = {scope for scope, _ in self._lasting_resources}
+        flags: dict[str, Scope] = {}
         encoder = Encoder(self._graph, read, self._weight_views, abridge=abridge)
         encoded = {}
         failures = []
@@ -418,16 +445,20 @@ class StateTracker:
                 value = read(self._graph.objects[key])
             else:
                 value = self._saved_variables[key] if at_sync_point else scope.get(name)
-            if scope in self._resource_owners and scope.is_script and type(value) in (bool, int):
-                # It may say that a file is already open, which would be wrong in another process.
-                failures.append(f"{self.describe(key)} (its owner opened a resource during training)")
-                continue
+            if scope is not None and scope.is_script and type(value) in (bool, int):
+                flags[key] = scope
             try:
                 encoded[key] = encoder.encode(key, value)
             except EncodingError as error:
-                if not error.is_resource or (scope is not None and scope.is_script):
+                if not error.is_resource or (scope.is_script if scope else key not in self._graph.library_paths):
                     failures.append(f"{self.describe(key)} (a {error} cannot be copied)")
-        return encoded, failures
+                    incomplete.update([scope] if scope else ())
+        # A flag or a counter may say that such an object has been created, which would be wrong in another process.
+        withheld = [key for key, scope in flags.items() if scope in incomplete]
+        failures += [
+            f"{self.describe(key)} (its owner has created something that cannot be copied)" for key in withheld
+        ]
+        return {key: value for key, value in encoded.items() if key not in withheld}, failures
 
     def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
         """Put the entries and constants of another process in place, and return the names of those that do not fit."""
@@ -533,19 +564,6 @@ _READERS: dict[Kind, Callable[[Any], Any]] = {
 def _copy_contents(value: Any) -> Any:
     contents = _read_contents(value)
     return _copy_nested(contents) if classify(value) in (Kind.TENSOR, Kind.ARRAY, Kind.ADAPTER) else contents
-
-
-def _copy_in_batches(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-    """Copy each source to its target, with one kernel for each dtype and device."""
-    batches: dict[tuple[object, ...], list[tuple[Tensor, Tensor]]] = {}
-    for target, source in pairs:
-        batches.setdefault((source.dtype, source.device, target.device), []).append((target, source))
-    for (dtype, *_), batch in batches.items():
-        if dtype in (torch.float32, torch.float16, torch.bfloat16, torch.int64):
-            torch._foreach_copy_(*zip(*batch, strict=True))
-        else:
-            for target, source in batch:
-                target.copy_(source)
 
 
 def _copy_nested(value: Any) -> Any:

@@ -8,8 +8,8 @@ and always before the state is saved or rolled back.
 from __future__ import annotations
 
 import operator
-from collections.abc import Collection, Mapping, Sequence
-from itertools import chain, compress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import chain, compress, islice
 from typing import Any
 
 import torch
@@ -30,17 +30,18 @@ def list_parts(value: Any) -> list[Tensor]:
     return [torch.frombuffer(bytearray(value.tobytes()), dtype=torch.uint8)] if value.nbytes else []
 
 
-def compute_checksums(groups: Sequence[Sequence[Tensor]]) -> list[str]:
+def hash_bytes(tensor: Tensor) -> bytes:
+    """Return a digest of a contiguous CPU tensor."""
+    return xxhash.xxh3_64_digest(view_bytes(tensor))
+
+
+def compute_checksums(
+    groups: Sequence[Sequence[Tensor]], hash_part: Callable[[Tensor], bytes] = hash_bytes
+) -> list[str]:
     """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
-    summaries = [[part if part.is_cpu else _summarize(flatten_to_bytes(part)) for part in group] for group in groups]
-    fetched = iter(copy_to_host([summary for group in summaries for summary in group]))
-    checksums = []
-    for group in summaries:
-        digest = xxhash.xxh3_64()
-        for _ in group:
-            digest.update(view_bytes(next(fetched)))
-        checksums.append(digest.hexdigest())
-    return checksums
+    summaries = [part if part.is_cpu else _summarize(flatten_to_bytes(part)) for group in groups for part in group]
+    digests = map(hash_part, copy_to_host(summaries))
+    return [xxhash.xxh3_64_hexdigest(b"".join(islice(digests, len(group)))) for group in groups]
 
 
 def _summarize(data: Tensor) -> Tensor:
@@ -114,27 +115,45 @@ class ConstantWatcher:
         checksums: The initial checksum of each one that is still watched.
     """
 
-    def __init__(self, values: Mapping[str, Any]) -> None:
+    def __init__(self, values: Mapping[str, Any], sampled: Collection[str] = ()) -> None:
+        """Start watching. The `sampled` tensors are too large to be read, so any write counts as a change."""
         self._values = dict(values)
+        self._sampled = sampled
         self._versions = dict(zip(values, _read_versions(values.values()), strict=True))
-        self.checksums = self._compute(list(values))
+        self.checksums: dict[str, str] = {}
+        self._expected: dict[str, tuple[str, Any]] = {}
+        """The checksum of each one and the device on which it was computed, because the method depends on that."""
+        self.accept(values)
 
-    def _compute(self, paths: Sequence[str]) -> dict[str, str]:
-        return dict(zip(paths, compute_checksums([list_parts(self._values[path]) for path in paths]), strict=True))
+    def _list_parts(self, path: str) -> list[Tensor]:
+        return [view_samples(self._values[path])] if path in self._sampled else list_parts(self._values[path])
+
+    def _compute(self, paths: Sequence[str]) -> dict[str, tuple[str, Any]]:
+        groups = [self._list_parts(path) for path in paths]
+        devices = [group[0].device if group else None for group in groups]
+        return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
 
     def find_changed(self, *, is_full: bool) -> list[str]:
         """Return those that have changed, and stop watching them."""
         versions = dict(zip(self._values, _read_versions(self._values.values()), strict=True))
-        written = compress(versions, map(operator.ne, versions.values(), self._versions.values()))
-        checksums = self._compute(list(versions if is_full else written))
+        written = list(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
         self._versions = versions
-        changed = [path for path, checksum in checksums.items() if checksum != self.checksums[path]]
+        changed = []
+        for path, (checksum, device) in self._compute(list(versions) if is_full else written).items():
+            expected, previous_device = self._expected[path]
+            self._expected[path] = (checksum, device)
+            if device != previous_device:  # Moving a teacher to the GPU does not change it.
+                (checksum,) = compute_checksums([[part.to(previous_device) for part in self._list_parts(path)]])
+            if checksum != expected or (path in self._sampled and path in written):
+                changed.append(path)
         self.remove(changed)
         return changed
 
     def accept(self, paths: Collection[str]) -> None:
         """Take the current values as the initial ones."""
-        self.checksums |= self._compute([path for path in paths if path in self._values])
+        current = self._compute([path for path in paths if path in self._values])
+        self._expected |= current
+        self.checksums |= {path: checksum for path, (checksum, _) in current.items()}
 
     def remove(self, paths: Collection[str]) -> None:
         """Stop watching some of them."""
@@ -181,14 +200,15 @@ class WeightWatcher:
         ]
         if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
             self._addresses = addresses
-            self._views = [_view_samples(weight) for weight in self._weights.values()]
+            self._views = [view_samples(weight) for weight in self._weights.values()]
             self._has_one_device = len({view.device for view in self._views}) == 1
         if not self._views:
             return torch.empty(0)
         return torch.cat(self._views) if self._has_one_device else _concatenate(self._views)
 
 
-def _view_samples(weight: Tensor) -> Tensor:
+def view_samples(weight: Tensor) -> Tensor:
+    """Return a view of a few evenly spaced elements."""
     for part in list_dense_parts(weight):
         # Unlike `view(-1)`, this also works for channels_last weights.
         flat = part.as_strided((part.numel() if 0 not in part.stride() else 1,), (1,))
