@@ -97,11 +97,11 @@ def attach_ddp(ddp: DistributedDataParallel) -> None:
         static_graph=False,
         _has_rebuilt_buckets=False,
     )
-    parameters, is_sparse = ddp._build_params_for_reducer()  # type: ignore[no-untyped-call]
-    names = ddp._build_debug_param_to_name_mapping(parameters)  # type: ignore[no-untyped-call]
-    ddp._ddp_init_helper(parameters, is_sparse, names, is_static)  # type: ignore[no-untyped-call]
+    parameters, is_sparse = ddp._build_params_for_reducer()
+    names = ddp._build_debug_param_to_name_mapping(parameters)
+    ddp._ddp_init_helper(parameters, is_sparse, names, is_static)
     if is_static:
-        ddp._set_static_graph()  # type: ignore[no-untyped-call]
+        ddp._set_static_graph()
     hooks = ddp._comm_hooks
     ddp._comm_hooks = []
     for hook, state in hooks:
@@ -127,14 +127,9 @@ def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
         "uses mixed_precision": ddp.mixed_precision is not None,
         "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),
         "uses the Python reducer": ddp._use_python_reducer,
-        "has a communication hook with state": has_hook_state(ddp),
+        "has a communication hook with state": any(s is not None for _, s in getattr(ddp, "_comm_hooks", ())),
     }
     return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
-
-
-def has_hook_state(ddp: DistributedDataParallel) -> bool:
-    """Return whether a communication hook was registered with a state, as that of PowerSGD is."""
-    return any(state is not None for _, state in getattr(ddp, "_comm_hooks", ()))
 
 
 def rebuild_buckets(ddp: DistributedDataParallel, *, in_parameter_order: bool = False) -> None:

@@ -80,7 +80,7 @@ class StepRecorder:
                 self._trigger.kill_if_due()
             return result
 
-        nn.Module.__call__ = call
+        nn.Module.__call__ = call  # type: ignore[method-assign]
         register_optimizer_step_pre_hook(_exclude_from_compilation(self._begin_update))
         STEP_LISTENERS.append(self._end_step)
 

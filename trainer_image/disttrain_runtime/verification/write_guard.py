@@ -10,7 +10,7 @@ import errno
 import os
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -37,7 +37,7 @@ def list_cache_directories(environment: Mapping[str, str]) -> list[Path]:
 def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
     """Record each later write outside the job's directory, the caches and `writable`, and raise PermissionError."""
     roots = (files.job_dir, tempfile.gettempdir(), "/dev", "/proc", *list_cache_directories(os.environ), *writable)
-    allowed = [Path(root).resolve() for root in roots]
+    allowed = [Path(str(root)).resolve() for root in roots]
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if arguments and isinstance(arguments[0], int):  # A descriptor was checked when it was opened, or has no path.
@@ -50,17 +50,18 @@ def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
                 files.append(RecordKind.REFUSED_WRITE, path=str(path))
                 raise PermissionError(errno.EACCES, "disttrain verify protects files outside its directory", str(path))
 
-    def wrap_writer(name: str, module: ModuleType) -> None:
-        def check_and_write(*args: Any, **kwargs: Any) -> Any:
-            names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
-            if names and names[1:] != ["r"]:  # The second one is a mode.
-                audit("open", (names[0], None, os.O_WRONLY))
-            return write(*args, **kwargs)
-
-        if hasattr(module, name):
-            write = getattr(module, name)
-            setattr(module, name, check_and_write)
-
     for module_name, function_name, _ in NATIVE_WRITERS:
-        when_imported(module_name, partial(wrap_writer, function_name))
+        when_imported(module_name, partial(_wrap_writer, audit, function_name))
     sys.addaudithook(audit)
+
+
+def _wrap_writer(audit: Callable[[str, tuple[Any, ...]], None], name: str, module: ModuleType) -> None:
+    def check_and_write(*args: Any, **kwargs: Any) -> Any:
+        names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
+        if names and names[1:] != ["r"]:  # The second one is a mode.
+            audit("open", (names[0], None, os.O_WRONLY))
+        return write(*args, **kwargs)
+
+    if hasattr(module, name):
+        write = getattr(module, name)
+        setattr(module, name, check_and_write)

@@ -23,8 +23,8 @@ from typing_extensions import override
 from disttrain_runtime.integrations.lightning.data import BatchPosition
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
+from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES
-from disttrain_runtime.recovery.snapshot.tracker import SMALL_BYTES
 
 _UNSAVED_CHECKPOINT_FIELDS = (
     "dirpath", "current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation",

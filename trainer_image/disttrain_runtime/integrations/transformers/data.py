@@ -89,7 +89,8 @@ def resume_epoch(
 
     def open_at(first: int) -> Iterator[Any]:
         set_epoch(loader, epoch)
-        return iter(skip(loader, first) if first else loader)
+        batches: Iterator[Any] = iter(skip(loader, first) if first else loader)
+        return batches
 
     rng = capture_rng()
     signal_progress = partial(session.heartbeat.enter, Phase.STARTING)  # Skipping through a stream may take long.

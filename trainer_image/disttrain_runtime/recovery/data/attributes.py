@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from types import FunctionType, MethodType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -273,14 +273,19 @@ def _is_searched(value: Any) -> bool:
         return next(value.parameters(), None) is None
     if kind in (list, tuple, dict):
         return bool(value)
-    return _is_searched_type(kind) or DataLoader in value.__class__.__mro__  # A wrapper may report another class.
+    is_loader = DataLoader in value.__class__.__mro__  # A wrapper may report another class.
+    return is_loader or _is_searched_type(cast(type, kind))
 
 
 @cache
 def _is_searched_type(kind: type) -> bool:
     if issubclass(kind, FunctionType | MethodType) or {Dataset, Sampler} & set(kind.__mro__):
         return True
-    if kind.__module__ == "builtins" or issubclass(kind, type | type(sys) | Tensor) or _is_generator_type(kind):
+    if (
+        kind.__module__ == "builtins"
+        or issubclass(kind, type | type(sys) | Tensor)
+        or _is_generator_type(cast(type, kind))
+    ):
         return False
     return not any(f"{base.__module__}.".startswith(_OTHER_MODULES) for base in kind.__mro__)
 

@@ -363,7 +363,7 @@ class StateTracker:
         if isinstance(value, list | deque) and len(value) > _MAX_FIXED_LIST and earlier:
             if id(value) in self._logs or not have_same_items(earlier, contents):
                 self._logs.add(id(value))
-                return contents[-1:]
+                return [contents[-1]]
         else:
             self._logs.discard(id(value))
         items = contents.values() if isinstance(contents, dict) else contents
@@ -549,7 +549,8 @@ def _format_layout(*parts: tuple[torch.dtype, torch.Size]) -> str:
 
 def _read_contents(value: Any) -> Any:
     """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
-    return _READERS.get(classify(value), read_attributes)(value)
+    read: Callable[[Any], Any] = _READERS.get(classify(value), read_attributes)
+    return read(value)
 
 
 _READERS: dict[Kind, Callable[[Any], Any]] = {
