@@ -19,7 +19,8 @@ from pathlib import Path
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
-from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC
+from torchmetrics import MetricCollection
+from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC, MulticlassPrecision
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path, required=True)
@@ -194,6 +195,7 @@ class Average(pl.Callback):
         self.outputs = []
         self.areas = []
         self.area = MulticlassAUROC(4)
+        self.scores = MetricCollection([MulticlassAccuracy(4), MulticlassPrecision(4)])  # They share their tensors.
         self.local = threading.local()
 
     def setup(self, trainer, module, stage):
@@ -220,6 +222,7 @@ class Average(pl.Callback):
     def on_train_epoch_end(self, trainer, module):
         self.areas.append(self.area.compute().item())
         self.area.reset()
+        self.scores.update(torch.rand(32, 4), torch.arange(32) % 4)
 
     def on_train_end(self, trainer, module):
         module.load_state_dict(self.shadow, strict=False)
@@ -310,7 +313,7 @@ def train_hooked():
 def train_callback():
     average = Average()
     trainer = fit(Classifier(), make_loader(80, shuffle=True), max_epochs=3, callbacks=[average])
-    return trainer, [sum(average.outputs).item(), average.distance.item(), average.areas]
+    return trainer, [sum(average.outputs).item(), average.distance.item(), average.areas, average.scores.compute()]
 
 
 def train_sharded():

@@ -1,7 +1,8 @@
-"""The parts of the Lightning integration that need no Lightning."""
+"""The parts of the Lightning integration that need no job."""
 
 from __future__ import annotations
 
+import importlib
 import math
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ import torch
 from torch import nn
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.integrations.lightning import files
+from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index
 
@@ -70,3 +71,18 @@ def test_keeps_gradients_that_the_next_batch_adds_to():
 def test_converts_the_position_from_two_ranks_to_three(index, old_length, new_length, accumulate, expected):
     point = SimpleNamespace(world_size=2, shared=SimpleNamespace(batch_index=index, num_batches=old_length))
     assert convert_batch_index(point, 3, new_length, accumulate) == expected
+
+
+@pytest.mark.parametrize("name", ["lightning.pytorch", "pytorch_lightning"])
+def test_release_is_judged_by_its_methods(monkeypatch, name):
+    package = importlib.import_module(name)
+    trainer = package.Trainer(accelerator="cpu", logger=False)
+    model = package.LightningModule()
+    trainer.strategy.connect(model)
+    monkeypatch.setattr(package, "__version__", "9.0.0")
+    assert support.find_unsupported_feature(package, trainer, model) == ""
+
+    monkeypatch.setattr(type(trainer.fit_loop.epoch_loop), "advance", lambda self, data_fetcher, batch: None)
+    assert "other parameters for _TrainingEpochLoop.advance" in support.find_unsupported_feature(
+        package, trainer, model
+    )

@@ -70,9 +70,10 @@ def test_position_and_end_follow_a_new_batch_size():
 def test_signatures_count_instead_of_the_version(tmp_path, monkeypatch, method, expected):
     from transformers import Trainer, TrainingArguments
 
+    from disttrain_runtime.integrations.requirements import find_mismatch
     from disttrain_runtime.integrations.transformers import private_api
 
     trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True))
     monkeypatch.setattr("transformers.__version__", "99.0.0")
     monkeypatch.setattr(Trainer, "_finalize_training", method)
-    assert private_api.find_mismatch(trainer, private_api.IN_PROCESS).rpartition(" ")[2] == expected
+    assert find_mismatch(trainer, private_api.IN_PROCESS).rpartition(" ")[2] == expected

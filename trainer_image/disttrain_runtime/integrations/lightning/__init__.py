@@ -8,7 +8,7 @@ or None, a script can call `install` itself. Outside a job it changes nothing.
 - `snapshot`, `data`, `gradients`: the state of the loops, the data loader and the gradients after an optimizer step.
 - `resume`: that state in a checkpoint, and on its way to a replacement.
 - `files`: the checkpoints that the script itself saves.
-- `support`: what identifies a call, and what rules out in-process recovery.
+- `support`, `private_api`: what identifies a call, and what rules out in-process recovery.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import operator
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,20 +13,10 @@ import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.lightning.private_api import find_missing_name
 from disttrain_runtime.torch_compat.ddp import find_attach_obstacle, find_ddp
 
 NAME = "Lightning"
-KNOWN_VERSIONS = ("2.5", "2.6")
-"""The versions with which in-process recovery is tested."""
-_REQUIRED_ATTRIBUTES = (
-    "_checkpoint_connector._restore_modules_and_callbacks", "_checkpoint_connector.restore_training_state",
-    "_checkpoint_connector.restore_loops", "_logger_connector._callback_metrics", "_run_sanity_check",
-    "_signal_connector.register_signal_handlers", "fit_loop._data_fetcher", "fit_loop._last_train_dl_reload_epoch",
-    "fit_loop._restarting", "fit_loop.epoch_loop._batches_that_stepped", "fit_loop.epoch_loop._results",
-    "fit_loop.epoch_loop.automatic_optimization.optim_progress", "fit_loop.epoch_loop.on_run_start",
-    "fit_loop.epoch_loop.manual_optimization.optim_step_progress", "fit_loop.epoch_loop.val_loop._has_run",
-    "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch", "precision_plugin._after_closure",
-)  # fmt: skip
 _TRAINER_SETTINGS = (
     "max_epochs", "min_epochs", "max_steps", "min_steps", "global_step", "accumulate_grad_batches", "precision",
     "gradient_clip_val", "limit_train_batches", "overfit_batches",
@@ -38,10 +27,8 @@ _MIN_TIMESTAMP = 1e9
 
 def find_unsupported_feature(package: ModuleType, trainer: Any, model: Any) -> str:
     """Return why the call can only be observed, or an empty string."""
-    try:
-        operator.attrgetter(*_REQUIRED_ATTRIBUTES)(trainer)
-    except AttributeError:
-        return f"Lightning {package.__version__} is not supported; use {' or '.join(KNOWN_VERSIONS)}"
+    if missing := find_missing_name(package, trainer):
+        return missing
     if "dataloader_iter" in inspect.signature(model.training_step).parameters:
         return "training_step takes dataloader_iter, so the position in the data is not known"
     if any(isinstance(callback, package.callbacks.ModelPruning) for callback in trainer.callbacks):

@@ -19,6 +19,7 @@ from torch import Tensor
 from transformers.trainer_utils import TrainOutput
 from typing_extensions import override
 
+from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
@@ -38,7 +39,7 @@ class RestartingTrainerCall(TrainerCall):
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
         super().__init__(trainer, session, train, arguments)
-        self._can_log = not private_api.find_mismatch(trainer, private_api.STEP_END)
+        self._can_log = not find_mismatch(trainer, private_api.STEP_END)
         self._next_epoch: DataPosition | None = None
         """Where the trainer's next epoch starts, or None if it continues the restored one."""
         self._batches: Iterator[Any] | None = None

@@ -7,6 +7,7 @@ from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
@@ -32,10 +33,10 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     if getattr(trainer, "is_distributed_loading_by_transformers", False):
         switch_off("resuming this Trainer", "transformers cannot save the optimizer of a model sharded at load time")
         return None
-    if mismatch := private_api.find_mismatch(trainer, private_api.CHECKPOINTS):
+    if mismatch := find_mismatch(trainer, private_api.CHECKPOINTS):
         switch_off("resuming this Trainer", mismatch)
         return None
-    unknown_loop = private_api.find_mismatch(trainer, private_api.IN_PROCESS) or _describe_unknown_loop(trainer)
+    unknown_loop = find_mismatch(trainer, private_api.IN_PROCESS) or _describe_unknown_loop(trainer)
     sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
     identity = _describe_call(trainer)
     session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)

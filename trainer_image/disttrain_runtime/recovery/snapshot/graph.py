@@ -167,7 +167,9 @@ class ObjectGraph:
             ignored = {*ignored, *_MODULE_INTERNALS} if ignored else _MODULE_INTERNALS
             yield from self._enter_module(path, value)
         if hasattr(value, "__dict__"):
-            yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script))
+            # The private flags of a metric are state, as the script's are: they say which tensors it shares.
+            is_metric = type(value).__module__.startswith("torchmetrics.")
+            yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script or is_metric))
         if slots := list_slots(type(value)):
             yield from self._add_scope(Scope(f"{path}:slots", value, slots, ignored, is_script))
         for cls in type(value).__mro__ if is_script else ():
