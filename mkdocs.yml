@@ -59,6 +59,7 @@ nav:
           - Large models: guides/large-models.md
           - Training recipes: guides/recipes.md
           - Streams: guides/streams.md
+          - The data position: guides/data-position.md
       - Run:
           - Run a script: guides/run.md
           - Without a cluster: guides/local.md

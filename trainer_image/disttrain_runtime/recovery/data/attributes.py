@@ -36,6 +36,8 @@ _MAX_OBJECTS = 1000
 _MAX_ITEMS = 64
 """Longer containers hold samples, and are not searched."""
 _MAX_LIST_ITEMS = 4096
+_MAX_LIST_BYTES = 64 * 1024
+"""A shuffled list is sent to the other ranks in every step."""
 _MAX_GENERATORS = 16
 _NUMBERS = (int, float)
 _PYTHON_WORDS = struct.Struct("=625I")
@@ -92,8 +94,18 @@ class LoaderAttributes:
         """The objects whose numbers may describe something that cannot be restored, such as the shard in memory."""
 
     def find(self, loader: object) -> None:
-        """Search for the attributes. This takes about a millisecond, so it is not done in every step."""
+        """Search for the attributes. This is too slow to be done in every step."""
         self._slots = {}
+        with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+            self._find_slots(loader)
+        self._constant = [
+            (path, slot.attributes, slot.name, self._initial[path])
+            for path, slot in self._slots.items()
+            if not isinstance(self._initial[path], list)
+        ]
+        self._orders = {path: list(slot.read()) for path, slot in self._slots.items() if _is_plain_list(slot.read())}
+
+    def _find_slots(self, loader: object) -> None:
         num_generators = 0
         for node in _walk(loader, self._excluded):
             self._detect_cache(node)
@@ -107,12 +119,6 @@ class LoaderAttributes:
                 self._slots[path] = slot
                 if path not in self._initial:
                     self._initial[path] = _encode(slot.read())
-        self._constant = [
-            (path, slot.attributes, slot.name, self._initial[path])
-            for path, slot in self._slots.items()
-            if not isinstance(self._initial[path], list)
-        ]
-        self._orders = {path: list(slot.read()) for path, slot in self._slots.items() if _is_plain_list(slot.read())}
 
     def _detect_cache(self, node: _Node) -> None:
         references = _identify_references(node.value)
@@ -349,13 +355,17 @@ def _is_sequential(value: Any) -> bool:
 
 
 def _is_plain_list(value: Any) -> bool:
-    return type(value) is list and 1 < len(value) <= _MAX_LIST_ITEMS and set(map(type, value)) <= {int, str}
+    if type(value) is not list or not 1 < len(value) <= _MAX_LIST_ITEMS:
+        return False
+    return set(map(type, value)) <= {int, str} and len(repr(value)) <= _MAX_LIST_BYTES
 
 
 def _is_reordered(first: Any, second: Any) -> bool:
     if type(first) is not list or type(second) is not list or len(first) != len(second):
         return False
-    return _is_plain_list(first) and _is_plain_list(second) and first != second and Counter(first) == Counter(second)
+    with suppress(Exception):  # A list may have been filled with arrays, which cannot be compared.
+        return first != second and _is_plain_list(first) and Counter(first) == Counter(second)
+    return False
 
 
 def _is_generator(value: Any) -> bool:

@@ -40,9 +40,12 @@ class BatchDigests:
 
     def __init__(self, batch: Any) -> None:
         self._parts: dict[str, list[Any]] = {}
-        for name, field in islice(_list_fields(batch, "batch", _MAX_FIELD_DEPTH), _MAX_FIELDS):
-            for leaf in islice(_list_leaves(field, _MAX_DEPTH), _MAX_VALUES):
-                self._parts.setdefault(name, []).append(_copy_elements(leaf))
+        try:
+            for name, field in islice(_list_fields(batch, "batch", _MAX_FIELD_DEPTH), _MAX_FIELDS):
+                for leaf in islice(_list_leaves(field, _MAX_DEPTH), _MAX_VALUES):
+                    self._parts.setdefault(name, []).append(_copy_elements(leaf))
+        except Exception:  # A batch that cannot be read must not end training. Its position is reported as unchecked.
+            self._parts = {}
 
     def read(self) -> dict[str, int]:
         """Return the digests by the name of their field, such as "batch['labels']"."""
