@@ -316,7 +316,7 @@ def test_next_program_with_other_settings_does_not_continue_a_failed_one(tmp_pat
     assert Rank(tmp_path, call=replace(CALL, settings={})).restore().path is None
 
 
-def test_start_beside_other_checkpoints_says_why(tmp_path):
+def test_checkpoints_of_other_calls_are_reported(tmp_path):
     start(tmp_path).save(10)
     rank = start(tmp_path, incarnation=2, call=replace(CALL, model="other"))
     assert rank.events.last(Restore).skipped == (
