@@ -19,6 +19,6 @@ def test_job_tries_each_checkpoint_and_then_fails(tmp_path):
     assert status["state"] == "Failed"
     message = next(condition["message"] for condition in status["conditions"] if condition["type"] == "Failed")
     assert "--checkpoint-resume Always" in message
-    assert "exp_avg" in message
+    assert "bias" in message
     assert "checkpoint skipped: step 4: it was rejected after loading" in run.log
     assert len(list(run.job_dir.glob("checkpoints/*/step-*"))) == 2

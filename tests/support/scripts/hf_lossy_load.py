@@ -1,4 +1,4 @@
-"""A Trainer whose optimizer drops its state whenever it loads one. Its first process is killed after two saves."""
+"""A Trainer that resets a weight whenever it resumes. Its first process is killed after two saves."""
 
 import os
 import signal
@@ -24,7 +24,7 @@ class Model(torch.nn.Linear):
 torch.manual_seed(0)
 model = Model(4, 1)
 optimizer = torch.optim.Adam(model.parameters())
-optimizer.register_load_state_dict_post_hook(lambda _: optimizer.state.clear())
+optimizer.register_load_state_dict_post_hook(lambda _: torch.nn.init.zeros_(model.bias))
 arguments = TrainingArguments(str(JOB_DIR / "out"), max_steps=8, use_cpu=True, save_strategy="no", report_to=[])
 trainer = Trainer(
     model, arguments, train_dataset=[{"inputs": row} for row in torch.randn(64, 4)], optimizers=(optimizer, None)

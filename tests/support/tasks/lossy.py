@@ -27,14 +27,17 @@ def build(
     def round_bias(module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
         state[f"{prefix}bias"] = state[f"{prefix}bias"].half().float()
 
-    def drop_late_moments(optimizer: torch.optim.Optimizer) -> None:
+    def damage_late_state(optimizer: torch.optim.Optimizer) -> None:
         if torch.distributed.get_rank() == 1 and any(entry["step"] > 4 for entry in optimizer.state.values()):
-            optimizer.state.clear()
+            if fault == "optimizer":
+                optimizer.state.clear()
+            else:
+                optimizer.param_groups[0]["params"][0].detach().zero_()
 
     def make_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer = torch.optim.Adam(parameters)
-        if fault == "optimizer":
-            optimizer.register_load_state_dict_post_hook(drop_late_moments)
+        if fault in ("optimizer", "weights"):
+            optimizer.register_load_state_dict_post_hook(damage_late_state)
         return optimizer
 
     if fault == "save":

@@ -261,7 +261,7 @@ class RecoveryEngine:
             if (record := self.checkpointer.loaded_record) is None:
                 self._verifier.clear()  # Sharing the initial state is no recovery.
             else:  # All ranks fail together, because one that went on would save the same state again.
-                self._verifier.verify("the checkpoint", record, self.group)
+                self._verifier.verify_checkpoint(record, self.group)
         except StateMismatchError as error:
             self.checkpointer.reject_loaded(str(error))
             raise
@@ -284,7 +284,7 @@ class RecoveryEngine:
         """Verify state from memory, and give it up if it is wrong, so that it is neither saved nor sent."""
         self._signal_transfer()
         try:
-            self._verifier.verify(source, record)
+            self._verifier.verify_transfer(source, record)
         except StateMismatchError:
             self.last_sync_step = NO_STATE
             raise

@@ -20,7 +20,8 @@ class LoadCheck:
     """What the loads of one rank have failed to restore. `RestoreVerifier` acts on it.
 
     Attributes:
-        mismatched: The names of the weights, buffers and optimizer state with which training must not continue.
+        weights: The names of the weights and buffers that differ.
+        optimizer_state: The same for the state of optimizers, without their hyperparameters.
         not_restored: Other differences from an undisturbed run, as `RecoveryChecks` describes them.
     """
 
@@ -29,7 +30,8 @@ class LoadCheck:
 
     def clear(self) -> None:
         """Forget all differences."""
-        self.mismatched: list[str] = []
+        self.weights: list[str] = []
+        self.optimizer_state: list[str] = []
         self.not_restored: list[str] = []
 
     @contextmanager
@@ -53,21 +55,16 @@ class LoadCheck:
             # An optimizer casts its state to the dtype of the parameters, as it does in any resumed script.
             if live_dtypes.get(path, dtypes[path]) != dtypes[path]:
                 cast.append(path)
-            elif _is_essential(target, path.removeprefix(name)):
-                self.mismatched.append(path)
+            elif isinstance(target, nn.Module) and "._extra_state" not in path:
+                self.weights.append(path)
+            elif isinstance(target, Optimizer) and path.startswith(f"{name}.state."):
+                self.optimizer_state.append(path)
             else:
                 others.append(path)
         if cast:
             self.not_restored.append(f"the dtype of {summarize_names(cast)}")
         if others:
             self.not_restored.append(summarize_names(others))
-
-
-def _is_essential(target: object, path: str) -> bool:
-    """Return whether an entry is a weight, a buffer or optimizer state. An object may choose to ignore any other."""
-    if isinstance(target, Optimizer):
-        return path.startswith(".state.")
-    return isinstance(target, nn.Module) and "._extra_state" not in path
 
 
 def _list_dtypes(state: Any) -> dict[str, object]:

@@ -53,7 +53,7 @@ class RestoreVerifier:
         self.has_peer_buffers = False
 
     def record_state(self, replaces_rank_zero: bool = False) -> dict[str, Any]:
-        """Return what `verify` needs besides the state itself, which is usually nothing."""
+        """Return what a verification needs besides the state itself, which is usually nothing."""
         objects = self._state.live_objects()
         record: dict[str, Any] = {}
         if not self._state.rank_local_tensors() and (unsaved := _find_unsaved_tensors(objects)):
@@ -65,34 +65,38 @@ class RestoreVerifier:
             record[_HAS_PEER_BUFFERS] = True
         return record
 
-    def verify(self, source: str, record: Mapping[str, Any], group: Group | None = None) -> None:
-        """Compare the live state with what was saved, after a load.
+    def verify_transfer(self, source: str, record: Mapping[str, Any]) -> None:
+        """Raise `StateMismatchError` if weights, buffers or optimizer state differ after a load from memory.
 
         Args:
             source: Where the state came from, for the message.
-            record: What `record_state` returned when the state was saved.
-            group: If it is given, the call is collective, and all ranks fail if one does.
-
-        Raises:
-            StateMismatchError: Weights, buffers or optimizer state differ.
+            record: What `record_state` returned when the state was sent.
         """
+        self._compare_record(record)
+        found = self._state.load_check
+        if names := [*found.weights, *found.optimizer_state]:
+            raise _make_mismatch_error(summarize_names(names), source)
+
+    def verify_checkpoint(self, record: Mapping[str, Any], group: Group) -> None:
+        """Raise `StateMismatchError` on all ranks if weights or buffers differ on one. Collective.
+
+        Optimizer state that differs is only reported, because no other method of recovery would do better.
+        """
+        self._compare_record(record)
+        found = self._state.load_check
+        if names := next(filter(None, group.all_gather_bytes(summarize_names(found.weights).encode())), None):
+            raise _make_mismatch_error(names.decode(), "the checkpoint")
+
+    def _compare_record(self, record: Mapping[str, Any]) -> None:
         found = self._state.load_check
         self.has_peer_buffers |= _HAS_PEER_BUFFERS in record
         if recorded := record.get(_DIGESTS):
             live = {n: t for n, t in _iterate_live_tensors(self._state.live_objects()) if n in recorded}
             names = find_differences(recorded, digest_state(live))
-            found.mismatched += [name for name in names if isinstance(live.get(name), nn.Parameter)]
+            found.weights += [name for name in names if isinstance(live.get(name), nn.Parameter)]
             # Anything else that an object leaves out on purpose may be a cache.
             if others := [name for name in names if not isinstance(live.get(name), nn.Parameter)]:
                 found.not_restored.append(summarize_names(others))
-        summary = summarize_names(list(dict.fromkeys(found.mismatched)))
-        if group is not None:
-            summary = next(filter(None, group.all_gather_bytes(summary.encode())), b"").decode()
-        if summary:
-            raise StateMismatchError(
-                f"the values of {summary} differ from the saved ones after loading {source}. Check state_dict(), "
-                "load_state_dict() and their hooks"
-            )
 
     def report(self, group: Group, *, has_trained: bool) -> None:
         """Add the outcome of the restore to the checks, after the first new step if there is one. Collective."""
@@ -100,7 +104,9 @@ class RestoreVerifier:
         checks = self._checks
         objects = state.live_objects()
         checks.add_passed(Check.WEIGHTS)
-        if any(isinstance(target, Optimizer) for target in objects.values()):
+        if state.load_check.optimizer_state:
+            checks.add_not_restored(summarize_names(state.load_check.optimizer_state))
+        elif any(isinstance(target, Optimizer) for target in objects.values()):
             checks.add_passed(Check.OPTIMIZER)
         for description in state.load_check.not_restored:
             checks.add_not_restored(description)
@@ -127,6 +133,13 @@ class RestoreVerifier:
         # Training does not read the statistics of a normalization layer, and the result has those of rank zero.
         elif names := [name for name, module in differing.items() if not hasattr(module, "track_running_stats")]:
             self._checks.add_unchecked(f"buffers that differ between the ranks ({summarize_names(names)})")
+
+
+def _make_mismatch_error(names: str, source: str) -> StateMismatchError:
+    return StateMismatchError(
+        f"the values of {names} differ from the saved ones after loading {source}. Check state_dict(), "
+        "load_state_dict() and their hooks"
+    )
 
 
 def _find_unsaved_tensors(objects: Mapping[str, Any]) -> dict[str, Tensor]:

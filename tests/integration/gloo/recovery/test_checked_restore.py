@@ -33,7 +33,7 @@ def restart_and_fail(folder: Path, config: RunConfig, incarnation: int) -> Failu
 
 @pytest.mark.parametrize("strategy", [REPLICATED, *more(SHARDED)])
 def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, strategy: StrategyConfig) -> None:
-    config = replace(with_args(LOSSY, "--fault=optimizer"), strategy=strategy)
+    config = replace(with_args(LOSSY, "--fault=weights"), strategy=strategy)
     run_job(tmp_path, "job", config, 2)
     expected = checkpoint_digests(tmp_path / "job", 8)
     assert restart_and_fail(tmp_path, config, 2).failure_class == FailureClass.RECOVERY
@@ -41,11 +41,20 @@ def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, st
     reports = run_job(tmp_path, "job", config, 2, incarnation=3).reports
     (restore,) = reports.restores
     assert restore.step == 4
-    assert restore.skipped[0].startswith("step 8: it was rejected after loading: the values of optimizer.state.0.")
+    assert restore.skipped[0].startswith("step 8: it was rejected after loading: the values of model.")
     report = reports.of(RecoveryReport)[-1]
     assert {"weights and buffers", "optimizer state"} <= set(report.checked)
     assert not report.not_restored
     assert checkpoint_digests(tmp_path / "job", 8) == expected
+
+
+@pytest.mark.more
+def test_optimizer_state_that_a_checkpoint_does_not_restore_is_reported(tmp_path: Path) -> None:
+    config = with_args(LOSSY, "--fault=optimizer")
+    run_job(tmp_path, "job", config, 2)
+    report = run_job(tmp_path, "job", config, 2, incarnation=2).reports.of(RecoveryReport)[-1]
+    assert "optimizer state" not in report.checked
+    assert "optimizer.state.0.exp_avg" in report.not_restored[0]
 
 
 @pytest.mark.parametrize("fault", ["save", *more("load")])
