@@ -9,13 +9,15 @@ import pytest
 
 pytest.importorskip("torch")
 
+import torch
+
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from support.scenarios.jobs import kill_ranks, run_job, start_paused, with_args
+from support.scenarios.jobs import kill_ranks, load_state, run_job, start_paused, with_args
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -89,7 +91,8 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
         *more(
             (REPLICATED, 1, 2, "", ""),
             (SHARDED, 0, 2, "", ""),
-            (REPLICATED, 0, 2, "running_mean", ""),
+            (REPLICATED, 0, 2, "", ""),
+            (StrategyConfig(parallelism=Parallelism(shard="hybrid")), 0, 2, "running_mean", ""),
             (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
             (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", ""),
             (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "own optimizer state", ""),
@@ -114,5 +117,11 @@ def test_report_names_what_is_not_exact(
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     report = ranks.reports.of(RecoveryReport)[-1]
     assert "weights and buffers" in report.checked
-    for words, found in ((not_restored, report.not_restored), (unchecked, report.unchecked)):
-        assert words in "; ".join(found) if words else not found
+    assert unchecked in "; ".join(report.unchecked)
+    assert not_restored in "; ".join(report.not_restored)
+    assert bool(not_restored) == bool(report.not_restored)
+    if not (not_restored or unchecked):
+        run_job(tmp_path, "baseline", config, 2)
+        torch.testing.assert_close(
+            load_state(tmp_path, "job", 24), load_state(tmp_path, "baseline", 24), rtol=0, atol=0
+        )
