@@ -191,7 +191,8 @@ class RecoveryEngine:
             self.checkpointer.wait_for_writes()
             return
         state.rollback()
-        self._verifier.verify("this rank's snapshot", {})  # The checkpoint would record the digests of a wrong result.
+        # The checkpoint would record the digests of a wrong result.
+        self._verifier.verify_transfer("this rank's snapshot", {})
         if digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]:
             self.checkpointer.save_without_group(self.last_sync_step, self._clock(), is_awaited=is_awaited)
 

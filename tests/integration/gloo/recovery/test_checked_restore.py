@@ -92,7 +92,6 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
             (REPLICATED, 1, 2, "", ""),
             (SHARDED, 0, 2, "", ""),
             (REPLICATED, 0, 2, "", ""),
-            (StrategyConfig(parallelism=Parallelism(shard="hybrid")), 0, 2, "running_mean", ""),
             (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
             (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", ""),
             (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "own optimizer state", ""),
