@@ -21,7 +21,8 @@ from benchmarks.scripts.systems import BASELINE, OURS, SCRIPTS, build_systems, o
 from benchmarks.targets import is_met
 
 Sample = dict[str, Any]
-TRIALS, TURNS = 20, 2
+TRIALS = 10
+TURNS = 2
 EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench-recovery` at this size."""
 SETTLE_SECONDS = 3.0

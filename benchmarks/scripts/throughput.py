@@ -69,19 +69,21 @@ def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[fl
 
 
 def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECONDS) -> TargetResult:
-    """Compare the pairs. A target this close to 1 is met if the interval reaches it."""
+    """Compare the pairs. The target is met if the median of their ratios meets it."""
     ours, baseline = _list_speeds(samples, OURS), _list_speeds(samples, BASELINE)
-    ratio, low, high = estimate_ratio(ours, baseline)
+    mean, low, high = estimate_ratio(ours, baseline)
+    ratio = statistics.median(a / b for a, b in zip(ours, baseline, strict=True))
     step_seconds = 1 / statistics.median(baseline)
     caveat = "" if step_seconds >= min_step_seconds else " That is shorter than the 100 ms that the target assumes."
     return TargetResult(
         value=ratio,
         target=f">= {LIMIT}",
-        met=ratio >= LIMIT or high >= LIMIT,
+        met=ratio >= LIMIT,
         ours=f"{statistics.median(ours):.2f} steps/s",
         baseline=f"{statistics.median(baseline):.2f} steps/s (torchrun)",
         n=len(ours),
-        note=f"95 % interval {low:.3f} to {high:.3f}. A step takes {step_seconds * 1000:.0f} ms.{caveat}",
+        note=f"Geometric mean {mean:.3f}, 95 % interval {low:.3f} to {high:.3f}. "
+        f"A step takes {step_seconds * 1000:.0f} ms.{caveat}",
         command="make bench-script-throughput",
     )
 
