@@ -283,7 +283,8 @@ class FitAttempt:
         trainer = self._trainer
         self._on_start = on_start
         self._on_resume = on_resume
-        patches.enter_context(self._data.attach(is_resuming=self._point is not None and not self._point.is_end))
+        is_resuming = self._point is not None and not self._point.is_end
+        patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
         _hook(patches, trainer, "_run_stage", self._run_stage)
         # Lightning's handler communicates at whatever point the signal arrives, which can hang.
         _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
