@@ -17,7 +17,7 @@ from disttrain_contract.messages import Failure, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from support.scenarios.jobs import kill_ranks, load_state, run_job, start_paused, with_args
+from support.scenarios.jobs import kill_and_recover, kill_ranks, load_state, run_job, start_paused, with_args
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -124,3 +124,12 @@ def test_report_names_what_is_not_exact(
         torch.testing.assert_close(
             load_state(tmp_path, "job", 24), load_state(tmp_path, "baseline", 24), rtol=0, atol=0
         )
+
+
+@pytest.mark.more
+def test_buffers_that_rank_zero_gets_from_another_replica_are_reported(tmp_path: Path) -> None:
+    strategy = StrategyConfig(parallelism=Parallelism(shard="hybrid"))
+    config = replace(LOSSY, entrypoint="support.tasks.basic:build", args=("--steps=8",), strategy=strategy)
+    ranks, gate = start_paused(tmp_path, config, 4, 5, env={"LOCAL_WORLD_SIZE": "2"})
+    kill_and_recover(ranks, gate, 0)
+    assert "running_mean" in ranks.reports.of(RecoveryReport)[-1].not_restored[0]
