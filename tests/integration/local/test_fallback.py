@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from support.harness.gloo_ranks import StepGate
 from tests.support.harness.local_run import LocalRun, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
@@ -147,3 +148,19 @@ def test_trainer_survivor_saves_after_deadlock(tmp_path: Path) -> None:
     assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
     assert "no new step within 15 s" in last["fallback"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
+
+
+@pytest.mark.more
+def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
+    """Rank 1 loads every step after the fourth wrongly, from a survivor and from a checkpoint."""
+    gate = StepGate(tmp_path, 6)
+    args = ["--fault=optimizer", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
+    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
+    with LocalRun(tmp_path, entrypoint="support.tasks.lossy:build", args=args, **spec) as run:
+        gate.wait_for_rank()
+        run.kill_rank(1)
+        gate.open()
+        status = run.wait()["status"]
+    last = status["recovery"]["last"]
+    assert (status["state"], last["class"], last["restoredStep"]) == ("Succeeded", "Signal", 4)
+    assert re.fullmatch("InProcess: .*optimizer.*; SurvivorCheckpoint: .*", last["fallback"])

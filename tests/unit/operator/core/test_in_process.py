@@ -204,7 +204,7 @@ def test_methods_are_tried_in_order(is_restore_reported: bool) -> None:
 
 @pytest.mark.parametrize("kind", [FailureClass.RECOVERY, FailureClass.CODE])
 @pytest.mark.parametrize("message", ["it fails", "attempt {} fails"])
-def test_lasting_error_fails_the_job(kind: FailureClass, message: str) -> None:
+def test_persistent_error_fails_the_job(kind: FailureClass, message: str) -> None:
     job = start_joining()
     for attempt in range(1, 20):
         number = job.status.incarnation
