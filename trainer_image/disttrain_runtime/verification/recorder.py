@@ -12,6 +12,7 @@ import hashlib
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -21,12 +22,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from disttrain_contract import env
+from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import RecordKind, VerificationPlan
-from disttrain_runtime.instrumentation.records import get_incarnation
+from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.instrumentation.weights import is_capturing_graph
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
+from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
 from disttrain_runtime.verification.faults import FaultTrigger
 from disttrain_runtime.verification.files import RecordFiles
@@ -119,7 +123,7 @@ class StepRecorder:
             self._begin_incarnation(step, activity.before_update)
         step += self._offset
         if len(self._steps) >= self._plan.steps:
-            self._stop(heartbeat)
+            self._stop(step, heartbeat)
         self._steps.append(step)
         self._files.append(
             RecordKind.STEP,
@@ -142,9 +146,13 @@ class StepRecorder:
             self._offset = max((record.step for record in earlier if record.after_update == before_update), default=0)
         self._steps = sorted({record.step for record in earlier if record.step < step + self._offset})
 
-    def _stop(self, heartbeat: Heartbeat) -> None:
+    def _stop(self, step: int, heartbeat: Heartbeat) -> None:
         """Exit without running the rest of the program, which would save or publish an unfinished model."""
         heartbeat.enter(Phase.SAVING)
+        if get_rank() == 0:  # The status has the time of a recovery only once it has seen a step after the fault.
+            connection = get_connection()
+            reporter = connection.reporter if connection else Reporter(int(os.environ[env.REPORT_FD]), time.monotonic)
+            reporter.report_observation(Progress(step=step))
         self._files.append(RecordKind.LIMIT, step=self._steps[-1])
         self._files.wait_for_ranks(RecordKind.LIMIT)
         sys.stdout.flush()
