@@ -330,6 +330,8 @@ def test_split_with_its_own_seed_is_accepted() -> None:
 def test_error_after_an_empty_resumed_epoch_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     script, fault, messages = Script(), fail_once_at(0), list[str]()
     monkeypatch.setattr(context.logger, "error", messages.append)
+    has_next_group = iter([True, False])  # The operator does not repeat a recovery that has failed.
+    monkeypatch.setattr(RankRuntime, "wait_for_reconfigure", lambda _: next(has_next_group))
 
     def train(ctx: TrainingContext) -> None:
         for epoch in ctx.epochs(1):
