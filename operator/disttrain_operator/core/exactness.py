@@ -32,7 +32,7 @@ def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
     incarnation = snapshot.job.status.incarnation
     restore = progress.find_restore(snapshot)
     report = progress.find_recovery_report(snapshot)
-    if checks.incarnation < incarnation and _has_saved_unchecked_state(status):
+    if checks.incarnation < incarnation and _has_kept_unchecked_steps(status, restore):
         checks = _add_unchecked(checks, _describe_state(checks.pending_step or 0))
     is_first_start = incarnation == 1 and restore is not None and restore.step == 0
     if report is None and (restore is None or is_first_start):
@@ -46,13 +46,15 @@ def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
     return checks
 
 
-def _has_saved_unchecked_state(status: Status) -> bool:
-    """Return whether an incarnation has trained and saved although its checks were never reported."""
+def _has_kept_unchecked_steps(status: Status, restore: Restore | None) -> bool:
+    """Return whether survivors or a checkpoint have new steps of an incarnation that never reported its checks."""
     checks = status.checks
     saved = status.checkpoint
-    if checks.pending_step is None or saved is None:
+    if checks.pending_step is None:
         return False
-    return saved.incarnation == checks.incarnation and saved.step > checks.pending_step
+    if restore is not None and restore.source in ("survivor", "buddy") and restore.step > checks.pending_step:
+        return True
+    return saved is not None and saved.incarnation == checks.incarnation and saved.step > checks.pending_step
 
 
 def _apply_report(checks: CheckResults, report: RecoveryReport) -> CheckResults:

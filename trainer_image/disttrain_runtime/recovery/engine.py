@@ -142,7 +142,7 @@ class RecoveryEngine:
 
         After a failure this can be called again with another group. Only the work since the last sync point is lost.
         """
-        self.checks.reset()
+        self.checks.reset(keeps_state=self.last_sync_step != NO_STATE)
         self._join(group)
         is_finalized = self._restore_state()
         self.checks.set_restored_step(self.step)

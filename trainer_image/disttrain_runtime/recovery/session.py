@@ -416,7 +416,7 @@ class TrainingSession:
     def _join(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Start:
         self._announce()
         self.heartbeat.enter(Phase.STARTING)
-        self.checks.reset()
+        self.checks.reset(keeps_state=self._sync_point is not None)
         group = self.group = attach_group(self._device)
         self.checkpoints.join(self._runtime.config)
         point = self._sync_point

@@ -99,6 +99,12 @@ def test_interrupted_recovery_counts_only_if_it_saved_new_steps() -> None:
         assert get_outcome(plan_report(restart(first), restore=RESTORE, recovery=EXACT)) == expected
 
 
+def test_unreported_recovery_counts_if_survivors_keep_its_steps() -> None:
+    first = plan_report(running(2), restore=RESTORE)
+    second = plan_report(restart(first), restore=replace(RESTORE, step=8), recovery=replace(EXACT, step=8))
+    assert get_outcome(second) == NOT_CHECKED
+
+
 def test_suspended_job_records_report_and_is_pending_after_resume() -> None:
     suspended = plan_report(running(2), {"suspend": True}, step=8, restore=RESTORE, recovery=EXACT)
     assert get_outcome(suspended) == PASSED
