@@ -233,6 +233,8 @@ def _summarize(report: Verification) -> Iterator[str]:
     yield f"Compared on each rank for {report.steps} steps: {', '.join(report.compared) or 'nothing'}."
     if missing := [aspect for aspect in (Aspect.BATCHES, Aspect.WEIGHTS) if aspect not in report.compared]:
         yield f"Not compared: {', '.join(missing)}."
+    if Aspect.WEIGHTS in report.compared:
+        yield "Weights that no step uses, such as an average that is only written to a file, were not compared."
     if not report.has_final_weights:
         yield "The end of the program was not tested. To include it, let it finish within --steps."
     if report.ranks == 1:

@@ -97,6 +97,10 @@ class StepRecorder:
         """Note the call of an outermost module, and return whether it is part of training."""
         if self._thread not in (None, (os.getpid(), threading.get_ident())):
             return False
+        # Activation checkpointing calls layers again in the backward pass. On a GPU, that happens in another thread, so
+        # their inputs would count as batches only in the first step of each process.
+        if torch._C._current_graph_task_id() != -1:
+            return False
         if isinstance(module, DistributedDataParallel):
             module = module.module
         if next(module.parameters(), None) is None:  # A transform runs whenever the loader reads ahead.
