@@ -141,6 +141,7 @@ def verify(
             make_run = ClusterVerifier(session.client(kubeconfig, context, namespace), job, timeout, show_notice).run
         directory = create_default_directory("verify", session.now())
         show_notice(f"the logs of the runs are in {directory}")
+        show_notice("the script runs up to six times, so switch off its uploads, such as push_to_hub")
         plan = VerificationPlan(steps=steps, writable=tuple(writable or ()))
         report = verify_program(make_run, plan, directory, show_notice)
     _print_report(report, directory, output)

@@ -418,6 +418,9 @@ class TrainingContext:
         if self._objects.is_tracked(optimizer):
             if not self._step_scope.is_active:
                 raise UsageError("optimizer.step() was called outside `with ctx.step():`. Move it into the block")
+            is_reproducible = self._wrappers or self._script_wrappers or self.world_size <= 2
+            if self.engine.checks.is_pending and not is_reproducible and find_wrappers():
+                self.engine.checks.add_unchecked("the order in which a new DDP wrapper sums gradients; use ctx.ddp()")
             self.engine.before_update()
             self._objects.before_update()
             self._first_update_step = self._first_update_step or self.engine.step + 1

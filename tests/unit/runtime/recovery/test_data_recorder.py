@@ -19,7 +19,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod
+from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, has_random_workers
 
 pytestmark = pytest.mark.torch
 
@@ -203,3 +203,15 @@ def test_digests_ignore_the_layout_and_later_changes() -> None:
     digests = BatchDigests({"image": copy})
     copy.zero_()
     assert digests.read() == BatchDigests({"image": image}).read() != BatchDigests({"image": copy}).read()
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_random_workers_are_found_without_loading_here(is_random):
+    loaded = []
+
+    def collate(samples):
+        loaded.append(samples)
+        return torch.rand(1) if is_random else 0
+
+    assert has_random_workers(torch.utils.data.DataLoader([1], num_workers=1, collate_fn=collate)) == is_random
+    assert not loaded

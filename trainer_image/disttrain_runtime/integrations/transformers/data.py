@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -13,7 +12,12 @@ from torch.utils.data import IterableDataset
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery.accelerator import is_dispatcher
-from disttrain_runtime.recovery.data.recorder import MAX_RELOADED_BATCHES, DataRecorder, ResumeMethod
+from disttrain_runtime.recovery.data.recorder import (
+    MAX_RELOADED_BATCHES,
+    DataRecorder,
+    ResumeMethod,
+    has_random_workers,
+)
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
 
@@ -97,7 +101,7 @@ def resume_epoch(
     signal_progress()
     recorder.watch(loader)
     first = recorder.count_skippable_batches(reads_ahead=True)
-    if first <= MAX_RELOADED_BATCHES and _has_random_workers(loader):
+    if first <= MAX_RELOADED_BATCHES and has_random_workers(loader):
         first = 0
     methods = [ResumeMethod(first, partial(open_at, first))]
     if first and getattr(loader, "persistent_workers", False):
@@ -120,13 +124,3 @@ def set_epoch(loader: Any, epoch: int) -> None:
     for target in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
         if target is not None and hasattr(target, "set_epoch"):
             target.set_epoch(epoch)
-
-
-def _has_random_workers(loader: Any) -> bool:
-    """Return whether the loader has workers, and loading a sample draws from a global generator."""
-    if not getattr(loader, "num_workers", 0) or is_stream(loader):
-        return False
-    before = capture_rng()
-    with suppress(Exception):  # Some data sets can be read only in a worker.
-        loader.collate_fn([loader.dataset[0]])
-    return capture_rng() != before

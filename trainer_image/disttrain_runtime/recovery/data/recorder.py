@@ -14,9 +14,12 @@ import json
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
@@ -33,6 +36,7 @@ MAX_RELOADED_BATCHES = 1000
 """The most batches that are loaded again only to reproduce random augmentation."""
 MAX_REPLAYED_BATCHES = 20_000
 """The most batches that are loaded again because a faster method has reached a wrong position."""
+_PROBE_SECONDS = 30
 _NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
 
@@ -67,10 +71,11 @@ class ResumeMethod:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """An iterator at the restored position, and the last two batches that it has yielded."""
+    """An iterator at the restored position, the last two batches that it has yielded, and where it began."""
 
     iterator: Iterator[Any]
     batches: list[Any]
+    first: int = 0
 
 
 @dataclass(slots=True)
@@ -271,6 +276,11 @@ class DataRecorder:
                 "ranks restart with new loaders"
             )
         self._report_position(matches[group.rank], self._digest_last_load(resumed))
+        if self._records_rng and matches[group.rank] is Match.EQUAL:
+            # One batch may be equal by chance, although the workers have not drawn the same numbers as before.
+            for part in loader if isinstance(loader, list) else [loader]:
+                if (resumed.first or getattr(part, "persistent_workers", False)) and has_random_workers(part):
+                    self._checks.add_unchecked("the random state of the data loader's workers")
         return resumed
 
     def _try_method(
@@ -297,7 +307,7 @@ class DataRecorder:
             on_batch()
             if index == method.first:
                 self._attributes.find(self._loader)
-        resumed = Resumed(iterator, list(batches))
+        resumed = Resumed(iterator, list(batches), method.first)
         *others, recorded = [load.digests for load in self._loads] or [{}]
         match = compare_batches(recorded, self._digest_last_load(resumed) if is_complete else {}, others)
         return resumed, [Match(value) for value in group.all_gather_int(match)]
@@ -355,6 +365,30 @@ class DataRecorder:
             self._checks.add_unchecked(f"the number of steps ({self._doubtful_steps})")
         else:
             self._checks.add_passed(Check.STEP_COUNT)
+
+
+def has_random_workers(loader: Any) -> bool:
+    """Return whether a map-style loader has workers, and loading a sample draws from a global generator.
+
+    The sample is loaded in a worker of its own, because a dataset may open a file that other workers must not inherit.
+    """
+    if not getattr(loader, "num_workers", 0) or isinstance(getattr(loader, "dataset", None), IterableDataset):
+        return False
+
+    def draws_numbers(_: object) -> bool:
+        before = capture_rng()
+        with suppress(Exception):  # The dataset may need its `worker_init_fn`.
+            loader.collate_fn([loader.dataset[0]])
+        return capture_rng() != before
+
+    requests: Any = [0]
+    options: dict[str, Any] = {"multiprocessing_context": "fork", "timeout": _PROBE_SECONDS}
+    with suppress(RuntimeError, OSError):
+        (result,) = DataLoader(
+            requests, num_workers=1, collate_fn=draws_numbers, generator=torch.Generator(), **options
+        )
+        return bool(result)
+    return True
 
 
 def find_length(loader: Any) -> int | None:
