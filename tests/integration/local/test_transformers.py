@@ -201,7 +201,9 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
     assert list_restores(run) == ["checkpoint 6"]
 
 
-def test_sigterm_saves_and_a_finished_run_does_not_train_again(tmp_path):
+@pytest.mark.parametrize("reruns_finished_job", [False, True])
+@pytest.mark.matrix
+def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
         run.wait_for_step(2)
@@ -215,7 +217,7 @@ def test_sigterm_saves_and_a_finished_run_does_not_train_again(tmp_path):
     assert not run.digests
     assert not (run.job_dir / "out" / "final").exists()
 
-    for step in (stopped_at, 40):
+    for step in (stopped_at, 40) if reruns_finished_job else (stopped_at,):
         with LocalRun(tmp_path, command, workers=2) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
