@@ -80,6 +80,10 @@ def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[Loade
             state_dict = {} if pending.keys() < sharded_names else _convert_weights(model, pending)
         else:
             state_dict = _rename_legacy_weights(model, state_dict)
+        if (checkpoint / OMITTED_WEIGHTS_FILE).exists():  # That file has the adapters that were pruned for saving.
+            trained = {name: p.shape for name, p in model.named_parameters() if p.requires_grad}
+            pruned = {name for name in trained.keys() & state_dict.keys() if state_dict[name].shape != trained[name]}
+            state_dict = {name: value for name, value in state_dict.items() if name not in pruned}
         result = load(state_dict, False, *args, **kwargs)
         names.accepted.update(model.state_dict().keys() - set(result.missing_keys))
         names.skipped.update(result.unexpected_keys)

@@ -18,7 +18,14 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.snapshot.adapters import ModuleExtraState
-from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, get_first_item, is_script_module
+from disttrain_runtime.recovery.snapshot.kinds import (
+    SCALAR_TYPES,
+    Kind,
+    classify,
+    classify_attribute,
+    get_first_item,
+    is_script_module,
+)
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
@@ -120,7 +127,7 @@ class ObjectGraph:
                 self.by_kind[kind][path] = value
                 for child_path, child in self._enter(path, value, kind):
                     is_new = id(child) not in self.paths and child is not MISSING
-                    if is_new and (child_kind := classify(child)) is not Kind.VALUE:
+                    if is_new and (child_kind := classify_attribute(child, value)) is not Kind.VALUE:
                         queue.append((self._name(child_path, child), child, child_kind))
 
     def remove(self, path: str) -> None:

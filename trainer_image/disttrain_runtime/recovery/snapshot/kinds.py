@@ -87,6 +87,14 @@ def classify(value: object) -> Kind:
     return kind
 
 
+def classify_attribute(value: object, owner: object) -> Kind:
+    """Return the kind of an attribute. A helper that a library keeps in one of its own modules is part of the model."""
+    kind = classify(value)
+    if kind is Kind.FOREIGN and isinstance(owner, nn.Module):
+        return Kind.OBJECT if _get_package(type(value)) in map(_get_package, type(owner).__mro__) else kind
+    return kind
+
+
 def get_first_item(value: Any) -> Any:
     """Return the first value of a dict, a list or a tuple, and any other object itself."""
     if issubclass(type(value), dict):
