@@ -48,8 +48,8 @@ def format_page(results: Mapping[Recipe, Result]) -> str:
     counts = count_cells(results)
     lines = [
         _INTRODUCTION,
-        f"{counts.identical} of {counts.total} cells are identical. In {counts.silent}, the result differs although "
-        "the RecoveryExact condition is not False.\n",
+        f"{counts.identical} of {counts.total} cells are identical. {counts.silent} cells differ without the job's "
+        "status saying so.\n",
         *_format_table(results),
     ]
     if first := {recipe: result["firstTry"] for recipe, result in results.items() if "firstTry" in result}:

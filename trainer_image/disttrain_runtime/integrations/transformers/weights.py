@@ -89,7 +89,12 @@ def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[Loade
         names.skipped.update(result.unexpected_keys)
         return result
 
-    with patch_attribute(model, "load_state_dict", load_state_dict):
+    # The trainer reads this attribute whenever a key is missing, although an ordinary module does not have it.
+    ignored = getattr(model, "_keys_to_ignore_on_save", None)
+    with (
+        patch_attribute(model, "load_state_dict", load_state_dict),
+        patch_attribute(model, "_keys_to_ignore_on_save", ignored),
+    ):
         yield names
 
 
