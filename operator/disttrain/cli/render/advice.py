@@ -90,7 +90,7 @@ def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
     if not job.spec.get("checkpoint"):
         return []
     if job.succeeded:
-        return [f"the results and the logs are in {directory}"]
+        return [f"the checkpoints and the logs are in {directory}"]
     if failed is not None and failed.reason == FailureClass.RUN_CHANGED:
         return []  # The message names both ways forward.
     if failed is not None and failed.reason == FailureClass.LAUNCH:
