@@ -150,7 +150,7 @@ class StateTracker:
         self.copies = TensorCopies()
         self._resource_steps: dict[tuple[Scope, str], int] = {}
         """The step in which each variable was last given a resource."""
-        self._lasting_resources: set[tuple[Scope, str]] = set()
+        self._opened_resources: set[tuple[Scope, str]] = set()
         """Those of the variables that do not get a new one in every step."""
         self._logs: set[int] = set()
         self._num_steps = 0
@@ -297,9 +297,9 @@ class StateTracker:
         kind = classify(value)
         if kind is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths:
             if self._resource_steps.get((scope, name)) == self._num_steps - 1:
-                self._lasting_resources.discard((scope, name))
+                self._opened_resources.discard((scope, name))
             elif (scope, name) not in self._resource_steps:
-                self._lasting_resources.add((scope, name))
+                self._opened_resources.add((scope, name))
             self._resource_steps[scope, name] = self._num_steps
             return False
         if scope.is_script or type(value) is not bool or not name.startswith("_"):
@@ -430,7 +430,7 @@ class StateTracker:
         read = self._read_saved if at_sync_point else _read_contents
         if not at_sync_point:
             self._locate_weights()
-        incomplete = {scope for scope, _ in self._lasting_resources}
+        incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
         encoder = Encoder(self._graph, read, self._weight_views, abridge=abridge)
         encoded = {}
