@@ -331,6 +331,9 @@ class CarriedState:
             return [own if rank == own_rank else unknown for rank in range(len(packed))]
         rows = [_Row.decode(row) for row in packed]
         updated = self._find_updated(rows[own_rank].checksums, at_sync_point=at_sync_point)
+        has_tables = len(self.constant_rows) == len(rows)
+        tables = [json.loads(row) for row in self.constant_rows] if has_tables else [own.checksums] * len(rows)
+        outdated = tables[own_rank].keys() - own.checksums.keys()  # They have changed since the ranks listed them.
         exports = []
         for rank, row in enumerate(rows):
             entries = dict(own.entries)
@@ -342,7 +345,7 @@ class CarriedState:
                     entries[key] = row.values[key]
                 else:
                     missing.append(self.tracker.describe(key))
-            checksums = json.loads(self.constant_rows[rank]) if len(self.constant_rows) == len(rows) else own.checksums
+            checksums = {path: checksum for path, checksum in tables[rank].items() if path not in outdated}
             constants = {
                 path: value for path, value in own.constants.items() if checksums.get(path) == own.checksums[path]
             }
