@@ -99,6 +99,7 @@ def test_checkpoint_loads_with_another_world_size(tmp_path: Path) -> None:
     saved = interrupt(tmp_path, signal.SIGTERM, fault_step=13).reports.checkpoints[-1].step
     assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).reports.restores[0].step == saved
     assert set(checkpoint_digests(tmp_path / "job", STEPS)) == {
+        "disttrain_record.safetensors",
         "structure.json",
         "model.safetensors",
         "optimizer.safetensors",
