@@ -28,6 +28,10 @@ class FailureClass(StrEnum):
     """The loss or the parameters became NaN or infinite."""
     DIVERGENCE = "Divergence"
     """The parameters of one replica differed from those of the others."""
+    HARDWARE = "Hardware"
+    """A GPU or one of its links is faulty. The pod is replaced, on another node if there is one."""
+    DEVICE = "DeviceError"
+    """CUDA or NCCL failed in this rank, and the error does not show whether the program or the hardware is at fault."""
     NETWORK = "Network"
     """A collective failed because of another rank or the network, not because of the rank that reports it."""
     OUTAGE = "Outage"
@@ -59,5 +63,5 @@ NEVER_RETRIED = frozenset({
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD})
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
-SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY})
-"""Failures that usually follow from the failure of another rank."""
+SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
+"""Failures that often follow from the failure of another rank."""

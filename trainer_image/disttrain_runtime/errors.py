@@ -73,6 +73,12 @@ class NoGpuError(WorkerError):
     """The pod has GPUs that torch cannot use, because the driver is missing or too old, or a device is gone."""
 
 
+class HardwareError(WorkerError):
+    """A GPU or a link of this pod is faulty, so the pod must move to another node."""
+
+    failure_class = FailureClass.HARDWARE
+
+
 class LoaderGoneError(WorkerError):
     """A data loader process of this rank has died."""
 

@@ -17,6 +17,8 @@ FailureReason = Literal[
     "Hang",
     "NonFinite",
     "Divergence",
+    "Hardware",
+    "DeviceError",
     "Network",
     "Outage",
     "Node",

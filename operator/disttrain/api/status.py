@@ -220,8 +220,8 @@ class NodeFailure(ApiModel):
     node: Annotated[str, Field(max_length=253)] = Field(description="Name of the node.")
     failure_class: Annotated[str, Field(max_length=64)] = Field(
         alias="class",
-        description="Class of the failure. Node, Signal, Hang, Storage and Divergence affect the scheduling of all "
-        "jobs. "
+        description="Class of the failure. Node, Hardware, DeviceError, Signal, Hang, Storage and Divergence affect "
+        "the scheduling of all jobs. "
         "Other classes affect only this job.",
     )
     at: Time = Field(description="When the failure happened.")

@@ -16,6 +16,8 @@ from disttrain_operator.core.model import Recovery, Spec, Status
 
 SAME_ERROR_LIMIT = 3
 """The number of consecutive failures without progress after which a repeated error fails the job."""
+UNCHARGED_HARDWARE_FAULTS = 3
+"""The number of hardware faults that are not charged while training gets no further."""
 REFILL_RUN_TIME = timedelta(hours=1)
 """Running this long without a failure refills the budget, even if the job reports no steps or checkpoints."""
 MIN_COMMAND_RUN_TIME = timedelta(minutes=1)
@@ -87,6 +89,14 @@ def has_progressed(spec: Spec, status: Status, now: datetime, step: int | None =
     if last.lost_steps is not None and status.progress is not None:
         return max(status.progress.step, step or 0) > (last.step or 0)
     return _has_run_for(status, MIN_COMMAND_RUN_TIME, now)
+
+
+def is_hardware_fault_recurring(status: Status, step: int | None) -> bool:
+    """Return whether new pods have not helped, because there is no healthy node or the program causes the fault."""
+    recorded = filter(None, (*status.earlier_recoveries, status.last_recovery))
+    steps = (recovery.step or 0 for recovery in recorded if recovery.failure_class is FailureClass.HARDWARE)
+    current = step or (status.progress.step if status.progress is not None else 0)
+    return sum(earlier >= current for earlier in steps) >= UNCHARGED_HARDWARE_FAULTS
 
 
 def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, current: Recovery) -> str | None:

@@ -16,9 +16,9 @@ from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, is_deadlocked
-from disttrain_operator.core import graceful_stop, group, in_process
+from disttrain_operator.core import budget, graceful_stop, group, in_process
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction, Spec
+from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
 from disttrain_operator.core.node_health import SUSPICIOUS_CLASSES
 
 SILENCE_TIMEOUT_SECONDS = 7.0
@@ -69,6 +69,11 @@ class MemberFailure:
         return was_waiting or was_stopped or self.failure_class in SECONDARY_CLASSES
 
     @property
+    def is_own(self) -> bool:
+        """Whether the failure arose in this member, given that it is the root cause."""
+        return not self.is_secondary or self.failure_class is FailureClass.DEVICE
+
+    @property
     def age_seconds(self) -> float:
         """The time since the failure began, including the silence or stall that preceded its detection."""
         stalled = self.stall.seconds if self.stall is not None else 0.0
@@ -77,7 +82,7 @@ class MemberFailure:
     @property
     def is_node_suspect(self) -> bool:
         """Whether the node may be the cause. That excludes exceptions, out-of-memory kills and non-finite values."""
-        return not self.is_secondary and self.failure_class in SUSPICIOUS_CLASSES
+        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES
 
 
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
@@ -95,9 +100,11 @@ def find_root_cause(failures: tuple[MemberFailure, ...]) -> MemberFailure:
     """Return the failure that most likely caused the others.
 
     Primary failures come before secondary ones. A death comes before a hang, because a hang is only inferred. Hangs are
-    ordered by `blame_key`. The earliest failure wins a tie. A failed recovery explains the network errors around it.
+    ordered by `blame_key`. The earliest failure wins a tie. A failed recovery or a device error explains the network
+    errors around it, and a hardware fault explains everything.
     """
-    if any(f.failure_class is FailureClass.RECOVERY for f in failures):
+    failures = tuple(f for f in failures if f.failure_class is FailureClass.HARDWARE) or failures
+    if any(f.failure_class in (FailureClass.RECOVERY, FailureClass.DEVICE) for f in failures):
         failures = tuple(f for f in failures if f.failure_class is not FailureClass.NETWORK)
     return min(
         failures,
@@ -105,15 +112,17 @@ def find_root_cause(failures: tuple[MemberFailure, ...]) -> MemberFailure:
     )
 
 
-def select_action(spec: Spec, cause: MemberFailure) -> RuleAction:
+def select_action(job: Job, cause: MemberFailure) -> RuleAction:
     """Return the action of the first matching recovery rule, or else the default for the failure's class."""
     if cause.failure_class in (FailureClass.RUN_CHANGED, FailureClass.LAUNCH):
         return RuleAction.FAIL  # No rule applies: the spec is immutable, so every restart would end in the same way.
-    for rule in spec.rules:
+    for rule in job.spec.rules:
         if cause.exit_code in rule.exit_codes or (rule.reason is not None and rule.reason is cause.failure_class):
             return rule.action
     if cause.failure_class in NEVER_RETRIED:
         return RuleAction.FAIL
+    if cause.failure_class is FailureClass.HARDWARE and not budget.is_hardware_fault_recurring(job.status, cause.step):
+        return RuleAction.IGNORE
     return RuleAction.IGNORE if cause.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
@@ -365,7 +374,7 @@ def _detect_pod_failure(pod: Pod, job: Job) -> MemberFailure | None:
     if pod.exit is not None and pod.exit.exit_code == 0:
         return None
     failure = _from_dead_pod(pod, incarnation)
-    if group.is_failed_start_counted(pod, job.status) and select_action(job.spec, failure) is not RuleAction.FAIL:
+    if group.is_failed_start_counted(pod, job.status) and select_action(job, failure) is not RuleAction.FAIL:
         return None
     return failure
 
@@ -386,6 +395,7 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         step=failure.step if failure.step is not None else _get_step(pod),
         seconds_ago=failure.seconds_ago + since_exit,
         stall=failure.stall,
+        node_at_fault=failure.failure_class is FailureClass.HARDWARE,
     )
 
 

@@ -16,7 +16,7 @@ from math import gcd
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership, RecoveryMode
-from disttrain_operator.core import node_health, timing
+from disttrain_operator.core import admission, node_health, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
@@ -283,13 +283,23 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
             continue
         if pod.uid in job.status.replacing or pod.index not in desired or is_outdated(pod, job):
             yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
-    if backing_off:
+    if backing_off or _is_leaving_shared_node(snapshot):
         return
     members, missing = frozenset(member_indices(job)), missing_indices(snapshot)
     avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
     for index in missing:
         if index in members or not timing.is_standby_backing_off(job.status, now):
             yield CreatePod(index, job.status.incarnation, avoid)
+
+
+def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
+    """Return whether only old pods are left on a faulty node, to which their affinity would draw the new ones."""
+    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    last = job.status.last_recovery
+    if last is None or last.failure_class is not FailureClass.HARDWARE or not admission.is_kept_on_one_node(job):
+        return False
+    uids = {pod.uid for pod in snapshot.pods if not pod.foreign and not is_blocked_by_finalizer(pod)}
+    return bool(uids) and uids.issubset(job.status.replacing)
 
 
 def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Iterator[Assign]:

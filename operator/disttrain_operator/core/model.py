@@ -393,7 +393,7 @@ class Status:
     recoveries: int = 0
     last_recovery: Recovery | None = None
     earlier_recoveries: tuple[Recovery, ...] = ()
-    """Those before `last_recovery`, oldest first and with shortened texts. No decision depends on them."""
+    """Those before `last_recovery`, oldest first and with shortened texts."""
     checks: CheckResults = CheckResults()
     node_failures: tuple[NodeFailure, ...] = ()
     """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""

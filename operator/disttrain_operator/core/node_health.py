@@ -22,12 +22,16 @@ HALF_LIFE = timedelta(hours=1)
 
 Twice as many failures keep a node avoided only one hour longer.
 """
-SUSPICIOUS_CLASSES = frozenset({FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE})
+SUSPICIOUS_CLASSES = frozenset(
+    {FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE, FailureClass.DEVICE}
+)
 """How bad hardware, a bad driver or a bad mount appears from inside a pod."""
-SHARED_FAILURE_CLASSES = SUSPICIOUS_CLASSES | {FailureClass.NODE}
+SHARED_FAILURE_CLASSES = SUSPICIOUS_CLASSES | {FailureClass.NODE, FailureClass.HARDWARE}
 """The classes that also affect the pods of other jobs."""
 CERTAIN_WEIGHT = 1.0
-"""The weight of a failure that only the node can have caused: it was lost, or its kubelet rejected a pod."""
+"""The weight of a failure that only the node can have caused: it was lost, rejected a pod or has a faulty GPU."""
+MAX_HARDWARE_NODES = 3
+"""A job's hardware faults count against this many nodes, the latest ones, because a program can cause or fake them."""
 SUSPICIOUS_WEIGHT = 0.4
 """The weight of any other failure. One stays below `AVOID_THRESHOLD`; two within two hours reach it."""
 AVOID_THRESHOLD = 0.5
@@ -115,11 +119,13 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
 def _score_one_job(failures: tuple[NodeFailure, ...], now: datetime) -> dict[str, float]:
     certain: dict[str, float] = defaultdict(float)
     suspicious: dict[str, float] = defaultdict(float)
+    faulty = dict.fromkeys(f.node for f in reversed(failures) if f.failure_class is FailureClass.HARDWARE)
+    blamed = list(faulty)[:MAX_HARDWARE_NODES]
     for f in failures:
         decay = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
-        if f.failure_class is FailureClass.NODE:
+        if f.failure_class is FailureClass.NODE or (f.failure_class is FailureClass.HARDWARE and f.node in blamed):
             certain[f.node] += CERTAIN_WEIGHT * decay
-        else:
+        elif f.failure_class is not FailureClass.HARDWARE:
             suspicious[f.node] += SUSPICIOUS_WEIGHT * decay
     return {n: certain[n] + max(0.0, suspicious[n] - _max_elsewhere(suspicious, n)) for n in {*certain, *suspicious}}
 

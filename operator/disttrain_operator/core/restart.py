@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import (
+    admission,
     budget,
     drill,
     failure,
@@ -107,7 +108,7 @@ def _describe_origin(cause: MemberFailure) -> str:
 
 def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
     spec, status = snapshot.job.spec, drill.apply_failure(snapshot, progress.apply_reports(snapshot, now), cause)
-    action, previous = failure.select_action(spec, cause), status.last_recovery
+    action, previous = failure.select_action(snapshot.job, cause), status.last_recovery
     charged = action is RuleAction.RESTART_GROUP
     recovery = _build_recovery(snapshot.job, status, cause, now)
     progressed = budget.has_progressed(spec, status, now, cause.step)
@@ -136,7 +137,9 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
             f"{format_count(len(usage.charges), 'failure')}, but spec.recovery.budget.failures is {spec.max_failures}"
         )
         return finish.fail(snapshot, status, now, "BudgetExhausted", f"{limit}; last: {message}")
-    if charged and not progressed and previous is not None and (uid := _find_suspect_pod(snapshot, previous, cause)):
+    if cause.failure_class is FailureClass.HARDWARE:
+        pods_to_replace += _find_pods_to_move(snapshot, cause, progressed=progressed)
+    elif charged and not progressed and previous is not None and (uid := _find_suspect_pod(snapshot, previous, cause)):
         status = replace(status, node_failures=_record_repeated_failure(status, previous, recovery, now))
         pods_to_replace += (uid,)
         message += f"; again without progress, so pod {cause.pod} is replaced"
@@ -218,6 +221,21 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
     return tuple(reversed(newest_first))
 
 
+def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progressed: bool) -> tuple[str, ...]:
+    """Return the UIDs of the pods to replace after a hardware fault.
+
+    A new process or another GPU of the same node may be enough, so that is tried first if a move would cost more.
+    """
+    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
+    is_only_copy = len(group.member_indices(job)) == 1 and job.spec.claim is None
+    if progressed and is_only_copy and any(pod.report is not None and pod.report.in_process_ranks for pod in pods):
+        return ()
+    if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:
+        pods = [pod for pod in snapshot.pods if not pod.foreign]  # The volume can follow only all of them.
+    return tuple(pod.uid for pod in pods)
+
+
 def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFailure) -> str | None:
     """Return the UID of the pod if the same pod, not just one of the same name, has failed twice in a row.
 
@@ -230,7 +248,7 @@ def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFa
     has_only_copy = has_unsaved_steps and len(group.member_indices(snapshot.job)) == 1
     if previous.pod != cause.pod or previous.drill is not None or has_only_copy:
         return None
-    if cause.is_secondary or cause.failure_class is FailureClass.OUTAGE:
+    if not cause.is_own or cause.failure_class is FailureClass.OUTAGE:
         return None
     return next(
         (p.uid for p in snapshot.pods if p.uid == cause.pod_uid and p.incarnation <= previous.incarnation), None

@@ -1688,6 +1688,8 @@ spec:
                           - Hang
                           - NonFinite
                           - Divergence
+                          - Hardware
+                          - DeviceError
                           - Network
                           - Outage
                           - Node
@@ -2435,8 +2437,8 @@ spec:
                           maxLength: 253
                           type: string
                         class:
-                          description: Class of the failure. Node, Signal, Hang, Storage and Divergence affect the scheduling
-                            of all jobs. Other classes affect only this job.
+                          description: Class of the failure. Node, Hardware, DeviceError, Signal, Hang, Storage and Divergence
+                            affect the scheduling of all jobs. Other classes affect only this job.
                           maxLength: 64
                           type: string
                         at:

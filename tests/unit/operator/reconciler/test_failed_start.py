@@ -86,7 +86,7 @@ def test_unusable_image_fails_once() -> None:
     message = "the image cannot run this job: /usr/bin/python is Python 3.9.2"
     found = diagnose(ended(69, message=message))
     assert (found.failure_class, found.message) == (FailureClass.UNUSABLE_IMAGE, message)
-    assert failure.select_action(make_job().spec, found) is RuleAction.FAIL
+    assert failure.select_action(make_job(), found) is RuleAction.FAIL
 
 
 def test_traceback_in_log_becomes_cause() -> None:
