@@ -2,7 +2,7 @@
 
 gloo has no abort, so a rank whose peer is frozen or unreachable would wait for the full timeout. Shutting down a
 socket, which any thread can do, makes the collectives on both of its ends fail at once. gloo does not expose its
-sockets, so they are found by comparing /proc/self/fd before and after the group is formed.
+sockets, so they are recognized by their options. The user's connections and those of NCCL are left alone.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ SENT_BYTES_METRIC = "sentBytesPerStep"
 _FDS = "/proc/self/fd"
 _TCP_INFO = struct.Struct("=128xQ64xQQ")
 """`struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
+_TIMEVAL_BYTES = 16
 LINGER_SECONDS = 0.05
 """The delay before peers see an abort. Even on a busy machine, they have answered pending requests by then."""
 _MAX_IDLE_CHECKS = 8
@@ -30,20 +31,20 @@ _MAX_IDLE_CHECKS = 8
 
 
 class GroupSockets:
-    """The sockets that this process opens after the object is created. Create it just before forming a group."""
+    """The connections of gloo and the store, including later subgroups. Create it just before forming a group."""
 
     def __init__(self, *, includes_existing: bool = False) -> None:
         self._preexisting = {} if includes_existing else _list_sockets()
-        self._frozen: dict[int, str] | None = None
+        self._store_port = os.environ.get("MASTER_PORT")
+        self._peers: list[tuple[int, str]] = []
         self._last_traffic: list[tuple[int, int]] | None = None
         self._idle_checks = 0
         self._lingering: dict[str, socket.socket] = {}
         """Duplicates of the aborted sockets by kernel name, which keep them open for their peers."""
 
-    def freeze(self) -> None:
-        """Mark the group as fully connected. Later sockets, such as one to the user's database, are not its own."""
-        if self._frozen is None:
-            self._frozen = dict(self._list_new_sockets())
+    def record_peers(self) -> None:
+        """Record the connections that `has_lost_peer` watches. Call this when the default group is connected."""
+        self._peers = [(fd, name) for fd, name in self._list_new_sockets() if _is_group_socket(fd, name, None)]
 
     def is_idle(self) -> bool:
         """Return whether there was no traffic since the last call and nothing is unread.
@@ -58,8 +59,8 @@ class GroupSockets:
         )
 
     def has_lost_peer(self) -> bool:
-        """Return whether a socket of the frozen group has closed. Ranks are fully connected, so all notice a death."""
-        return any(_read_name(fd) != name for fd, name in (self._frozen or {}).items())
+        """Return whether a recorded connection has closed. Ranks are fully connected, so all notice a death."""
+        return any(_read_name(fd) != name for fd, name in self._peers)
 
     def abort(self) -> None:
         """Shut down the connected TCP sockets: for this process at once, and for the peers after `LINGER_SECONDS`.
@@ -68,10 +69,8 @@ class GroupSockets:
         way no write fails on either side, which gloo would not report to the waiting thread (docs/design/0018).
         """
         for fd, name in self._list_group_sockets():
-            with suppress(OSError), _duplicate(fd, name) as connection:  # It has no peer, or was just closed.
-                if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.type == socket.SOCK_STREAM:
-                    connection.getpeername()
-                    self._stop_reading(name, connection)
+            with suppress(OSError), _duplicate(fd, name) as connection:  # It was just closed.
+                self._stop_reading(name, connection)
         try:
             threading.Timer(LINGER_SECONDS, self.close).start()
         except RuntimeError:  # No more threads can be started.
@@ -105,10 +104,30 @@ class GroupSockets:
 
     def _list_group_sockets(self) -> list[tuple[int, str]]:
         """Return the descriptor and the kernel name of each socket of the group."""
-        return list(self._list_new_sockets() if self._frozen is None else self._frozen.items())
+        return [(fd, name) for fd, name in self._list_new_sockets() if _is_group_socket(fd, name, self._store_port)]
 
     def _list_new_sockets(self) -> Iterator[tuple[int, str]]:
         return ((fd, name) for fd, name in _list_sockets().items() if self._preexisting.get(fd) != name)
+
+
+def _is_group_socket(fd: int, name: str, store_port: str | None) -> bool:
+    """Return whether a socket is a connection of gloo, or of the store at `store_port`.
+
+    gloo sets SO_REUSEADDR, TCP_NODELAY and two equal timeouts on a non-blocking socket. Timeouts have no effect on such
+    a socket, so other libraries have no reason for this combination.
+    """
+    with suppress(OSError), _duplicate(fd, name) as connection:  # It is not TCP, has no peer, or was just closed.
+        if not connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY):
+            return False
+        if str(connection.getpeername()[1]) == store_port:
+            return True
+        if not connection.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR):
+            return False
+        receive = connection.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL_BYTES)
+        send = connection.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL_BYTES)
+        is_gloo = any(send) and send == receive and not os.get_blocking(connection.fileno())
+        return is_gloo or str(connection.getsockname()[1]) == store_port
+    return False
 
 
 def _list_sockets() -> dict[int, str]:
@@ -156,7 +175,8 @@ def _duplicate(fd: int, name: str) -> Iterator[socket.socket]:
     try:
         if _read_name(copy) != name:
             raise OSError(f"{name} is closed")
-        connection = socket.socket(fileno=copy)
+        # Without this flag, `socket.setdefaulttimeout` would make the owner's socket non-blocking.
+        connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=copy)
     except BaseException:
         os.close(copy)
         raise

@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.authentication import authenticate_peers
-from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
@@ -158,9 +158,12 @@ class Group:
             PeerGoneError: The group was aborted. torch does not report that, and would continue with partial results.
         """
         if self.device.type == "cuda":
-            torch.cuda.current_stream(self.device).synchronize()  # Other streams may still communicate.
-            if is_group_aborted():
-                raise PeerGoneError("a collective on the GPU was aborted")
+            RESULTS.confirm(self.device)
+
+    def confirm_collectives(self) -> None:
+        """Like `wait_for_device`, but only if a GPU collective has started since the last wait."""
+        if RESULTS.has_unconfirmed():
+            self.wait_for_device()
 
     def barrier(self) -> None:
         """Wait for all ranks. Collective."""
@@ -224,11 +227,7 @@ def all_reduce_sum(message: Tensor, over: dist.ProcessGroup | None = None) -> No
 
 
 def new_p2p_group() -> dist.ProcessGroup:
-    """Create a gloo group for background threads, so that their messages never mix with the loop's. Collective.
-
-    Call this before the first step. Sockets that are opened later do not count as the group's, and an abort misses
-    them.
-    """
+    """Create a gloo group for background threads, so that their messages never mix with the loop's. Collective."""
     with batch_scheduled_threads():
         group = dist.new_group(backend="gloo")
     assert isinstance(group, dist.ProcessGroup), "every rank is in it"
@@ -243,13 +242,16 @@ def require_work(work: dist.Work | None) -> dist.Work:
     return work
 
 
-def abort_group(sockets: GroupSockets) -> None:
+def abort_group(sockets: GroupSockets, reason: str = "") -> None:
     """Make all pending collectives of the current group fail, here and on its peers. Any thread may call this."""
     if torch.cuda.is_available() and dist.is_initialized():
+        RESULTS.abort_reason = RESULTS.abort_reason or reason or "a collective on the GPU was aborted"
         _abort_cuda_backends()
     sockets.abort()
 
 
+MONITOR_SECONDS = 0.1
+"""How often a rank with a GPU looks for an error of NCCL or a lost peer."""
 _aborts: WeakKeyDictionary[dist.ProcessGroup, threading.Thread] = WeakKeyDictionary()
 """The groups whose GPU collectives were aborted, with the thread that did it."""
 ABORT_SECONDS = 10.0
@@ -263,7 +265,9 @@ def _abort_cuda_backends() -> None:
     """
     for group in list(dist.distributed_c10d._world.pg_map):
         if group not in _aborts or not _aborts[group].is_alive():
-            _aborts[group] = threading.Thread(target=_abort, args=(group,), name="abort", daemon=True)
+            # Aborted kernels can send undefined data, so the peers must see the sockets close first.
+            _aborts[group] = threading.Timer(0 if group in _aborts else 2 * MONITOR_SECONDS, _abort, (group,))
+            _aborts[group].daemon = True
             _aborts[group].start()
 
 
@@ -291,6 +295,7 @@ def leave_group() -> None:
             thread.join(max(0.0, deadline - time.monotonic()))
         _left_groups.extend(dist.distributed_c10d._world.pg_map)
         dist.destroy_process_group()
+    RESULTS.reset()
 
 
 def destroy_groups() -> None:

@@ -51,7 +51,7 @@ def guard(feature: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        switch_off(feature, _describe_error(error))
+        _handle_error(feature, error)
 
 
 def guarded(feature: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
@@ -64,12 +64,18 @@ def guarded(feature: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
                 try:
                     return function(*args, **kwargs)
                 except Exception as error:
-                    switch_off(feature, _describe_error(error))
+                    _handle_error(feature, error)
             return None
 
         return call
 
     return decorate
+
+
+def _handle_error(feature: str, error: Exception) -> None:
+    if type(error).__name__ == "PeerGoneError":  # Reading a tensor raises it after an abort. Importing it is slow.
+        raise error
+    switch_off(feature, _describe_error(error))
 
 
 def _describe_error(error: Exception) -> str:

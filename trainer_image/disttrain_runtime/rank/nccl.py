@@ -8,10 +8,16 @@ from __future__ import annotations
 
 import os
 
-NCCL_RECOVERY_ENV = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+NCCL_RECOVERY_ENV = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
+}
 """Keeps torch from aborting a rank, and losing its state, when its NCCL group fails.
 
-With only the first variable, torch still aborts some minutes after writing a dump.
+With only the first variable, torch still aborts some minutes after writing a dump. The third leaves a CUDA error to the
+main thread, which can report it. NVRx also requires NCCL_NVLS_ENABLE=0. That is left to the user, because it slows
+every step on NVSwitch systems, whereas a failed recovery only leads to a restart.
 """
 
 

@@ -2,19 +2,25 @@
 
 `RecoveryEngine` uses `RankRuntime` to form a group, to leave one that has failed, and to wait for the next one. The
 main thread may be blocked in a collective when the agent announces a newer incarnation, so the thread of the
-`ControlChannel` calls back into this module to abort the group's sockets.
+`ControlChannel` calls back into this module to abort the group's sockets. NCCL raises nothing when a peer or a link
+fails, so on a GPU a second thread watches for that.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import FrameType
+
+import torch
+import torch.distributed as dist
 
 from disttrain_contract import env as contract
 from disttrain_contract.drill import process_name
@@ -22,8 +28,9 @@ from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
 from disttrain_runtime.distributed.abort import GroupSockets
-from disttrain_runtime.distributed.group import Group, abort_group, leave_group
+from disttrain_runtime.distributed.group import MONITOR_SECONDS, Group, abort_group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
+from disttrain_runtime.distributed.results import PEER_LOST, RESULTS, find_backend_error
 from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.control import ControlChannel, is_control_socket
@@ -31,6 +38,12 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.nccl import configure_nccl_for_recovery
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.system.versions import describe_old_torch
+
+_STEP_PHASES = frozenset(
+    {Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING, Phase.EXCHANGING}
+)
+"""The phases in which GPU collectives are not waited for one by one."""
 
 
 class RankRuntime:
@@ -71,6 +84,8 @@ class RankRuntime:
         self._abort_lock = threading.Lock()
         self._has_left_group = False
         self._last_position = heartbeat.at
+        self._world: Callable[[], object] = lambda: None
+        self._is_monitoring = False
         self._control: ControlChannel | None = None
         fd = config.report_fd
         if fd is not None and config.run.in_process_recovery and is_control_socket(fd):
@@ -99,6 +114,12 @@ class RankRuntime:
         """Return whether the sockets of the current group were aborted, so that the step cannot complete."""
         return self.sockets is not None and self._aborted_sockets is self.sockets
 
+    def protect_results(self) -> AbstractContextManager[None]:
+        """Return the context in which to train, so that an aborted GPU collective raises `PeerGoneError`."""
+        if not torch.cuda.is_available() or describe_old_torch(torch.__version__, "") is not None:
+            return nullcontext()
+        return RESULTS.protect(lambda: self.heartbeat.phase in _STEP_PHASES, self._has_lost_peer)
+
     def handle_sigterm(self) -> None:
         """Turn SIGTERM into a request to stop at the next sync point.
 
@@ -124,9 +145,15 @@ class RankRuntime:
         if self.can_reconfigure:
             configure_nccl_for_recovery()
         self.heartbeat.begin()
-        self._set_sockets(GroupSockets())
+        sockets = GroupSockets()
+        self._set_sockets(sockets)
         self.heartbeat.enter(Phase.RENDEZVOUS)
         group = form(self.config.rank_info, self._is_cancelled)
+        with self._abort_lock:
+            sockets.record_peers()
+        if torch.cuda.is_available():
+            self._world = weakref.ref(dist.group.WORLD)
+            self._start_monitor()
         if self._aborted_sockets is not None:
             self._aborted_sockets.close()  # All ranks have left that group. No late data may reach our buffers.
         self.heartbeat.enter(Phase.STARTING)
@@ -141,6 +168,7 @@ class RankRuntime:
             self._abort()
         leave_group()
         self._set_sockets(None)
+        RESULTS.undo_broadcasts()
 
     def finish(self) -> None:
         """Leave the group after training has completed."""
@@ -222,10 +250,51 @@ class RankRuntime:
         with self._abort_lock:
             self.sockets = sockets
 
-    def _abort(self) -> None:
+    def _abort(self, reason: str = "") -> None:
         if self.sockets is not None:
             self._aborted_sockets = self.sockets
-            abort_group(self.sockets)
+            abort_group(self.sockets, reason)
+
+    def _has_lost_peer(self) -> bool:
+        """Return whether a peer has gone while it is needed. A script may also have closed the group itself."""
+        sockets = self.sockets
+        is_needed = not self._is_finished and self._world() is dist.group.WORLD
+        return is_needed and sockets is not None and sockets.has_lost_peer()
+
+    def _start_monitor(self) -> None:
+        if self._is_monitoring:
+            return
+        self._is_monitoring = True
+        exiting = threading.Event()
+
+        def monitor() -> None:
+            while not exiting.wait(MONITOR_SECONDS):
+                self._abort_if_nccl_failed()
+
+        thread = threading.Thread(target=monitor, name="nccl-monitor", daemon=True)
+        thread.start()
+        atexit.register(thread.join, 1)  # A thread that is inside torch when Python exits crashes the process.
+        atexit.register(exiting.set)
+
+    def _abort_if_nccl_failed(self) -> None:
+        """Abort GPU collectives that cannot complete. This needs no agent, which sends nothing while a job stops."""
+        with self._abort_lock:
+            if self.sockets is None or self._has_left_group or RESULTS.abort_reason:
+                return
+            error = find_backend_error()
+            is_waiting = RESULTS.has_unconfirmed()
+            if is_waiting and self._has_lost_peer():  # Over NVLink and shared memory, NCCL does not notice that.
+                self._abort(PEER_LOST)
+            elif error and RESULTS.is_active:
+                if is_waiting or not self.sockets.has_lost_peer():  # A peer may have exited because it is done.
+                    self._abort(error)
+            elif error and not self.stop_requested:
+                self._exit(PeerGoneError(error))  # As torch would, because nothing protects the results here.
+
+    def _exit(self, error: Exception) -> None:
+        failure = self._build_failure(error, None)
+        self.reporter.report_failure(failure)
+        os._exit(failure.exit_code)
 
     def _abort_if_peer_lost(self) -> bool:
         """Abort a superseded group that has lost a rank, and return whether no wait is left. Control thread."""
@@ -245,15 +314,12 @@ class RankRuntime:
             if not self.is_superseded():
                 return
             if self.must_restart:
-                # The rank may wait in a group of the script's own, whose sockets are not known. It exits anyway.
+                # The rank may wait in a group of the script's own, which is older than `sockets`.
                 if not self._has_left_group and self._last_position == previous:
                     abort_group(GroupSockets(includes_existing=True))
                 return
             if self._is_finished:
                 # The script is past `TrainingContext.run`, so the next group would wait for this rank forever.
-                error = RecoveryError("the group failed while this rank ran the code that follows training")
-                failure = self._build_failure(error, None)
-                self.reporter.report_failure(failure)
-                os._exit(failure.exit_code)
+                self._exit(RecoveryError("the group failed while this rank ran the code that follows training"))
             if self.sockets is not None and self.sockets.is_idle() and self._last_position == previous:
                 self._abort()

@@ -207,9 +207,6 @@ class RecoveryEngine:
             self._state.module_snapshot.join(group)
         if self._buddies is not None:
             self._buddies.join(group)
-        # NCCL opens sockets on demand, so on a GPU the set is never complete.
-        if self._runtime.sockets is not None and group.device.type == "cpu":
-            self._runtime.sockets.freeze()
         self.checkpointer.join(group, self._runtime.config.identity)
 
     def _restore_state(self) -> bool:

@@ -60,6 +60,11 @@ def run_in_groups(runtime: RankRuntime, client: GroupClient, train: Callable[[],
             that was possible.
         Exception: A failure of this rank, or of a peer if this rank cannot join another group.
     """
+    with runtime.protect_results():
+        return _retry(runtime, client, train)
+
+
+def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) -> T:
     interrupted_step = NO_STATE
     try:
         while True:

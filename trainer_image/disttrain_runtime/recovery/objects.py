@@ -360,7 +360,7 @@ class ObjectState(TrainingState):
     @override
     def end_step(self, completed_steps: int) -> None:
         self._is_in_step = False
-        self._group.wait_for_device()
+        self._group.confirm_collectives()
         self._check_position_is_used()
         if self._is_first_sync_point:
             self._check_first_step()

@@ -213,8 +213,6 @@ class ScriptGroup:
     def _connect(self) -> None:
         self._runtime.form_group(self._form)
         self._world, self._num_groups = weakref.ref(dist.group.WORLD), _count_groups()
-        if self._runtime.sockets is not None:  # Later connections, such as that of a logger, must survive an abort.
-            self._runtime.sockets.freeze()
 
     def _form(self, rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
         join_default_group(rank_info, is_cancelled, **self._options)

@@ -544,6 +544,7 @@ class TrainingSession:
         From here until `end_step`, a failure returns to the last checkpoint. This does not communicate.
         """
         if self._keeps_snapshots or self._captures_each_step:
+            self.group.confirm_collectives()
             self._state.carried.before_update()
         self._is_updating = True
 
@@ -584,6 +585,7 @@ class TrainingSession:
             step: The number of completed steps.
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
+        self.group.confirm_collectives()  # An optimizer or a hook may have communicated.
         self.step, self._is_updating = step, False
         if self._keeps_snapshots or self._captures_each_step:
             self._state.carried.set_rows(self._rows)
@@ -598,6 +600,7 @@ class TrainingSession:
 
     def set_snapshot(self, snapshot: Mapping[str, Any]) -> None:
         """Replace the snapshot of the last step with a later one, unless rank-local state may have changed."""
+        self.group.confirm_collectives()
         if (point := self._sync_point) is not None and self._state.carried.can_move_sync_point():
             self._state.carried.capture()
             point.snapshot = snapshot
@@ -687,6 +690,7 @@ class TrainingSession:
             at_sync_point: Whether the client resumes from the last `end_step`, and not from the present moment.
         """
         group, checkpoints, phase = self.group, self.checkpoints, self.heartbeat.phase
+        group.confirm_collectives()
         if not checkpoints.is_enabled:
             yield None
             return
@@ -700,6 +704,7 @@ class TrainingSession:
             write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
             with self.catch_write_errors():
                 write_record(draft)
+        group.confirm_collectives()  # Sharded weights are gathered inside the block.
         has_failed = group.all_gather_int(self._write_error is not None)
         if draft is not None and group.is_rank_zero:
             problem = f"rank {has_failed.index(True)} could not write its files" if any(has_failed) else None

@@ -33,7 +33,7 @@ def abort_repeatedly(join_group: Callable[[], tuple[Group, GroupSockets]]) -> in
         group.barrier()
         if group.rank == 1:
             threading.Timer(0.1 + number / 1000, sockets.abort).start()
-        sockets.freeze()
+        sockets.record_peers()
         buckets = [torch.zeros(size) for size in (300_000, 1_000_000, 1_000_000)]
         with suppress(RuntimeError):
             while True:

@@ -5,6 +5,8 @@ There is no GPU here, so for NCCL this checks only which groups are aborted and 
 
 from __future__ import annotations
 
+import socket
+import threading
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 from disttrain_runtime.distributed import group as groups
+from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group, abort_group, destroy_groups, leave_group
 from disttrain_runtime.errors import PeerGoneError
 from support.harness.gloo_group import run_on_ranks
@@ -61,6 +64,33 @@ def abort_with_fake_gpu(join_group: Any) -> tuple[set[str], set[str], list[str]]
     errors += _collect_error(on_gpu)
     patch.undo()
     return all_groups, set(calls), errors
+
+
+def abort_late_subgroup(join_group: Any, includes_existing: bool) -> bytes:
+    """Abort a wait in a subgroup that the peer never joins, and return what the user's connection then carries."""
+    group, sockets = join_group()
+    sockets.record_peers()
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        subgroup = dist.new_group()
+        dist.barrier()
+        timer = threading.Timer(
+            0.5, abort_group, [GroupSockets(includes_existing=True) if includes_existing else sockets]
+        )
+        timer.start()
+        with pytest.raises(RuntimeError):
+            dist.recv(torch.zeros(1), 1 - group.rank, subgroup)
+        timer.join()
+        leave_group()
+        join_group()
+        with server.accept()[0] as accepted:
+            accepted.sendall(b"x")
+            return client.recv(1)
+
+
+@pytest.mark.parametrize("includes_existing", [False, True])
+def test_abort_ends_late_subgroup_and_spares_user(includes_existing: bool) -> None:
+    assert run_on_ranks(2, abort_late_subgroup, includes_existing) == [b"x", b"x"]
 
 
 def _collect_error(group: Group) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -19,9 +20,24 @@ from disttrain_runtime.distributed.abort import GroupSockets
 Pair = tuple[socket.socket, socket.socket]
 
 
+def set_gloo_options(connection: socket.socket) -> socket.socket:
+    connection.settimeout(5)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        connection.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", 1800, 0))
+    return connection
+
+
 def connect_pair() -> Pair:
+    one, other = connect_user_pair()
+    return set_gloo_options(one), set_gloo_options(other)
+
+
+def connect_user_pair() -> Pair:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        one = socket.create_connection(server.getsockname())
+        one = socket.create_connection(server.getsockname(), 5)
+        one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         other, _ = server.accept()
     return one, other
 
@@ -60,7 +76,7 @@ def test_writes_succeed_until_linger_ends(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
         group = GroupSockets()
-        with server.accept()[0] as local:
+        with set_gloo_options(server.accept()[0]) as local:
             group.abort()
             assert local.recv(1) == b"", "our own wait ends at once"
             local.sendall(b"x")
@@ -80,30 +96,29 @@ def test_peer_is_closed_at_once_without_descriptor_or_thread(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as peer:
         group = GroupSockets()
-        with server.accept()[0]:
+        with set_gloo_options(server.accept()[0]):
             monkeypatch.setattr(kind, call, Mock(side_effect=error))
             group.abort()
             assert peer.recv(1) == b""
 
 
-def test_frozen_group_detects_lost_peer() -> None:
+def test_group_detects_lost_peer() -> None:
     group = GroupSockets()
     one, other = connect_pair()
     with one, other:
         assert not group.has_lost_peer()
-        group.freeze()
+        group.record_peers()
         for end in connect_pair():
             end.close()
-        assert not group.has_lost_peer(), "that was the user's"
+        assert not group.has_lost_peer(), "that was a subgroup's"
         one.close()
         assert group.has_lost_peer()
 
 
-def test_abort_spares_sockets_opened_after_freeze() -> None:
+def test_abort_spares_user_connections() -> None:
     group = GroupSockets()
     one, other = connect_pair()
-    group.freeze()
-    database, server = connect_pair()
+    database, server = connect_user_pair()
     with one, other, database, server:
         group.abort()
         assert other.recv(1) == b""
@@ -154,8 +169,7 @@ def test_group_is_idle_without_traffic_or_unread_data() -> None:
 def test_other_sockets_do_not_affect_idleness() -> None:
     group = GroupSockets()
     one, other = connect_pair()
-    group.freeze()
-    writer, answer = connect_pair()
+    writer, answer = connect_user_pair()
     with one, other, writer, answer:
         group.is_idle()
         writer.send(b"nobody reads it yet")

@@ -28,7 +28,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
-from disttrain_runtime.errors import RecoveryError, StateMismatchError
+from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients, read_gradients, sum_gradients
@@ -523,6 +523,8 @@ class FitAttempt:
     def _try_capture(self, capture: Callable[[], Any]) -> Any:
         try:
             return capture()
+        except PeerGoneError:
+            raise
         except Exception as error:
             self._capture_error = f"{type(error).__name__}: {error}"
             return None

@@ -27,6 +27,7 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from disttrain_contract.stall import Phase
+from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.integrations.transformers import weights
 from disttrain_runtime.integrations.transformers.best_model import (
     BestModelCopies,
@@ -68,6 +69,11 @@ def _select_metrics(logs: Mapping[str, Any]) -> dict[str, float]:
         for name, value in logs.items()
         if isinstance(value, int | float) and name not in _UNREPORTED_LOGS and not name.endswith(_TIMING_SUFFIXES)
     }
+
+
+def _gather_logged_loss(original: Method, *args: Any, **kwargs: Any) -> Any:
+    with RESULTS.defer():  # The trainer reads the result at once, and may do so in every step.
+        return original(*args, **kwargs)
 
 
 def is_sharded(trainer: Any) -> bool:
@@ -119,6 +125,7 @@ class TrainerCall:
             (handler, "on_pre_optimizer_step", self._before_update),
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_epoch_end", self._on_epoch_end),
+            (sys.modules["transformers.trainer"], "nested_gather", _gather_logged_loss),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),
