@@ -135,10 +135,10 @@ class ResultGuard:
 
     def undo_broadcasts(self) -> None:
         """Restore the targets of DDP's unconfirmed broadcasts. Call this when the abort has completed."""
-        with torch.inference_mode():
-            while self._copies:
-                tensors, copy = self._copies.pop()
-                for tensor, saved in zip(tensors, _unflatten_dense_tensors(copy, tensors), strict=True):  # type: ignore[no-untyped-call]
+        while self._copies:
+            tensors, copy = self._copies.pop()
+            for tensor, saved in zip(tensors, _unflatten_dense_tensors(copy, tensors), strict=True):  # type: ignore[no-untyped-call]
+                with torch.inference_mode(tensor.is_inference()):
                     tensor.data.copy_(saved)
 
     def reset(self) -> None:
