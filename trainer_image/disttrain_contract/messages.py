@@ -352,6 +352,8 @@ class Report:
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
     is_idle: bool = False
     """Whether no rank of the pod has computed or waited for a disk for a while."""
+    transfer_seconds: int = 0
+    """How long ranks of the pod have made progress in sending, saving or loading state in this incarnation."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     drill: DrillReport | None = None
@@ -423,6 +425,8 @@ class Assignment:
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     finished_launches: int = 0
     """The number of launchers whose ranks have finished in all pods, and which may therefore return."""
+    transfer_minutes: int = 0
+    """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
     drill: DrillRequest | None = None
     """A fault from `spec.drill` to inject in this pod during this incarnation."""
     version: int = VERSION
@@ -599,7 +603,12 @@ def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> Recove
 
 
 def _truncate_stall(stall: Stall | None) -> Stall | None:
-    return stall and replace(stall, traceback=stall.traceback[-MAX_TRACEBACK:], message=stall.message[:MAX_TEXT])
+    return stall and replace(
+        stall,
+        traceback=stall.traceback[-MAX_TRACEBACK:],
+        message=stall.message[:MAX_TEXT],
+        collective=stall.collective[:MAX_FINDING],
+    )
 
 
 def encode_within(report: Report, limit: int) -> str:

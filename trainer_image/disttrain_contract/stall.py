@@ -39,6 +39,8 @@ class Phase(IntEnum):
     """At a sync point of a local-update method. Other ranks may be many steps behind, and full models are sent."""
     BETWEEN_STEPS = 14
     """In a script's own code outside `TrainingContext.step`, such as an evaluation, which may wait for other ranks."""
+    ABORTING = 15
+    """Leaving a failed group and undoing the interrupted step."""
 
     @property
     def label(self) -> str:
@@ -82,7 +84,13 @@ class Stall:
     computes, prints or waits for a disk. A group with a busy rank must not be restarted.
     """
     in_collective: bool = False
-    """Whether the stack of an observed script shows a wait for other ranks."""
+    """Whether the stack of an observed script, or else a pending collective on a GPU, shows a wait for other ranks."""
+    collective: str = ""
+    """A collective that a rank of the pod has entered and not completed, according to torch's flight recorder."""
+    is_absent: bool = False
+    """Whether the flight recorder shows that this rank is in no collective."""
+    ignores_abort: bool = False
+    """Whether the rank has not left its group in time after that was aborted."""
     message: str = ""
     """One line that describes the stall of an observed script."""
 
@@ -91,16 +99,28 @@ class Stall:
         """Whether the rank appears to be blocked on another rank, rather than being the cause of the hang."""
         if self.observed:
             return self.in_collective
-        return self.phase in COLLECTIVE_PHASES and not self.stopped and not self.busy
+        return (self.phase in COLLECTIVE_PHASES or self.in_collective) and not self.stopped and not self.busy
 
 
-def blame_key(stall: Stall) -> tuple[bool, bool, int, int]:
+def blame_key(stall: Stall) -> tuple[bool, bool, bool, int, int]:
     """Return a sort key that puts the most likely cause of a hang first.
 
-    Stopped ranks come first, then ranks that are not waiting for others, then the ranks that are furthest behind.
+    Stopped ranks come first, then ranks that are not waiting for others, then those that are in no collective, then
+    the ranks that are furthest behind.
     """
     # A script has no phases. One that waits for a GPU collective can look busy without looking as if it waited.
-    return (not stall.stopped, stall.is_waiting, stall.step, stall.busy if stall.observed else stall.phase)
+    position = stall.busy if stall.observed else stall.phase
+    return (not stall.stopped, stall.is_waiting, not stall.is_absent, stall.step, position)
+
+
+def describe_absence(cause: Stall, stalls: Sequence[Stall]) -> str:
+    """Return which collective waits for the rank of `cause`, or "" unless that is certain from the workers' stalls."""
+    collective = next((stall.collective for stall in stalls if stall.collective), "")
+    is_only_one = cause.is_absent and sum(stall.is_absent for stall in stalls) == 1
+    # gloo does not record the sends and receives of these phases.
+    if not collective or not is_only_one or cause.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING):
+        return ""
+    return f"the other ranks wait for rank {cause.rank} in {collective}"
 
 
 def is_deadlocked(stalls: Sequence[Stall | None]) -> bool:

@@ -15,7 +15,7 @@ from disttrain_contract import exits, paths
 from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_CLASSES, FailureClass
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
-from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, is_deadlocked
+from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
 from disttrain_operator.core import budget, graceful_stop, group, in_process
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
@@ -32,7 +32,7 @@ COMMAND_SILENCE_TIMEOUT_SECONDS = 30.0
 _SIGTERM_EXIT_CODE = 143
 _SIGKILL_EXIT_CODE = 137
 _LOST_CLASSES = frozenset({FailureClass.POD, FailureClass.NODE})
-_DEATH_BLAME_KEY = (False, False, -1, -1)
+_DEATH_BLAME_KEY = (False, False, False, -1, -1)
 """Sorts before the `blame_key` of every stall."""
 
 
@@ -57,6 +57,8 @@ class MemberFailure:
     stall: Stall | None = None
     node_at_fault: bool = False
     """See `Pod.node_at_fault`."""
+    is_awaited: bool = False
+    """The other ranks are known to wait for this one, even if its stall looks like a wait too."""
 
     @property
     def is_secondary(self) -> bool:
@@ -64,7 +66,7 @@ class MemberFailure:
 
         An exit by SIGTERM is secondary, because one worker's shutdown stops all ranks, except in the pod that is lost.
         """
-        was_waiting = self.stall is not None and self.stall.is_waiting
+        was_waiting = self.stall is not None and self.stall.is_waiting and not self.is_awaited
         was_stopped = self.exit_code == _SIGTERM_EXIT_CODE and self.failure_class not in _LOST_CLASSES
         return was_waiting or was_stopped or self.failure_class in SECONDARY_CLASSES
 
@@ -268,8 +270,8 @@ def find_running_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
 def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     """Return a failure if all ranks are waiting for each other, which no single agent can detect.
 
-    Typical causes are a network that drops packets and ranks that call different collectives. The failure is attributed
-    to the rank that is furthest behind.
+    The failure is attributed to the rank that the flight recorders show to be missing from a collective, or else to the
+    rank that is furthest behind. `restart` corrects that if a rank then fails to leave the group.
     """
     job, members = snapshot.job, group.member_pods(snapshot)
     stalls = [_get_stall(members.get(rank), job.status.incarnation) for rank in range(len(group.member_indices(job)))]
@@ -279,9 +281,12 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     pod = members[group_rank]
     message = (
         f"all ranks wait for each other after step {stall.step}, {pod.name} in its {stall.phase.label} phase: the "
-        "network between the workers is dropping packets, or the ranks are calling different collectives; the "
-        f"stacks of all ranks are in {_describe_stack_location(job)}{HANG_TIMEOUT_HINT}"
+        "network between the workers is dropping packets, a device is stuck, or the ranks are calling different "
+        "collectives"
     )
+    if absence := describe_absence(stall, [s for s in stalls if s is not None]):
+        message = f"hung after step {stall.step} in its {stall.phase.label} phase: {absence}"
+    message += f"; the stacks of all ranks are in {_describe_stack_location(job)}{HANG_TIMEOUT_HINT}"
     return MemberFailure(
         index=pod.index,
         pod=pod.name,
@@ -293,6 +298,7 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
         stall=stall,
         rank=stall.rank,
         traceback=stall.traceback or None,
+        is_awaited=bool(absence),
     )
 
 

@@ -23,6 +23,8 @@ BUSY_FACTOR = 10
 """Survivors that still compute, as in an evaluation or while they skip data, get this multiple of the timeout."""
 MAX_ATTEMPTS = 4
 """The incarnation of a recovery from which a checkpoint that fails its checks counts as a failure."""
+_MAX_TRANSFER_SECONDS = 7 * 24 * 3600
+"""Keeps a wrong report from overflowing a date."""
 _METHOD_ERRORS = frozenset({
     FailureClass.CODE, FailureClass.ENTRYPOINT, FailureClass.OOM, FailureClass.DIVERGENCE, FailureClass.HANG,
     FailureClass.NETWORK,
@@ -105,7 +107,7 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
         if method is not RecoveryMode.IN_PROCESS:
             return None  # The next method would repeat that work, and lose steps.
         timeout *= BUSY_FACTOR
-    if (deadline := _find_deadline(status, timeout, now)) is None or deadline > now:
+    if (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.inProcessTimeoutSeconds)"
@@ -115,12 +117,13 @@ def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     """Return when the pending method may time out."""
     if snapshot.job.spec.runs_task or find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
         return None
-    deadline = _find_deadline(status, _compute_timeout(snapshot), now)
+    deadline = _find_deadline(snapshot, status, _compute_timeout(snapshot), now)
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
 
 
-def _find_deadline(status: Status, timeout: timedelta, now: datetime) -> datetime | None:
-    """Leave out the wait for pods, because any other method would wait for them too."""
+def _find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
+    """Leave out the wait for pods and the time in which state was moving, because any other method needs them too."""
+    timeout += timedelta(seconds=min(max([0, *group.list_transfer_seconds(snapshot)]), _MAX_TRANSFER_SECONDS))
     running = find(status.conditions, ConditionType.RUNNING)
     return timing.wait_end(running.since, timeout, now) if running is not None and running.status == "True" else None
 

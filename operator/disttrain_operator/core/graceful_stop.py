@@ -59,7 +59,7 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
 def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the pods whose ranks of an earlier incarnation may still be saving, after a stop or as survivors.
 
-    Ranks that started now would load the previous checkpoint. The grace period bounds the wait.
+    Ranks that started now would load the previous checkpoint. The agents end a save that makes no progress.
     """
     status = snapshot.job.status
     keeps_ranks = not group.must_restart_ranks(status) if snapshot.job.spec.runs_task else status.joins_survivors

@@ -325,6 +325,24 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
             yield Assign(pod.uid, wait)
 
 
+def list_transfer_seconds(snapshot: JobSnapshot) -> list[int]:
+    """Return each member's `Report.transfer_seconds` in the current incarnation."""
+    reports = (pod.report for pod in member_pods(snapshot).values())
+    return [r.transfer_seconds for r in reports if r is not None and r.incarnation == snapshot.job.status.incarnation]
+
+
+def announce_transfers(snapshot: JobSnapshot) -> Iterator[Assign]:
+    """Tell the agents of waiting ranks that other pods make progress in sending or saving state."""
+    if not (minutes := sum(seconds // 60 for seconds in list_transfer_seconds(snapshot))):
+        return
+    job = snapshot.job
+    notice = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, transfer_minutes=minutes)
+    for group_rank, pod in member_pods(snapshot).items():
+        is_waiting = pod.report is not None and (pod.report.waiting or pod.report.is_idle)
+        if is_waiting and is_ready(pod) and is_active(pod, notice.incarnation):
+            yield Assign(pod.uid, replace(notice, group_rank=group_rank))
+
+
 def stop_agents(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:
     """Ask the connected agents of these pods to stop their ranks and exit."""
     for pod in pods:

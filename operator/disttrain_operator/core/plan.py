@@ -49,7 +49,7 @@ from disttrain_operator.core import (
     timing,
     waiting,
 )
-from disttrain_operator.core.actions import Action, CreateClaim, CreateService, Plan
+from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
@@ -199,6 +199,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         actions += launch.release_launchers(snapshot)
         actions += drill.inject_fault(snapshot)
     actions += graceful_stop.request_stops(snapshot)
+    if not any(isinstance(action, Assign) for action in actions):  # An agent keeps only its latest assignment.
+        actions += group.announce_transfers(snapshot)
 
     requeue_at = timing.earliest(
         status.restart_after if backing_off else None,

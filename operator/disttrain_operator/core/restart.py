@@ -69,6 +69,8 @@ def restart_or_fail(
         now: The current time.
     """
     status = progress.apply_reports(snapshot, now)
+    if (last := status.last_recovery) is not None and _explains_deadlock(cause, last):
+        return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
     method = fallback.find_failed_method(snapshot, status, cause)
     if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
         return fall_back(snapshot, method, f"{_describe_origin(cause)}: {cause.message}", pods_to_replace, now)
@@ -76,6 +78,46 @@ def restart_or_fail(
     if method is not None:  # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, joins_survivors=False))
     return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
+
+
+def _explains_deadlock(cause: MemberFailure, last: Recovery) -> bool:
+    """Return whether a rank has failed to leave a hung group in which no rank had been killed."""
+    is_open = last.failure_class is FailureClass.HANG and last.exit_code is None and last.restored_step is None
+    return is_open and last.fallback is None and cause.stall is not None and cause.stall.ignores_abort
+
+
+def _replace_stuck_rank(
+    snapshot: JobSnapshot,
+    status: Status,
+    last: Recovery,
+    cause: MemberFailure,
+    pods_to_replace: tuple[str, ...],
+    now: datetime,
+) -> Plan:
+    """Attribute the last failure to this rank, and continue its recovery with the same method and no second charge."""
+    cause = replace(cause, is_awaited=True)
+    found = _build_recovery(snapshot.job, status, cause, now)
+    # If the flight recorders have named a rank, the failure already counts against a node.
+    others = tuple(f for f in status.node_failures if abs(f.at - _get_detection_time(last)) >= _TIME_TOLERANCE)
+    is_named = f"wait for rank {cause.rank} in " in last.cause
+    found = replace(
+        found,
+        incarnation=last.incarnation,
+        cause=last.cause if is_named else found.cause,
+        failed_at=last.failed_at,
+        detect_seconds=last.detect_seconds,
+        drill=last.drill,
+    )
+    status = replace(status, last_recovery=found, node_failures=others)
+    action = failure.select_action(snapshot.job, cause)
+    status = replace(status, node_failures=_record_node_failure(status, found, cause, action, now))
+    message = f"{_describe_origin(cause)}: {cause.message}"
+    for previous in status.earlier_recoveries[-1:]:
+        if previous.failure_class is FailureClass.HANG and (uid := _find_suspect_pod(snapshot, previous, cause)):
+            pods_to_replace += (uid,)
+            message += f"; it has hung before, so pod {cause.pod} is replaced"
+    plan = _start_next_incarnation(snapshot, status, FailureClass.HANG, message, pods_to_replace, timedelta(0), now)
+    return replace(plan, events=tuple(_list_node_avoided_events(snapshot, plan.status, now)))
 
 
 def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:

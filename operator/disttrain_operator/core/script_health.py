@@ -6,11 +6,11 @@ recovery rule for the class Hang or NonFinite, or `spec.recovery.hangTimeoutSeco
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import NonFinite
-from disttrain_contract.stall import Stall, blame_key
+from disttrain_contract.stall import Stall, blame_key, describe_absence
 from disttrain_operator.core import group
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import JobSnapshot, Pod
@@ -26,11 +26,15 @@ class GroupStall:
     """Whether all ranks have stalled and none of them is working, so that waiting longer is unlikely to help."""
     is_deadlock: bool
     """Whether all ranks wait for each other."""
+    absence: str = ""
+    """See `describe_absence`."""
 
     @property
     def message(self) -> str:
         """One line that says what the rank is doing."""
         detail = self.stall.message or f"no step for {self.stall.seconds:.0f} s after step {self.stall.step}"
+        if self.absence:
+            return f"{detail}; {self.absence}"
         return f"{detail}; all ranks wait for each other" if self.is_deadlock else detail
 
 
@@ -46,7 +50,8 @@ def find_stall(snapshot: JobSnapshot) -> GroupStall | None:
     if not is_complete and (worst.is_waiting or worst.busy):
         return None  # The cause may be in a pod that has not reported yet.
     is_hung = is_complete and not any(stall.busy for _, stall in stalls)
-    return GroupStall(pod, worst, is_hung, is_deadlock=worst.is_waiting and is_hung)
+    absence = describe_absence(worst, [stall for _, stall in stalls])
+    return GroupStall(pod, worst, is_hung, is_deadlock=worst.is_waiting and is_hung, absence=absence)
 
 
 def _get_stall(pod: Pod, incarnation: int) -> Stall | None:
@@ -70,7 +75,8 @@ def find_failure(snapshot: JobSnapshot) -> MemberFailure | None:
     acts_on_hangs = spec.recovers_from_hangs or spec.has_rule_for(FailureClass.HANG)
     if acts_on_hangs and (hang := find_stall(snapshot)) is not None and hang.is_hung:
         step = hang.stall.step or None  # It is 0 if the program reports no steps.
-        return _build_failure(hang.pod, FailureClass.HANG, hang.message, hang.stall.rank, step, hang.stall)
+        failure = _build_failure(hang.pod, FailureClass.HANG, hang.message, hang.stall.rank, step, hang.stall)
+        return replace(failure, is_awaited=bool(hang.absence))
     return None
 
 

@@ -11,7 +11,9 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.agent.launch import build_base_environment
-from tests.support.harness.agent_process import AgentProcess, is_alive, python, until
+from tests.support.fakes.task_agent import UID
+from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
+from tests.support.harness.agent_server import Rig
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 SLOW_SAVE = """
@@ -60,6 +62,36 @@ async def test_child_of_exited_shell_is_killed_at_deadline(standalone_agent: Mak
     agent.signal(signal.SIGTERM)
     assert await agent.wait_for_exit() == 143
     assert "killing the ranks" in agent.output and not is_alive(child)
+
+
+SAVE_THAT_STALLS = """
+import os, signal, time
+from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.stall import Phase
+from disttrain_runtime.rank.connection import connect
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+connection = connect()
+connection.take_over(Instrumentation(integration="Trainer", recovery=RecoveryMode.SURVIVOR_CHECKPOINT))
+connection.heartbeat.enter(Phase.SAVING)
+with open(os.environ["FOLDER"] + "/state", "wb", buffering=0) as file:
+    remaining = 25
+    while remaining:
+        os.pwrite(file.fileno(), bytes(2**19), 0)
+        time.sleep(0.1)
+        remaining -= signal.SIGTERM in signal.sigpending()
+print("written", flush=True)
+time.sleep(100)
+"""
+
+
+async def test_survivor_saves_until_progress_ends(connected_agent: MakeAgent, rig: Rig) -> None:
+    run = replace(python(SAVE_THAT_STALLS), processes_per_worker=1, grace_seconds=2.0)
+    agent = connected_agent(run).start()
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1, processes=1)))
+    await until(lambda: (report := rig.hub.report_of(UID).report) and report.transfer_seconds)
+    rig.hub.assign(UID, replace(make_assignment(2, processes=1), membership=None, group_rank=0))
+    await until(lambda: "killing the ranks" in agent.output)
+    assert "written" in agent.output
 
 
 def test_torchrun_timeout_defaults_to_grace_period(standalone_agent: MakeAgent) -> None:

@@ -88,6 +88,7 @@ def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
     last = job["status"]["recovery"]["last"]
     assert describe_recovery(job) == ("Succeeded", 25, 20, 5)
     assert (last["class"], last["rank"]) == ("Hang", 1) and "in after_step" in last["traceback"]
+    assert "the other ranks wait for rank 1 in gloo:" in last["cause"]
     assert run.digests == reference_digests("ddp_loop.py")
 
 

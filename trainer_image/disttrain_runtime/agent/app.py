@@ -156,6 +156,7 @@ class App:
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
+        report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
@@ -205,6 +206,7 @@ class App:
         def on_assignment(assignment: Assignment) -> None:
             self._loop.call_soon(self._handle, sm.Assigned(assignment))
             self._loop.call_soon(self._command.on_assignment, assignment)
+            self._watchdog.record_group_transfer(assignment.transfer_minutes)
 
         def on_connection_change(connected: bool) -> None:
             self._loop.call_soon(self._handle, sm.ConnectionChanged(connected))
@@ -289,7 +291,10 @@ class App:
         if self._timer is not None:
             self._timer.cancel()
         deadline = self._agent.next_deadline()
-        self._timer = self._loop.call_at(deadline, self._handle, sm.Tick()) if deadline is not None else None
+        self._timer = self._loop.call_at(deadline, self._tick) if deadline is not None else None
+
+    def _tick(self) -> None:
+        self._handle(sm.Tick(self._supervisor.pop_saved_bytes()))
 
     def _notify_operator(self, *, urgent: bool = True) -> None:
         if self._client is not None:

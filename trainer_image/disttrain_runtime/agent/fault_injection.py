@@ -207,7 +207,7 @@ def has_left_group(phase: Phase, highest_step: int) -> bool:
     A state transfer is no evidence of that: the ranks of a sharded model send buddy copies while they train. A
     rendezvous is evidence only if the rank has trained before it.
     """
-    return phase is Phase.RECONFIGURING or (phase is Phase.RENDEZVOUS and highest_step > 0)
+    return phase in (Phase.ABORTING, Phase.RECONFIGURING) or (phase is Phase.RENDEZVOUS and highest_step > 0)
 
 
 def _open_heartbeat_page(pid: int) -> int | None:

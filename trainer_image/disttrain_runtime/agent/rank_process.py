@@ -16,6 +16,7 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode_reconfigure
+from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
 from disttrain_runtime.agent.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
@@ -68,6 +69,7 @@ class RankProcess:
         self.heartbeat_page = HeartbeatPage()
         self._heartbeat_at_reconfigure: HeartbeatRecord | None = None
         self._watching_for_kill = False
+        self._io_bytes = 0
         self._outputs: dict[int, LineBuffer] = {}
         self.paused = True
         """Its output is not being read, so it may be blocked on a write."""
@@ -98,11 +100,19 @@ class RankProcess:
         A DataLoader worker that died of the signal would break the checkpoint that the signal asks for.
         """
         self.signalled = True
+        self.pop_saved_bytes()
         descendants = procfs.list_descendants(self.pid)  # First, because the signal may orphan them.
         self.sessions.update(descendants.values())
         self.with_handler = {pid for pid in descendants if procfs.has_signal_handler(pid, signal.SIGTERM)}
         with suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGTERM)
+
+    def pop_saved_bytes(self) -> int:
+        """Return the bytes that it has read and written since SIGTERM or the last call, or 0 unless it is saving."""
+        before = self._io_bytes
+        self._io_bytes = procfs.read_io_bytes(self.pid) - self.output_bytes
+        heartbeat = self.heartbeat_page.read()
+        return max(0, self._io_bytes - before) if heartbeat is not None and heartbeat.phase is Phase.SAVING else 0
 
     def kill(self) -> None:
         """Send SIGKILL to the rank's process group, and record that the agent has ended the rank."""

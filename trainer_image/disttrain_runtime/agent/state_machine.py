@@ -31,6 +31,11 @@ ABANDON_SECONDS = 2.0
 
 It lets a nearly finished checkpoint complete.
 """
+MIN_SAVE_BYTES_PER_SECOND = 100_000
+"""A save that is slower than this makes no progress."""
+FLUSH_BYTES_PER_SECOND = 20_000_000
+MAX_FLUSH_SECONDS = 600.0
+"""An fsync shows no progress, so a save gets the time in which a slow disk stores what was written, up to this."""
 UNKILLABLE_SECONDS = 30.0
 """How long the pod waits after SIGKILL for a rank that is blocked in the kernel, on a disk or a GPU, before it exits.
 """
@@ -188,6 +193,9 @@ class SigtermReceived:
 class Tick:
     """A timer has expired."""
 
+    saved_bytes: int = 0
+    """What a saving rank has read and written since SIGTERM or the previous tick."""
+
 
 AgentEvent = (
     Assigned | RankFailed | RankGroupAborted | RankModeChanged | RankExited | ConnectionChanged | SigtermReceived | Tick
@@ -268,8 +276,8 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
             return replace(agent, connected=connected), ()
         case SigtermReceived():
             return _shut_down(config, agent, now)
-        case Tick():
-            return _on_tick(config, agent, now)
+        case Tick(saved_bytes):
+            return _on_tick(config, _extend_deadline(config, agent, saved_bytes, now), now)
 
 
 def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> AgentSnapshot:
@@ -279,6 +287,16 @@ def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> Agent
         in_process=agent.in_process | rank if event.in_process else agent.in_process - rank,
         can_save=agent.can_save | rank if event.can_save else agent.can_save - rank,
     )
+
+
+def _extend_deadline(config: AgentConfig, agent: AgentSnapshot, saved_bytes: int, now: float) -> AgentSnapshot:
+    """Give more time to a save that makes progress. The grace period binds only a pod that must exit."""
+    is_saving = saved_bytes > MIN_SAVE_BYTES_PER_SECOND * config.stop_seconds
+    is_awaited = agent.stop_reason is StopReason.ABANDON and (agent.graceful or agent.ranks_with_state)
+    if agent.killed or not is_saving or not is_awaited:
+        return agent
+    flush_seconds = min(saved_bytes / FLUSH_BYTES_PER_SECOND, MAX_FLUSH_SECONDS)
+    return replace(agent, kill_at=now + config.stop_seconds + flush_seconds)
 
 
 def _shorten_deadline(agent: AgentSnapshot, now: float) -> AgentSnapshot:

@@ -162,6 +162,10 @@ class Supervisor:
             if rank.spec.local_rank != skip:
                 rank.terminate()
 
+    def pop_saved_bytes(self) -> int:
+        """Return the largest `RankProcess.pop_saved_bytes` of the ranks."""
+        return max((rank.pop_saved_bytes() for rank in self._ranks.values()), default=0)
+
     def kill(self, only: frozenset[int] | None = None) -> None:
         """Send SIGKILL to the process groups of the local ranks in `only`, or of all ranks if it is None."""
         for rank in self._ranks.values():

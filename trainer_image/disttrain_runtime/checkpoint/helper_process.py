@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import disttrain_contract
+from disttrain_runtime.system import procfs
 from disttrain_runtime.system.wording import choose_wording
 
 _RANK_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -45,6 +46,7 @@ class HelperProcess:
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
+        self._io_bytes = 0
 
     @property
     def pid(self) -> int | None:
@@ -82,10 +84,17 @@ class HelperProcess:
         """
         self.start()
         assert self._socket is not None
+        self.poll_progress()
         try:
             send(self._socket)
         except OSError as error:
             raise self._handle_exit() from error
+
+    def poll_progress(self) -> bool:
+        """Return whether the process has read or written data since the last request or call."""
+        before = self._io_bytes
+        self._io_bytes = procfs.read_io_bytes(self.pid) if self.pid is not None else 0
+        return self._io_bytes - before >= procfs.MIN_PROGRESS_BYTES
 
     def has_response(self, timeout: float = 0.0) -> bool:
         """Wait up to `timeout` seconds, and return whether `read_response` would return or raise without blocking."""

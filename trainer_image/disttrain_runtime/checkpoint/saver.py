@@ -32,7 +32,7 @@ from disttrain_runtime.system.background_writer import BackgroundWriter
 
 SaveEvent = Checkpoint | CheckpointProblem
 SLOW_SAVE_SECONDS = 600.0
-"""A longer save is reported as a problem. If training were waiting for it, the rank would count as hung by then."""
+"""A save without progress for this long is reported as a problem. A rank that waited for it would count as hung."""
 POLL_SECONDS = 0.1
 
 
@@ -82,7 +82,7 @@ class Saver:
         self._writing_step: int | None = None
         """The step that the writer process is working on."""
         self._is_expedited = False
-        self._submitted_at, self._timeout_reported, self._last_save_seconds = 0.0, False, 0.0
+        self._progressed_at, self._timeout_reported, self._last_save_seconds = 0.0, False, 0.0
         self.best_steps: tuple[int, ...] | None = ()
         """Steps with the best evaluations, best first. None means unknown, and no valid checkpoint is deleted."""
         self.committed_step = committed
@@ -239,7 +239,7 @@ class Saver:
         except (HelperDiedError, OSError) as error:
             return [_make_writer_problem(metadata.step, error)]
         self._writing_step, self._is_expedited = metadata.step, False
-        self._submitted_at, self._timeout_reported = time.monotonic(), False
+        self._progressed_at, self._timeout_reported = time.monotonic(), False
         return []
 
     def poll(self) -> list[SaveEvent]:
@@ -253,7 +253,7 @@ class Saver:
 
     def check_timeout(self) -> list[SaveEvent]:
         """Report once that the save in progress is overdue. A hung volume raises no error by itself."""
-        waited = time.monotonic() - self._submitted_at
+        waited = time.monotonic() - self._progressed_at
         if (
             self._writing_step is None
             or self._timeout_reported
@@ -261,8 +261,11 @@ class Saver:
             or self._writer.has_response()
         ):
             return []
+        if self._writer.poll_progress():
+            self._progressed_at = time.monotonic()
+            return []
         self._timeout_reported = True
-        message = f"the save has not finished after {waited:.0f} s: the volume hangs or is too slow for this model"
+        message = f"the save has made no progress for {waited:.0f} s: the volume hangs"
         return [CheckpointProblem(step=self._writing_step, reason="IOError", message=message)]
 
     def finish(self) -> list[SaveEvent]:

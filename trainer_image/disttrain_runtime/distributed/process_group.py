@@ -3,6 +3,9 @@
 gloo takes one timeout. It applies to connecting, and it stays the timeout of every `send` and `recv` for the life of
 the group, because `torch.distributed.set_timeout` reaches collectives only. The group is therefore created with the
 long timeout, and the wait for the connections is limited from outside.
+
+NCCL may take minutes to connect, and does not notice a peer that dies meanwhile. That wait can be cancelled too, and
+the agent limits it.
 """
 
 from __future__ import annotations
@@ -10,12 +13,14 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d
@@ -45,14 +50,14 @@ def init_default_group(
         rank: The rank of this process.
         world_size: The number of ranks.
         timeout: The limit for every operation on the group, collective or point-to-point.
-        connect_timeout: The limit for connecting to all other ranks.
+        connect_timeout: The limit for gloo to connect to all other ranks.
         cancelled: Polled while connecting. Returns True if the group is no longer wanted.
         **options: Passed to `torch.distributed.init_process_group`.
 
     Raises:
         PeerGoneError: The ranks did not connect in time, or `cancelled` returned True.
     """
-    # Only gloo's constructor may be abandoned in a thread. If all of init_process_group ran there, a peer that
+    # Only a backend's constructor may be abandoned in a thread. If all of init_process_group ran there, a peer that
     # connects late would let it register the old group in place of the next one.
     namespace = vars(distributed_c10d)
     constructor, excepthook = namespace["ProcessGroupGloo"], sys.excepthook
@@ -60,7 +65,7 @@ def init_default_group(
         partial(constructor, *args, **kwargs), connect_timeout, cancelled
     )
     try:
-        with batch_scheduled_threads():
+        with batch_scheduled_threads(), _make_nccl_cancellable(cancelled):
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout, **options)
     except Exception:
         # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.
@@ -71,8 +76,33 @@ def init_default_group(
         sys.excepthook = excepthook  # torch wraps the hook once more for every group and never unwraps it.
 
 
+@contextmanager
+def _make_nccl_cancellable(cancelled: Callable[[], bool]) -> Iterator[None]:
+    """Construct NCCL backends through `_connect`. Since torch 2.15, the constructor connects."""
+    plugins = dist.Backend._plugins
+    if torch.cuda.is_available() and hasattr(dist.Backend, "_ensure_backend_registered"):
+        dist.Backend._ensure_backend_registered("nccl")
+    if (plugin := plugins.get("NCCL")) is None:
+        yield
+        return
+    device = torch.cuda.current_device() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+
+    def construct(*args: Any) -> Any:
+        if device is not None:
+            torch.cuda.set_device(device)  # A new thread would create a context on GPU 0.
+        return plugin.creator_fn(*args)
+
+    plugins["NCCL"] = plugin._replace(
+        creator_fn=lambda *args: _connect(partial(construct, *args), timedelta.max, cancelled)
+    )
+    try:
+        yield
+    finally:
+        plugins["NCCL"] = plugin
+
+
 def _connect(construct: Callable[[], Any], timeout: timedelta, cancelled: Callable[[], bool]) -> Any:
-    """Run gloo's blocking constructor in a thread and return the backend. A late result is discarded."""
+    """Run a blocking constructor in a thread and return the backend. A late result is discarded."""
     results: SimpleQueue[Any] = SimpleQueue()
 
     def run() -> None:
@@ -81,7 +111,7 @@ def _connect(construct: Callable[[], Any], timeout: timedelta, cancelled: Callab
         except Exception as error:
             results.put(error)
 
-    threading.Thread(target=run, name="gloo-connect", daemon=True).start()
+    threading.Thread(target=run, name="connect", daemon=True).start()
     deadline = time.monotonic() + timeout.total_seconds()
     while True:
         try:

@@ -1,7 +1,7 @@
 """Forms the process group: all ranks check in at rank zero's store, and only then connect to each other.
 
 torch's own rendezvous blocks in native code, where a rank notices neither a newer incarnation nor SIGTERM. Here every
-long wait is a polling loop that can be cancelled. What is left to torch takes milliseconds and has a timeout.
+long wait is a polling loop that can be cancelled. `process_group` makes connecting cancellable too.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 
+from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.group import Group, leave_group
@@ -31,8 +32,10 @@ from disttrain_runtime.system.devices import count_visible_gpus
 TIMEOUT = default_pg_timeout
 """The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.
 A dead peer is detected at once by its closed connection, and a hung one by the agent."""
+SUPERVISED_TIMEOUT = timedelta(days=1)
+"""Replaces it for the default group under an agent, which lets ranks wait for as long as another one saves."""
 CONNECT = timedelta(seconds=10)
-"""The limit for connecting once all ranks have checked in. A rank that dies in that moment is not always noticed."""
+"""The limit for gloo to connect once all ranks have checked in. A rank that dies then is not always noticed."""
 _RANKS_PER_CONNECT = 16
 """gloo connects to one peer after another, so a larger group gets `CONNECT` once for every this many ranks."""
 _PROBE_TIMEOUT = timedelta(seconds=1)
@@ -77,7 +80,9 @@ def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
     if device.type == "cuda":
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
-    join_default_group(rank_info, is_cancelled, backend, TIMEOUT)
+    join_default_group(
+        rank_info, is_cancelled, backend, SUPERVISED_TIMEOUT if HEARTBEAT_FILE in os.environ else TIMEOUT
+    )
     authenticate_peers()
     return Group(rank_info.rank, rank_info.world_size, device, rank_info.local_world_size)
 

@@ -6,6 +6,7 @@ in this order:
 
 - the current step and phase, and the durations of recent steps, for hang detection;
 - a liveness lock, which the rank holds until it dies;
+- a semaphore with which the agent asks for the pending collective, and the answer;
 - after the page, the stack that the rank dumps when it receives `STACK_SIGNAL`.
 
 The liveness lock is a robust mutex; see pthread_mutexattr_setrobust(3) and futex(2). A parent receives SIGCHLD only
@@ -28,15 +29,17 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import Thread, current_thread, main_thread
 
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
+from disttrain_runtime.rank.flight_recorder import find_pending_collective
 from disttrain_runtime.system import syscalls
 
-PAGE = 4096
+PAGE = 8192
 RING_SIZE = 500
 """The number of recent step durations that are stored: enough that one outlier does not move the 99th percentile."""
 _POSITION = struct.Struct("=qqd")
@@ -56,6 +59,13 @@ _ACTIVITY = struct.Struct("=?I")
 """See `HeartbeatRecord.in_collective` and `HeartbeatRecord.moves`."""
 _FINISHED_OFFSET = _ACTIVITY_OFFSET + _ACTIVITY.size
 _EXIT_STATE_OFFSET = _FINISHED_OFFSET + 1
+_REQUEST_OFFSET = 4096
+_SEMAPHORE_BYTES = 32
+_ANSWER_OFFSET = _REQUEST_OFFSET + _SEMAPHORE_BYTES
+_ANSWER = struct.Struct("=127s?d")
+"""The pending collective, whether it is known, and the start time of the phase in which it was read."""
+_IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
+_NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
 _CONTEXT_BIT, _FRAMEWORK_BIT = 1, 2
 """The flags at `_FINISHED_OFFSET`."""
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
@@ -105,6 +115,10 @@ class HeartbeatRecord:
     moves: int = field(default=0, compare=False)
     """A counter that rises while an observed rank works without taking steps, as in an evaluation."""
     exit_state: int = field(default=ExitState.SUCCEEDED, compare=False)
+    is_new_group: bool = field(default=False, compare=False)
+    """Whether the second step in the current group has yet to begin."""
+    collective: str | None = field(default=None, compare=False)
+    """The answer to `HeartbeatPage.request_collective` in this phase: "" if none is pending, or None if unknown."""
 
 
 class Heartbeat:
@@ -132,7 +146,21 @@ class Heartbeat:
     def from_env(cls, env: Mapping[str, str]) -> Heartbeat:
         """Attach to the agent's page, or to a private buffer if there is no agent."""
         page = _attach_page(env)
-        return cls(page, armed=True) if page is not None else cls()
+        if page is None:
+            return cls()
+        heartbeat = cls(page, armed=True)
+        with suppress(RuntimeError):  # No more threads can be started.
+            Thread(target=heartbeat._answer_requests, name="flight-recorder", daemon=True).start()
+        return heartbeat
+
+    def _answer_requests(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        semaphore = _get_semaphore(self._page)
+        while _libc.sem_wait(semaphore) == 0:
+            since = self._since
+            found = find_pending_collective(self._began_ns)
+            _ANSWER.pack_into(self._page, _ANSWER_OFFSET, (found or "").encode(), found is not None, since)
+            self._page[_IS_ASKED_OFFSET] = False
 
     @property
     def phase(self) -> Phase:
@@ -169,6 +197,8 @@ class Heartbeat:
         """
         self.step, self._phase, self._since = 0, Phase.STARTING, self._clock()
         self._steps_begun, self._step_seconds = 0, 0.0
+        self._began_ns = time.time_ns()
+        self._page[_NEW_GROUP_OFFSET] = True
         self._local_seconds, self._local_steps, self._had_local_forward = 0.0, 0, False
         _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._pid)
         _POSITION.pack_into(self._page, 0, 0, Phase.STARTING, self._since)
@@ -220,6 +250,8 @@ class Heartbeat:
             _DURATION.pack_into(self._page, _RING_OFFSET + self._timed % RING_SIZE * _DURATION.size, self._step_seconds)
             self._timed += 1
             _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._pid)
+        elif self._steps_begun:
+            self._page[_NEW_GROUP_OFFSET] = False
         self._local_steps += self._steps_begun > 0
         self._steps_begun += 1
         self._step_seconds = 0.0
@@ -235,6 +267,7 @@ class HeartbeatPage:
             os.ftruncate(self._fd, PAGE)
             self._page = mmap.mmap(self._fd, PAGE)
             _init_liveness_lock(self._page)
+            _libc.sem_init(_get_semaphore(self._page), _PTHREAD_PROCESS_SHARED, 0)
         except OSError:
             os.close(self._fd)
             raise
@@ -273,6 +306,17 @@ class HeartbeatPage:
 
         Thread(target=wait, name="liveness-lock", daemon=True).start()
 
+    def request_collective(self) -> None:
+        """Ask the rank to set `HeartbeatRecord.collective`."""
+        if not self._page.closed:
+            self._page[_IS_ASKED_OFFSET] = True
+            _libc.sem_post(_get_semaphore(self._page))
+
+    @property
+    def is_answer_pending(self) -> bool:
+        """Whether the rank may still answer `request_collective`."""
+        return not self._page.closed and self.read() is not None and bool(self._page[_IS_ASKED_OFFSET])
+
     def read_stacks(self) -> str:
         """Return what the rank has dumped since `clear_stacks`, or "" after `close`."""
         return "" if self._page.closed else os.pread(self._fd, MAX_STACK_BYTES, PAGE).decode(errors="replace")
@@ -296,6 +340,7 @@ def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
         return None
     durations = struct.unpack_from(f"={min(timed, RING_SIZE)}d", page, _RING_OFFSET)
     in_collective, moves = _ACTIVITY.unpack_from(page, _ACTIVITY_OFFSET)
+    collective, is_known, answered_since = _ANSWER.unpack_from(page, _ANSWER_OFFSET)
     return HeartbeatRecord(
         step=step,
         phase=Phase(phase),
@@ -306,6 +351,8 @@ def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
         in_collective=in_collective,
         moves=moves,
         exit_state=page[_EXIT_STATE_OFFSET],
+        is_new_group=bool(page[_NEW_GROUP_OFFSET]),
+        collective=collective.rstrip(b"\0").decode(errors="replace") if is_known and answered_since == since else None,
     )
 
 
@@ -347,6 +394,10 @@ def _init_liveness_lock(page: mmap.mmap) -> None:
 
 def _get_liveness_lock(page: mmap.mmap) -> ctypes.Array[ctypes.c_char]:
     return (ctypes.c_char * _MUTEX_BYTES).from_buffer(page, _LOCK_OFFSET)
+
+
+def _get_semaphore(page: mmap.mmap | bytearray) -> ctypes.Array[ctypes.c_char]:
+    return (ctypes.c_char * _SEMAPHORE_BYTES).from_buffer(page, _REQUEST_OFFSET)
 
 
 def track_compilation(heartbeat: Heartbeat) -> None:

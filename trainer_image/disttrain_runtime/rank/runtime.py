@@ -163,11 +163,14 @@ class RankRuntime:
 
     def leave_failed_group(self) -> None:
         """Abort the current group, which also releases the peers that wait for this rank, and leave it."""
+        self.heartbeat.enter(Phase.ABORTING)
         with self._abort_lock:
             self._has_left_group = True
             self._abort()
         leave_group()
         self._set_sockets(None)
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream().synchronize()  # A stuck GPU must hang this rank here, and not the next group.
         RESULTS.undo_broadcasts()
 
     def finish(self) -> None:

@@ -18,6 +18,10 @@ _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _STATE, _PARENT, _FLAGS, _USER_TIME, _SYSTEM_TIME, _EXIT_CODE = 0, 1, 6, 11, 12, 49
 _TIMES_WITH_REAPED_CHILDREN = slice(11, 15)
 _PF_EXITING = 0x4
+_IO_FIELDS = ("rchar:", "wchar:", "read_bytes:")
+"""Reads through a memory mapping show only in the last one."""
+MIN_PROGRESS_BYTES = 256 * 1024
+"""The rise of `read_io_bytes` that counts as progress. Logs and monitoring threads cause smaller ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +133,16 @@ def list_descendants(root: int) -> dict[int, int]:
                 sessions[child] = os.getsid(child)
                 pending.append(child)
     return sessions
+
+
+def read_io_bytes(root: int) -> int:
+    """Return a counter that rises with the bytes that a process and its descendants read and write, or 0 if unknown."""
+    total = 0
+    for pid in (root, *list_descendants(root)):
+        with suppress(OSError):  # The process has exited, or the kernel does not count.
+            lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+            total += sum(int(line.split()[1]) for line in lines if line.startswith(_IO_FIELDS))
+    return total
 
 
 def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:

@@ -209,7 +209,9 @@ async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) ->
 async def test_deadlocked_ranks_are_dumped_and_recover(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The ranks call different collectives, so the agent cannot blame any one of them."""
     agent = start_connected(start, rig, "--fault=backward_recv")
-    assert "backward" in (await wait_for_stall(rig)).traceback
+    stall = await wait_for_stall(rig)
+    assert "backward" in stall.traceback
+    assert stall.rank == 1 and stall.is_absent and stall.collective.startswith("gloo:all_")
     rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)

@@ -144,7 +144,7 @@ def connect_late_to_cancelled_group(join_group: JoinGroup) -> tuple[bool, bool]:
     store, timeout = dist.HashStore(), rendezvous.TIMEOUT
     with pytest.raises(PeerGoneError, match="cancelled"):
         init_default_group("gloo", store, 0, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: True)
-    (abandoned,) = (thread for thread in threading.enumerate() if thread.name == "gloo-connect")
+    (abandoned,) = (thread for thread in threading.enumerate() if thread.name == "connect")
     init_default_group("gloo", store, 1, 2, timeout=timeout, connect_timeout=timeout, cancelled=lambda: False)
     abandoned.join()
     rank = dist.get_rank()

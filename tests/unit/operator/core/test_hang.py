@@ -18,6 +18,7 @@ from support.snapshots import (
     condition,
     crashed,
     failed,
+    get_assignments,
     make_job,
     make_pod,
     make_report,
@@ -133,3 +134,19 @@ def test_repeated_nan_fails_job() -> None:
     ]
     decision = run_plan(job, *pods)
     assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
+
+
+@pytest.mark.parametrize(("absent", "is_named"), [({2}, True), ({1, 2}, False), (set(), False)])
+def test_rank_missing_from_collective_is_named(absent: set[int], is_named: bool) -> None:
+    stall = Stall(step=40, phase=Phase.BACKWARD, seconds=2.0, collective="nccl:all_reduce")
+    stalls = [replace(stall, collective="", is_absent=True) if i in absent else stall for i in range(3)]
+    pods = [make_pod(i, make_report(1, stall=replace(stalls[i], rank=i))) for i in range(3)]
+    status = run_plan(make_job(status=running()), *pods).status
+    assert ("wait for rank 2 in nccl:all_reduce" in status.last_recovery.cause) == is_named
+    assert [failure.node for failure in status.node_failures] == [pods[2].node] * is_named
+
+
+def test_waiting_pods_learn_of_long_save() -> None:
+    saving = make_pod(0, make_report(1, transfer_seconds=130))
+    decision = run_plan(make_job(status=running()), saving, make_pod(1, make_report(1, waiting=True)), active(2))
+    assert [(a.group_rank, a.transfer_minutes) for a in get_assignments(decision).values()] == [(1, 2)]

@@ -11,6 +11,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, RecoveryReport, Restore
+from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction
 from support.snapshots import (
@@ -179,6 +180,33 @@ def test_fallback_without_new_step(is_idle: bool, seconds: int) -> None:
     assert job.plan(20 + seconds, *pods).requeue_at is not None and job.status.incarnation == 2
     job.plan(21 + seconds, *pods)
     assert_fallback(job, f"no new step within {seconds} s")
+
+
+def test_transfer_with_progress_extends_timeout() -> None:
+    job = start_joining()
+    pods = survivor(0, 2, transfer_seconds=1000), replacement(1)
+    job.plan(1160, *pods)
+    assert job.status.incarnation == 2
+    job.plan(1161, *pods)
+    assert_fallback(job, "the state was not restored")
+
+
+def test_rank_that_ignores_abort_explains_deadlock() -> None:
+    """Both ranks have enqueued the collective, as on a GPU."""
+    job = CommandJob()
+    stall = Stall(step=25, phase=Phase.BACKWARD, seconds=2.0, collective="nccl:all_reduce")
+    job.plan(10, survivor(0, step=25), survivor(1))
+    job.plan(20, survivor(0, step=25, stall=replace(stall, rank=0)), survivor(1, stall=replace(stall, rank=1)))
+    job.plan(21, survivor(0, 2), survivor(1, 2))
+    assert (job.recovery.rank, job.status.node_failures) == (0, ())
+    hang = replace(failed("hung", FailureClass.HANG, 137, rank=1, ago=1.0), stall=replace(stall, ignores_abort=True))
+    stuck = crashed(1, 2, failure=hang)
+    job.plan(42, survivor(0, 2), stuck)
+    status = job.status
+    assert (status.incarnation, status.joins_survivors, status.recoveries, status.attempts) == (3, True, 1, 1)
+    assert (job.recovery.rank, job.recovery.fallback) == (1, None)
+    assert [failure.node for failure in status.node_failures] == [stuck.node]
+    assert "rank 1 on" in job.events[-1].message
 
 
 def test_step_after_start_at_zero_completes_recovery() -> None:

@@ -70,7 +70,9 @@ def test_hung_volume_is_reported_once(job: CheckpointDir, saver: Saver, monkeypa
     monkeypatch.setattr(saver_module, "SLOW_SAVE_SECONDS", 0.0)
     with block_commits(job):
         saver.save(state_of(1.0), job.metadata(1))
-        (problem,) = saver.poll()
+        while not (events := saver.poll()):  # The writer makes progress until it reaches the commit.
+            pass
+        (problem,) = events
         assert isinstance(problem, CheckpointProblem) and (problem.step, problem.reason) == (1, "IOError")
         assert saver.poll() == []
     (event,) = saver.finish()

@@ -1,8 +1,10 @@
 """The rules that decide when a rank is hung. Pure: `monitor` supplies the samples and the elapsed time.
 
-A rank makes progress when its step or phase changes. It is stalled when it makes none within a limit, which depends on
-the phase and, for the phases of a training step, on the recent step durations. A stalled rank is not necessarily hung:
-one that waits inside a collective is blocked by a peer, and that peer's own agent detects the hang.
+A rank makes progress when its step or phase changes, or when it reads or writes data while it starts or saves.
+
+It is stalled when it makes no progress within a limit, which depends on the phase and, for the phases of a training
+step, on the recent step durations. A stalled rank is not necessarily hung: one that waits inside a collective is
+blocked by a peer, and that peer's own agent detects the hang.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from dataclasses import dataclass, replace
 
 from disttrain_contract.stall import Phase, Stall
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
+from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
 POLL_SECONDS = 0.2
 """The sampling interval. A stall is reported at the last sample before the limit."""
@@ -43,6 +46,8 @@ WARMUP_SECONDS, WARMUP_FACTOR = 30.0, 10.0
 """The minimum limit, and the multiple of the longest step, until then. Caches and compilers are still warming up."""
 FIRST_STEP_SECONDS = 300.0
 """The limit for the first step, which compiles and opens connections."""
+GPU_ABORT_SECONDS = 20.0
+"""How long a rank on a GPU may take to react to the abort of its group. NCCL releases it only after some seconds."""
 
 EARLY_DUMP_FRACTION = 0.6
 """The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
@@ -57,20 +62,25 @@ PHASE_LIMITS = {
     Phase.SAVING: 600.0,
     Phase.EVALUATING: 300.0,  # Per batch.
     Phase.LOADING: 60.0,  # The data store may stall.
+    Phase.ABORTING: 60.0,
     Phase.RECONFIGURING: math.inf,  # The operator decides how long this takes.
     Phase.RENDEZVOUS: 30.0,  # A peer may be late, but the operator acts if all pods report this wait.
     Phase.STATE_TRANSFER: 30.0,  # Per chunk of 4 MB, which normally takes milliseconds.
 }
 """Generous limits in seconds for the phases that are not part of every step, or that wait for storage."""
-_RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
+_RECOVERY_PHASES = frozenset({Phase.ABORTING, Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
 """The phases in which an unchanged script runs the runtime's own code."""
+STORAGE_PHASES = frozenset({Phase.STARTING, Phase.SAVING})
+"""The phases in which reading or writing is progress, whether the rank does it or one of its helper processes."""
+MAX_CHUNK_SECONDS = 10.0
+"""The most that one sign of progress adds to the duration of a transfer."""
 PAUSED_OUTPUT_SECONDS = 60.0
 """How long a rank is excused while its output is not read, for example because the node's log disk has stalled.
 
 After that it counts as stalled, because it blocks all other ranks.
 """
 COLLECTIVE_WAIT_SECONDS = 900.0
-"""How long a rank may wait inside a collective before its own agent kills it. This is half of torch's timeout.
+"""How long a rank may wait inside a collective before its own agent kills it, unless a peer is moving state.
 
 Its peers may be loading, saving or evaluating, and a peer that hangs is killed much earlier.
 """
@@ -96,6 +106,10 @@ class RankSample:
     """The total time for which it was runnable but had no CPU."""
     ignores_reconfigure: bool = False
     """It was asked to abort its group and has made no progress since."""
+    was_stalled: bool = False
+    """It has made no progress since its pod reported a stall in an earlier incarnation."""
+    io_bytes: int | None = None
+    """See `procfs.read_io_bytes`. It is measured only in `STORAGE_PHASES`."""
     paused: bool = False
     """The agent is not reading its output, so it may be blocked on a write."""
     output_bytes: int = 0
@@ -163,10 +177,40 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
     )
 
 
+def has_moved_data(before: RankSample, now: RankSample) -> bool:
+    """Return whether a rank has read or written more than a little between two samples."""
+    if before.io_bytes is None or now.io_bytes is None:
+        return False
+    return now.io_bytes - before.io_bytes - (now.output_bytes - before.output_bytes) >= MIN_PROGRESS_BYTES
+
+
+def measure_transfer(before: StallTimer, sample: RankSample, elapsed: float) -> float:
+    """Return the seconds that a rank took for the piece of state that it has just sent, saved or loaded, or else 0."""
+    last = before.sample.heartbeat
+    has_sent = last is not None and last.phase is Phase.STATE_TRANSFER and last != sample.heartbeat
+    if not has_sent and not has_moved_data(before.sample, sample):
+        return 0.0
+    return min(before.stalled_seconds + elapsed, MAX_CHUNK_SECONDS)
+
+
+def compute_connect_limit(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> float:
+    """Return the least limit in seconds. NCCL connects when a group is created, and in the first use of each link."""
+    return FIRST_STEP_SECONDS if policy.spinning and heartbeat is not None and heartbeat.is_new_group else 0.0
+
+
+def waits_for_gpu_collective(heartbeat: HeartbeatRecord | None) -> bool:
+    """Return whether an NCCL collective is pending, which blocks the host at its next wait, in whatever phase."""
+    return heartbeat is not None and (heartbeat.collective or "").startswith("nccl")
+
+
 def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -> Stall | None:
     """Return the stall of a rank that has made no progress within `fraction` of its limit, or else None."""
     if _ignores_abort(policy, timer):
         return _build_stall(policy, timer)
+    if timer.sample.state != "T":
+        is_aborting = timer.sample.ignores_reconfigure and not _is_abort_overdue(policy, timer)
+        if is_aborting or timer.stalled_seconds < fraction * compute_connect_limit(policy, timer.sample.heartbeat):
+            return None
     if timer.stalled_seconds + POLL_SECONDS <= fraction * FLOOR_SECONDS and policy.timeout is None:
         return None  # This shortcut avoids computing the percentile.
     if timer.stalled_seconds + POLL_SECONDS <= fraction * _compute_limit(policy, timer.sample):
@@ -176,8 +220,8 @@ def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -
 
 def has_resumed(before: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
     """Return whether a waiting rank got past its wait. Leaving the wait because the group failed does not count."""
-    if before is not None and now is not None and now.phase is Phase.RECONFIGURING and now.step == before.step:
-        return False
+    if before is not None and now is not None and now.phase in (Phase.ABORTING, Phase.RECONFIGURING):
+        return now.step != before.step
     return now != before
 
 
@@ -201,30 +245,44 @@ def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:
 def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
     busy = not policy.spinning and timer.sample.cpu_seconds - timer.cpu_before > timer.stalled_seconds / 2
     heartbeat, stopped = _get_heartbeat(timer), timer.sample.state == "T"
-    return Stall(step=heartbeat.step, phase=heartbeat.phase, seconds=timer.stalled_seconds, stopped=stopped, busy=busy)
+    return Stall(
+        step=heartbeat.step,
+        phase=heartbeat.phase,
+        seconds=timer.stalled_seconds,
+        stopped=stopped,
+        busy=busy,
+        in_collective=waits_for_gpu_collective(heartbeat),
+        ignores_abort=heartbeat.phase is Phase.ABORTING or _is_abort_overdue(policy, timer),
+    )
+
+
+def _is_abort_overdue(policy: HangPolicy, timer: StallTimer) -> bool:
+    return timer.unresponsive_seconds + POLL_SECONDS > (GPU_ABORT_SECONDS if policy.spinning else FLOOR_SECONDS)
 
 
 def _ignores_abort(policy: HangPolicy, timer: StallTimer) -> bool:
     """Return whether the rank still waits although its group was aborted. Step durations are irrelevant then."""
     heartbeat = timer.sample.heartbeat
-    if (
-        timer.unresponsive_seconds + POLL_SECONDS <= FLOOR_SECONDS
-        or heartbeat is None
-        or is_script(policy, heartbeat)
-        or heartbeat.phase in PHASE_LIMITS
-        or policy.spinning
-    ):
+    if heartbeat is None or not _is_abort_overdue(policy, timer):
+        return False
+    if timer.sample.was_stalled and timer.unresponsive_seconds > GPU_ABORT_SECONDS:  # A framework cleans up first.
+        return True
+    if is_script(policy, heartbeat) or heartbeat.phase in PHASE_LIMITS or policy.spinning:
         return False
     return _build_stall(policy, timer).is_waiting
 
 
-def is_hung(policy: HangPolicy, timer: StallTimer, stall: Stall) -> bool:
+def is_hung(policy: HangPolicy, stall: Stall, seconds_since_transfer: float = math.inf) -> bool:
     """Return whether a stalled rank should be killed.
 
     That is the case if it is not waiting for a peer, has waited too long, or has not reacted to the abort of its group.
+    `seconds_since_transfer` is the time since any rank of the group last made progress in moving state.
     """
-    if timer.unresponsive_seconds + POLL_SECONDS > FLOOR_SECONDS:
+    if stall.ignores_abort:
         return True
+    may_wait = stall.is_waiting or (stall.phase is Phase.SAVING and not stall.stopped)  # For another rank's shard.
+    if may_wait and seconds_since_transfer < PHASE_LIMITS[Phase.SAVING]:
+        return False
     if stall.is_waiting:
         max_wait = (
             RENDEZVOUS_WAIT_SECONDS if stall.phase in (Phase.RENDEZVOUS, Phase.EXCHANGING) else COLLECTIVE_WAIT_SECONDS
@@ -247,7 +305,11 @@ def compute_step_limit(heartbeat: HeartbeatRecord) -> float:
 def _has_progressed(before: StallTimer, sample: RankSample) -> bool:
     """Return whether to reset the timers. Being stopped or continued resets them too."""
     last, stopped = before.sample, sample.state == "T"
-    return last.heartbeat != sample.heartbeat or (last.state == "T") != stopped
+    return (
+        last.heartbeat != sample.heartbeat
+        or (last.state == "T") != stopped
+        or (not stopped and has_moved_data(last, sample))
+    )
 
 
 def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
@@ -260,7 +322,7 @@ def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
     if heartbeat.phase is Phase.EXCHANGING:
         return max(EXCHANGE_SECONDS, policy.timeout or 0.0)
     phase_limit = PHASE_LIMITS.get(heartbeat.phase, 0.0)
-    if heartbeat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
+    if heartbeat.phase in (Phase.ABORTING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
         return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
     if policy.timeout is None:
         return max(phase_limit, compute_step_limit(heartbeat))

@@ -4,12 +4,14 @@ If all local ranks are waiting, the cause may be a slow or hung rank in another 
 operator can tell which. The watchdog then dumps their stacks once, and publishes the dump only if the group ends before
 any rank has made progress.
 
-An unchanged script is never killed for a lack of progress. Its stall is reported with its stack; see `scripts`.
+An unchanged script is killed only if it stays stalled after its group was aborted. Its stall is reported with its
+stack; see `scripts`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -18,6 +20,7 @@ from disttrain_contract.stall import Stall, blame_key
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 from disttrain_runtime.system import procfs
 
 TREE_CPU_SECONDS = 1.0
@@ -35,7 +38,7 @@ class WatchdogCallbacks:
     on_killed: Callable[[RankProcess], None]
     """Receives a rank that is dying of SIGKILL but cannot be reaped yet."""
     on_stall: Callable[[], None]
-    """Called when `Watchdog.stall`, `waiting` or `is_idle` has changed."""
+    """Called when `Watchdog.stall`, `waiting`, `is_idle` or the whole `transfer_seconds` have changed."""
 
 
 class Watchdog:
@@ -61,6 +64,12 @@ class Watchdog:
         """Whether all ranks are waiting for other pods, or None if no rank has a heartbeat."""
         self.is_idle = False
         """Whether no rank has computed or waited for a disk for a while."""
+        self.transfer_seconds = 0.0
+        """See `Report.transfer_seconds`."""
+        self._group_transfer_minutes = 0
+        self._transferred_at = -math.inf
+        self._stalled_heartbeats: dict[int, HeartbeatRecord | None] = {}
+        """Where the ranks were when their last stalled group ended, by PID."""
         self.is_whole_group = False
         """Whether this pod's ranks are the whole group."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
@@ -68,6 +77,12 @@ class Watchdog:
     def close(self) -> None:
         """Stop sampling."""
         self._poll_timer.cancel()
+
+    def record_group_transfer(self, minutes: int) -> None:
+        """Take note of `Assignment.transfer_minutes`."""
+        if minutes and minutes != self._group_transfer_minutes:
+            self._transferred_at = self._loop.time()
+        self._group_transfer_minutes = minutes
 
     def end_group(self) -> None:
         """Store the pending stack dump if no rank has made progress since. It shows where the group was stuck."""
@@ -79,6 +94,9 @@ class Watchdog:
     def begin_incarnation(self) -> None:
         """Reset the timers for a new incarnation, without calling `on_stall`."""
         self.end_group()
+        if self.stall is not None and self.stall.is_waiting and not self.stall.busy:
+            self._stalled_heartbeats = {pid: timer.sample.heartbeat for pid, timer in self._timers.items()}
+        self.transfer_seconds = 0.0
         self._timers, self.stall, self._dump_stored = {}, None, False
         self._script_timers = {}
         self.is_idle = False
@@ -95,7 +113,9 @@ class Watchdog:
         candidates = {pid: detection.detect_stall(self._policy, timer) for pid, timer in self._timers.items()}
         stalls = {pid: stall for pid, stall in candidates.items() if stall is not None}
         hung = {
-            pid: stall for pid, stall in stalls.items() if detection.is_hung(self._policy, self._timers[pid], stall)
+            pid: stall
+            for pid, stall in stalls.items()
+            if detection.is_hung(self._policy, stall, now - self._transferred_at)
         }
         # No peer waits for these ranks, and no peer has their state, so allow more time.
         if self.is_whole_group and len(hung) == len(ranks):
@@ -113,7 +133,10 @@ class Watchdog:
         is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS
         if is_due and any(self._needs_tree_cpu(timer) for timer in self._script_timers.values()):
             work, self._measured_at = procfs.read_tree_cpu_seconds(ranks), self._sampled_at
-        samples = {pid: _read_sample(rank, work.get(pid)) for pid, rank in ranks.items()}
+        samples = {
+            pid: _read_sample(rank, work.get(pid), self._stalled_heartbeats.get(pid)) for pid, rank in ranks.items()
+        }
+        self._count_transfer(samples, elapsed)
         self._timers = {
             pid: detection.update_timer(self._timers.get(pid), sample, elapsed) for pid, sample in samples.items()
         }
@@ -122,6 +145,17 @@ class Watchdog:
             for pid, sample in samples.items()
             if detection.is_script(self._policy, sample.heartbeat)
         }
+
+    def _count_transfer(self, samples: Mapping[int, RankSample], elapsed: float) -> None:
+        pids = samples.keys() & self._timers.keys()
+        seconds = max((detection.measure_transfer(self._timers[pid], samples[pid], elapsed) for pid in pids), default=0)
+        if not seconds:
+            return
+        before = self.transfer_seconds
+        self.transfer_seconds += min(seconds, self._sampled_at - self._transferred_at)
+        self._transferred_at = self._sampled_at
+        if int(self.transfer_seconds) != int(before):
+            self._callbacks.on_stall()
 
     def _needs_tree_cpu(self, timer: scripts.ScriptTimer) -> bool:
         return timer.stalled_seconds >= TREE_CPU_SECONDS and (timer.has_stepped or self._policy.timeout is not None)
@@ -139,11 +173,10 @@ class Watchdog:
         if len(stalls) < len(ranks):
             self._dump = None
             return None
-        pid = min(stalls, key=lambda pid: blame_key(stalls[pid]))
-        stall = replace(stalls[pid], busy=any(stall.busy for stall in stalls.values()))
+        _, stall = _select_stall(stalls)
         is_current = self._dump is not None and _get_verdict(self._dump.stall) == _get_verdict(stall)
         if not is_current and self._dump_task is None:
-            self._start_dump(self._dump_stalled_ranks(ranks[pid], stall, list(ranks.values())))
+            self._start_dump(self._dump_stalled_ranks(ranks, stalls))
         return self._dump.stall if self._dump is not None else None
 
     def _find_pod_stall(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> Stall | None:
@@ -154,7 +187,7 @@ class Watchdog:
         self._discard_stale_dump(ranks.values())
         if self._dump is None and self._dump_task is None:
             self._dump_early(ranks)
-        if not stalls or len(stalls) < len(ranks):
+        if not stalls or len(stalls) < len(ranks) or any(stall.ignores_abort for stall in stalls.values()):
             return None
         worst = min(stalls.values(), key=blame_key)
         if not worst.is_waiting:
@@ -169,8 +202,7 @@ class Watchdog:
         }
         waiting = {pid: stall for pid, stall in candidates.items() if stall is not None and stall.is_waiting}
         if waiting and len(waiting) == len(ranks):
-            pid = min(waiting, key=lambda pid: blame_key(waiting[pid]))
-            self._start_dump(self._dump_stalled_ranks(ranks[pid], waiting[pid], list(ranks.values())))
+            self._start_dump(self._dump_stalled_ranks(ranks, waiting))
 
     def _discard_stale_dump(self, ranks: Iterable[RankProcess]) -> None:
         before = self._dump.heartbeats if self._dump is not None else {}
@@ -189,6 +221,10 @@ class Watchdog:
     async def _kill_hung_rank(self, rank: RankProcess, stall: Stall, ranks: list[RankProcess]) -> None:
         """Dump all stacks, report the hung rank and kill it. The other ranks are evaluated again afterwards."""
         heartbeat = rank.heartbeat_page.read()
+        if self._policy.spinning and not (stall.stopped or stall.is_waiting or stall.ignores_abort):
+            await stacks.query_collectives([rank])
+            if detection.waits_for_gpu_collective(rank.heartbeat_page.read()):
+                return
         dumps = await stacks.dump_stacks(ranks)
         if rank.heartbeat_page.read() != heartbeat or rank not in self._ranks():
             return  # It made progress or exited in the meantime.
@@ -201,15 +237,18 @@ class Watchdog:
         self._callbacks.on_hang(rank, report.add_stack_location(location, failure))
         rank.kill_group()  # A hung rank would not handle SIGTERM.
 
-    async def _dump_stalled_ranks(self, slowest: RankProcess, stall: Stall, ranks: list[RankProcess]) -> None:
-        """Dump the stacks without pausing any rank.
+    async def _dump_stalled_ranks(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> None:
+        """Dump the stacks and read the flight recorders without pausing any rank.
 
         If a rank makes progress meanwhile, the next sample discards the dump.
         """
-        heartbeats = {r.pid: r.heartbeat_page.read() for r in ranks}
-        dumps = await stacks.dump_stacks(ranks, pause=False)
-        by_rank = {r.spec.rank: dumps[r.pid] for r in ranks}
-        self._dump = report.build_stack_dump(slowest.spec.rank, stall, by_rank, heartbeats)
+        heartbeats = {r.pid: r.heartbeat_page.read() for r in ranks.values()}
+        dumps, _ = await asyncio.gather(
+            stacks.dump_stacks(ranks.values(), pause=False), stacks.query_collectives(ranks.values())
+        )
+        pid, stall = _select_stall({pid: _add_collective(stall, ranks[pid]) for pid, stall in stalls.items()})
+        by_rank = {r.spec.rank: dumps[r.pid] for r in ranks.values()}
+        self._dump = report.build_stack_dump(ranks[pid].spec.rank, stall, by_rank, heartbeats)
         if (
             stall.observed and not stall.is_waiting
         ):  # Nobody may ever end this group, and the user needs the stacks now.
@@ -226,12 +265,29 @@ class Watchdog:
         task.result()  # Pass an exception on to the event loop's handler.
 
 
-def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSample:
+def _add_collective(stall: Stall, rank: RankProcess) -> Stall:
+    heartbeat = rank.heartbeat_page.read()
+    collective = heartbeat.collective if heartbeat is not None else None
+    return replace(stall, collective=collective or "", is_absent=collective == "")
+
+
+def _select_stall(stalls: Mapping[int, Stall]) -> tuple[int, Stall]:
+    """Return the PID of the rank that is most likely the cause, and its stall as that of the whole pod."""
+    pid = min(stalls, key=lambda pid: blame_key(stalls[pid]))
+    collective = next((stall.collective for stall in stalls.values() if stall.collective), "")
+    return pid, replace(stalls[pid], busy=any(stall.busy for stall in stalls.values()), collective=collective)
+
+
+def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None, stalled: HeartbeatRecord | None) -> RankSample:
     page, pid = rank.heartbeat_page, stacks.find_program(rank)
     thread = procfs.read_main_thread(pid)
+    # A shell may go on to other programs after the one that trained has exited.
+    heartbeat = page.read() if page.pid in (None, pid) else None
+    uses_storage = heartbeat is not None and heartbeat.phase in detection.STORAGE_PHASES
     return RankSample(
-        # A shell may go on to other programs after the one that trained has exited.
-        heartbeat=page.read() if page.pid in (None, pid) else None,
+        heartbeat=heartbeat,
+        was_stalled=stalled is not None and heartbeat == stalled,
+        io_bytes=procfs.read_io_bytes(pid) if uses_storage else None,
         state=thread.state if thread else "Z",
         cpu_seconds=thread.cpu_seconds if thread else 0.0,
         starved_seconds=thread.starved_seconds if thread else 0.0,

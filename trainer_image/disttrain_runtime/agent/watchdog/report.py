@@ -63,7 +63,7 @@ def describe_script_stall(rank: int, stall: Stall, stack: str) -> Stall:
     """Add the rank, its stack and a message to the stall of an unchanged script."""
     frames = extract_main_frames(stack)
     position = f"after step {stall.step}" if stall.phase is not Phase.STARTING else "before its first step"
-    symptom = "has waited for other ranks" if stall.is_waiting else "has made no progress"
+    symptom = "has waited for other ranks" if stall.is_waiting and not stall.is_absent else "has made no progress"
     busy = "; it is still computing, printing or waiting for a disk" if stall.busy else ""
     message = f"{symptom} for {stall.seconds:.0f} s {position}{_format_location(frames)}{busy}"
     return replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:], message=message)
@@ -113,6 +113,8 @@ def _format_message(stall: Stall, frames: list[str]) -> str:
     location = _format_location(frames)
     if stall.stopped:
         return f"{prefix}: stopped (state T) for {stall.seconds:.1f} s{location}; the process received SIGSTOP"
+    if stall.ignores_abort:
+        return f"{prefix}: it stayed in its {stall.phase.label} phase although its group was aborted{location}"
     if stall.is_waiting:
         symptom = f"it waited {stall.seconds:.0f} s for other ranks"
     else:

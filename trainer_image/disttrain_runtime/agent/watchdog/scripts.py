@@ -15,6 +15,8 @@ from disttrain_runtime.agent.watchdog.detection import (
     WAITING_SECONDS,
     HangPolicy,
     RankSample,
+    compute_connect_limit,
+    has_moved_data,
 )
 
 DEFAULT_LIMIT_SECONDS = 30.0
@@ -55,7 +57,7 @@ def update_timer(before: ScriptTimer | None, sample: RankSample, elapsed: float)
         return ScriptTimer(sample=sample)
     last = before.sample
     longest_pause = max(before.longest_pause, before.still_seconds if before.has_stepped else 0.0)
-    if sample.heartbeat != last.heartbeat:
+    if sample.heartbeat != last.heartbeat or has_moved_data(last, sample):
         return ScriptTimer(sample=sample, longest_pause=longest_pause)
     starved = max(0.0, sample.starved_seconds - last.starved_seconds)
     is_excused = sample.paused or sample.state == "t"  # State t means a debugger.
@@ -83,6 +85,9 @@ def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
     """
     heartbeat = timer.sample.heartbeat
     limit = policy.timeout or max(DEFAULT_LIMIT_SECONDS, PAUSE_FACTOR * timer.longest_pause)
+    limit = max(limit, compute_connect_limit(policy, heartbeat))
+    if timer.sample.was_stalled and timer.sample.ignores_reconfigure:
+        return None  # The stall belongs to the previous group.
     if timer.still_seconds < limit or not (timer.has_stepped or (policy.timeout and timer.idle_seconds >= limit)):
         return None
     in_collective = heartbeat is not None and heartbeat.in_collective

@@ -22,6 +22,8 @@ from disttrain_runtime.system import process, procfs
 DUMP_TIMEOUT_SECONDS = 0.5
 """faulthandler's C handler runs within milliseconds of the signal, even if another thread holds the GIL."""
 _POLL_SECONDS = 0.02
+ANSWER_TIMEOUT_SECONDS = 1.0
+"""A rank needs the GIL to read its flight recorder, and so may never answer."""
 PY_SPY_TIMEOUT_SECONDS = 3.0
 """py-spy has to pause the process and read its memory and the symbols of all its libraries."""
 
@@ -50,6 +52,16 @@ async def dump_stacks(ranks: Iterable[DumpTarget], *, pause: bool = True) -> dic
     """
     ranks = list(ranks)
     return dict(zip([r.pid for r in ranks], await asyncio.gather(*(_dump_stack(r, pause) for r in ranks)), strict=True))
+
+
+async def query_collectives(ranks: Iterable[DumpTarget]) -> None:
+    """Have the ranks add their pending collectives to their heartbeats."""
+    pages = [rank.heartbeat_page for rank in ranks]
+    for page in pages:
+        page.request_collective()
+    deadline = time.monotonic() + ANSWER_TIMEOUT_SECONDS
+    while any(page.is_answer_pending for page in pages) and time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def dump_and_terminate(rank: DumpTarget) -> str:

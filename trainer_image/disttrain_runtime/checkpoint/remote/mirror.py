@@ -26,8 +26,8 @@ PROGRAM = (
 """Runs isolated (-I) but with site packages, which provide fsspec and the storage library."""
 RETRY_SECONDS = 30.0
 """The delay before a failed upload is retried, unless a newer checkpoint is offered first."""
-FLUSH_TIMEOUT_SECONDS = 300.0
-"""How long the end of training waits for the last upload. A rank that saves for 600 s counts as hung."""
+FLUSH_TIMEOUT_SECONDS = 240.0
+"""How long the end of training waits for an upload to progress. Twice this is below the limit for a hang."""
 
 
 class MirrorProcess(HelperProcess):
@@ -108,16 +108,16 @@ class Mirror:
         return events
 
     def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> list[RemoteCopy]:
-        """Wait up to `timeout` seconds for the last offered step to be uploaded or to fail, and return the results."""
+        """Wait until the last upload ends or makes no progress for `timeout` seconds, and return the results."""
         self._not_before = 0.0
         events = self.poll()
-        deadline = self._clock() + timeout
-        while self._uploading_step is not None and (remaining := deadline - self._clock()) > 0:
-            if self._process.has_response(remaining):
-                events += self.poll()
+        while self._uploading_step is not None and (
+            self._process.has_response(timeout) or self._process.poll_progress()
+        ):
+            events += self.poll()
         if self._uploading_step is not None:
             message = (
-                f"the upload had not finished {timeout:.0f} s after the end of training; "
+                f"the upload made no progress for {timeout:.0f} s after the end of training; "
                 "the checkpoint is on the volume"
             )
             events.append(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import pytest
@@ -25,6 +25,7 @@ from disttrain_runtime.agent.watchdog.detection import (
     compute_step_limit,
     detect_stall,
     is_hung,
+    measure_transfer,
     update_timer,
 )
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
@@ -54,7 +55,7 @@ def stall_after(
 
 
 def is_hang(stall: Stall, policy: HangPolicy = DEFAULT) -> bool:
-    return is_hung(policy, StallTimer(sample=RankSample(heartbeat=heartbeat())), stall)
+    return is_hung(policy, stall)
 
 
 def test_stall_in_forward_is_hang_after_two_seconds() -> None:
@@ -159,7 +160,7 @@ def test_rank_ignoring_abort_is_hung(step: float) -> None:
     for sample in [waiting] * 20 + [notified] * 12:
         timer = update_timer(timer, sample, POLL_SECONDS)
         stall = detect_stall(DEFAULT, timer)
-        verdicts.append(stall is not None and is_hung(DEFAULT, timer, stall))
+        verdicts.append(stall is not None and is_hung(DEFAULT, stall))
     assert verdicts.index(True) == 20 + 8, "within two seconds of the abort"
 
 
@@ -323,6 +324,61 @@ def test_slow_sync_point_is_not_hang() -> None:
     assert detect_stall(HangPolicy(), sample) is None
     late = replace(sample, stalled_seconds=1000.0)
     result = detect_stall(HangPolicy(), late)
-    assert result is not None and result.is_waiting and not is_hung(HangPolicy(), late, result), (
+    assert result is not None and result.is_waiting and not is_hung(HangPolicy(), result), (
         "others may be a thousand seconds behind"
     )
+
+
+GPU = HangPolicy(spinning=True)
+
+
+def find_kill_time(policy: HangPolicy, samples: Iterable[RankSample]) -> int | None:
+    timer = None
+    for index, sample in enumerate(samples):
+        timer = update_timer(timer, sample, POLL_SECONDS)
+        if (stall := detect_stall(policy, timer)) is not None and is_hung(policy, stall):
+            return round(index * POLL_SECONDS)
+    return None
+
+
+@pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.BACKWARD])
+def test_gpu_rank_has_time_to_abort(phase: Phase) -> None:
+    assert find_kill_time(GPU, [RankSample(heartbeat=heartbeat(phase), ignores_reconfigure=True)] * 200) == 20
+
+
+def test_script_that_stays_stalled_after_abort_is_hung() -> None:
+    sample = RankSample(heartbeat=replace(heartbeat(), is_observed=True), ignores_reconfigure=True)
+    assert find_kill_time(GPU, [sample] * 200) is None
+    assert find_kill_time(GPU, [replace(sample, was_stalled=True)] * 200) == 20
+
+
+@pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.BACKWARD])
+def test_new_gpu_group_has_time_to_connect(phase: Phase) -> None:
+    sample = RankSample(heartbeat=replace(heartbeat(phase), is_new_group=True))
+    assert stall_after(299.0, sample=sample, policy=GPU) is None
+    assert stall_after(301.0, sample=sample, policy=GPU) is not None
+
+
+def test_forward_pass_behind_nccl_collective_is_not_hang() -> None:
+    sample = RankSample(heartbeat=replace(heartbeat(), collective="nccl:broadcast (sequence number 3)"))
+    assert find_kill_time(GPU, [sample] * 200) is None
+
+
+@pytest.mark.parametrize(("bytes_per_sample", "kill_time"), [(2**20, None), (1000, 600)])
+def test_save_is_hung_only_without_progress(bytes_per_sample: int, kill_time: int | None) -> None:
+    samples = (RankSample(heartbeat=heartbeat(Phase.SAVING), io_bytes=i * bytes_per_sample) for i in range(4000))
+    assert find_kill_time(DEFAULT, samples) == kill_time
+
+
+@pytest.mark.parametrize("phase", [Phase.SAVING, Phase.REPORTING])
+def test_rank_waits_while_peer_saves(phase: Phase) -> None:
+    stall = Stall(step=1, phase=phase, seconds=5000.0)
+    assert not is_hung(DEFAULT, stall, seconds_since_transfer=60.0)
+    assert is_hung(DEFAULT, stall, seconds_since_transfer=700.0)
+
+
+def test_transfer_time_counts_with_each_chunk() -> None:
+    sending = heartbeat(Phase.STATE_TRANSFER)
+    timer = StallTimer(sample=RankSample(heartbeat=sending), stalled_seconds=2.0)
+    assert measure_transfer(timer, timer.sample, 0.5) == 0
+    assert measure_transfer(timer, RankSample(heartbeat=replace(sending, since=3.5)), 0.5) == 2.5

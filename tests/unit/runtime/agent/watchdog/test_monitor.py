@@ -23,6 +23,7 @@ class FakeRank:
 
     ignores_reconfigure = paused = False
     output_bytes = 0
+    is_answer_pending = False
 
     def __init__(self, number: int) -> None:
         self.pid, self.spec = -1 - number, SimpleNamespace(rank=number, local_rank=number)
@@ -33,6 +34,8 @@ class FakeRank:
 
     def read(self) -> HeartbeatRecord:
         return HeartbeatRecord(step=self.step, phase=self.phase, since=1.0, timed=50)
+
+    def request_collective(self) -> None: ...
 
     def kill_group(self) -> None: ...
 
