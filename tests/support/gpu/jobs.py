@@ -1,0 +1,111 @@
+"""Runs the programs in `programs/` as local jobs on simulated or real GPUs. Tests use the fixture `gpus`.
+
+Example:
+    run = gpus.run("own_loop", "tracker kill", env={"SIMGPU_ABORT_SECONDS": "3"})
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
+
+    with gpus.start("own_loop", "die-on-sigterm") as run:
+        run.wait_for_log("fault: die-on-sigterm")
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from disttrain.local.environment import list_gpus
+from tests.support.gpu.simulator import build_simulator_environment
+from tests.support.harness.local_run import LocalRun
+
+PROGRAMS = Path(__file__).with_name("programs")
+USES_REAL_GPUS = os.environ.get("TEST_GPUS") == "real"
+DEVICE_TYPE = "cuda" if USES_REAL_GPUS else "simgpu"
+simulator_only = pytest.mark.skipif(USES_REAL_GPUS, reason="needs the simulated GPU")
+
+
+def build_gpu_environment(devices: int = 2) -> dict[str, str]:
+    """Return the variables that give a process this many GPUs. Skip the test if there are too few real ones."""
+    if not USES_REAL_GPUS:
+        return build_simulator_environment(devices)
+    found = list_gpus(os.environ)
+    if len(found) < devices:
+        pytest.skip(f"needs {devices} GPUs, and this machine has {len(found)}")
+    return {"CUDA_VISIBLE_DEVICES": ",".join(found[:devices]), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+
+
+def parse_results(log: str) -> dict[int, str]:
+    """Return each rank's RESULT line, which has a digest of the parameters and buffers."""
+    results = {int(rank): result for rank, result in re.findall(r"RESULT rank=(\d+) (.*)", log)}
+    assert results, "no rank printed a result"
+    return results
+
+
+def parse_evaluations(log: str) -> set[str]:
+    """Return every evaluation result that the program has seen on any rank, including those that were rolled back."""
+    return set(re.findall(r"EVALUATION (.*)", log))
+
+
+@dataclass(frozen=True)
+class GpuJobs:
+    """Starts jobs in `folder`, and keeps the logs of undisturbed jobs in `cache`."""
+
+    folder: Path
+    cache: Path
+
+    def start(
+        self,
+        program: str | Path,
+        cases: str = "",
+        *,
+        env: Mapping[str, str] | None = None,
+        devices: int | None = None,
+        **spec: Any,
+    ) -> LocalRun:
+        """Start a job, by default with two workers of one rank.
+
+        Args:
+            program: The name of a module in `programs/`, or the path of a script.
+            cases: Faults and options, separated by spaces. See `programs/common.py`.
+            env: Further variables, such as SIMGPU_CONNECT_SECONDS and SIMGPU_ABORT_SECONDS.
+            devices: The GPUs of the machine. The default is one per rank.
+            spec: Fields of the job's spec.
+        """
+        spec.setdefault("workers", 2)
+        if program == "task":
+            spec["entrypoint"] = "support.gpu.programs.task:build"
+        else:
+            spec["command"] = ["python", program if isinstance(program, Path) else PROGRAMS / f"{program}.py"]
+        gpus = build_gpu_environment(devices or spec["workers"] * spec.get("processesPerWorker", 1))
+        return LocalRun(self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, **spec)
+
+    def run(self, program: str | Path, cases: str = "", *, timeout: float = 180.0, **options: Any) -> LocalRun:
+        """Run a job as `start` does, and check that it succeeded on the GPU and that each fault happened."""
+        with self.start(program, cases, **options) as run:
+            status = run.wait(timeout)["status"]
+        assert status["state"] == "Succeeded", status
+        assert set(re.findall(r"START .* on (\w+)", run.log)) == {DEVICE_TYPE}
+        assert set(re.findall(r"fault: (\S+)", run.log)) >= set(re.findall(r"planned fault (\S+)", run.log))
+        return run
+
+    def run_undisturbed(self, program: str | Path, cases: str = "", **options: Any) -> str:
+        """Return the log of a job without faults, which runs only once in a test session."""
+        script = program if isinstance(program, Path) else PROGRAMS / f"{program}.py"
+        inputs = [script.read_text(), (PROGRAMS / "common.py").read_text(), cases, options]
+        key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:12]
+        self.cache.mkdir(exist_ok=True)
+        with (self.cache / key).open("a+") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.seek(0)
+            if not (log := file.read()):
+                log = GpuJobs(self.folder / key, self.cache).run(program, cases, **options).log
+                file.write(log)
+        return log

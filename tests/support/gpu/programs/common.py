@@ -1,0 +1,111 @@
+"""The faults and the output that the programs share.
+
+TEST_CASES holds words that are either options of a program or faults. A fault is `NAME` or `NAME:RANK:STEP`, where STEP
+counts completed steps, and happens once per job. TEST_STEPS changes the length of a program.
+"""
+
+import hashlib
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+CASES = os.environ.get("TEST_CASES", "").split()
+JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
+
+
+def kill(model):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def kill_after_pause(model):
+    time.sleep(0.5)  # The peers reach their next collective, such as DDP's broadcast of the buffers.
+    kill(model)
+
+
+def freeze(model):
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def block_backward(model):
+    next(model.parameters()).register_hook(lambda _: time.sleep(600))
+
+
+def break_link(model):
+    dist.group.WORLD._get_backend(next(model.parameters()).device).fail("the link is down")
+
+
+def die_on_sigterm(model):
+    signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), os._exit(1)))
+    print("waiting for SIGTERM", flush=True)
+    time.sleep(600)
+
+
+FAULTS = {
+    "kill": ("forward", kill),
+    "kill-rank-zero": ("start", kill_after_pause),
+    "kill-in-validation": ("validation", kill),
+    "freeze": ("forward", freeze),
+    "stuck-device": ("forward", block_backward),
+    "link-error": ("validation", break_link),
+    "die-on-sigterm": ("forward", die_on_sigterm),
+    "ecc": ("forward", lambda _: (JOB / f"broken-pod-{os.getppid()}").touch()),
+    "nccl-error": ("forward", lambda _: (JOB / f"broken-process-{os.getpid()}").touch()),
+}
+"""The place and the action of each fault."""
+
+
+def plan_faults(default_step, default_steps=None):
+    """Return the function `inject(place, step, model)`. A fault that names no step takes one from the arguments."""
+    plan = []
+    for case in CASES:
+        name, *position = case.split(":")
+        if name in FAULTS:
+            default = (0 if name == "kill-rank-zero" else 1, (default_steps or {}).get(name, default_step))
+            rank, step = position or default
+            place, action = FAULTS[name]
+            plan.append(((place, int(rank), int(step)), case, action))
+    print(*(f"planned fault {case}" for _, case, _ in plan), flush=True)
+
+    def inject(place, step, model):
+        for trigger, case, action in plan:
+            if trigger == (place, dist.get_rank(), step) and not (JOB / case).exists():
+                (JOB / case).touch()
+                print(f"fault: {case}", flush=True)
+                action(model)
+        if place == "forward":
+            raise_lasting_error()
+
+    return inject
+
+
+def raise_lasting_error():
+    if (JOB / f"broken-pod-{os.getppid()}").exists():
+        raise torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered")
+    if (JOB / f"broken-process-{os.getpid()}").exists():
+        raise dist.DistBackendError(
+            "NCCL error: unhandled cuda error. ncclUnhandledCudaError: Call to CUDA function failed."
+        )
+
+
+def get_steps(default):
+    return int(os.environ.get("TEST_STEPS", default))
+
+
+def print_start(step, model):
+    print(f"START step {step} pid {os.getpid()} on {next(model.parameters()).device}", flush=True)
+
+
+def print_evaluation(step, value):
+    print(f"EVALUATION step {step} {float(value)}", flush=True)
+
+
+def print_result(model, *details):
+    """Print a digest of the parameters and buffers, and the lines that waited for the simulated device."""
+    if hasattr(torch, "simgpu"):
+        print("WAITS", dict(torch.simgpu.host_waits), flush=True)
+    data = b"".join(tensor.cpu().numpy().tobytes() for tensor in model.state_dict().values())
+    print(f"RESULT rank={os.environ['RANK']}", hashlib.sha256(data).hexdigest()[:12], *details, flush=True)

@@ -1,0 +1,152 @@
+"""`torch.simgpu`: the part of `torch.cuda` that torch, disttrain and the frameworks call."""
+
+import collections
+import contextlib
+import ctypes
+import os
+import sys
+import time
+from types import SimpleNamespace
+
+import torch
+
+NAME = "simgpu"
+stuck = set()
+"""The communicators with a collective that will never end. Waits for the device block until they are aborted."""
+host_waits = collections.Counter()
+"""How often each line outside torch has made the host wait for the device."""
+_owner = None
+_deferred = []
+
+
+@ctypes.CFUNCTYPE(None)
+def _wait_for_device():
+    frame = sys._getframe()
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("torch", NAME):
+        frame = frame.f_back
+    if frame:
+        host_waits[f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"] += 1
+    while stuck:
+        time.sleep(0.01)
+
+
+def device_count():
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1")
+    return len(visible.replace(",", " ").split())
+
+
+def _lazy_init():
+    global _owner
+    if _is_in_bad_fork():
+        raise RuntimeError("Cannot re-initialize the device in a forked subprocess")
+    _owner = os.getpid()
+    while _deferred:
+        _deferred.pop(0)()
+
+
+def _lazy_call(function):
+    function() if is_initialized() else _deferred.append(function)
+
+
+def _index(where):
+    index = where if where is None or isinstance(where, int) else torch.device(where).index
+    return current_device() if index is None else index
+
+
+def _constant(value):
+    return lambda *args, **kwargs: value
+
+
+def _is_in_bad_fork():
+    return _owner not in (None, os.getpid())
+
+
+def is_initialized():
+    return _owner == os.getpid()
+
+
+def is_available():
+    return device_count() > 0
+
+
+def current_device():
+    return torch.accelerator.current_device_index()
+
+
+def set_device(where):
+    torch.accelerator.set_device_index(_index(where))
+
+
+def current_stream(device=None):
+    return torch.accelerator.current_stream(_index(device))
+
+
+def synchronize(device=None):
+    _wait_for_device()
+
+
+def manual_seed(seed):
+    _generator.manual_seed(seed)
+
+
+def get_rng_state(device=None):
+    return _generator.get_state()
+
+
+def set_rng_state(state, device=None):
+    _generator.set_state(state)
+
+
+def get_rng_state_all():
+    return [get_rng_state()]
+
+
+def set_rng_state_all(states):
+    set_rng_state(states[0])
+
+
+def __getattr__(name):
+    """Lend CUDA's classes to annotations."""
+    if isinstance(vars(torch.cuda).get(name), type):
+        return getattr(torch.cuda, name)
+    raise AttributeError(f"the simulator has no torch.cuda.{name}")
+
+
+class device(torch.accelerator.device_index):
+    def __init__(self, where):
+        super().__init__(_index(where))
+
+
+init = _lazy_init
+manual_seed_all = manual_seed
+default_stream = current_stream
+random = sys.modules[__name__]
+Stream = torch.Stream
+Event = torch.Event
+OutOfMemoryError = torch.OutOfMemoryError
+stream = _constant(contextlib.nullcontext())
+empty_cache = _constant(None)
+check_error = _constant(None)
+set_stream = _constant(None)
+reset_peak_memory_stats = _constant(None)
+memory_allocated = _constant(0)
+max_memory_allocated = _constant(0)
+memory_reserved = _constant(0)
+is_current_stream_capturing = _constant(False)
+is_bf16_supported = _constant(True)
+get_device_name = _constant(NAME)
+get_device_capability = _constant((7, 0))
+get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
+cudart = _constant(SimpleNamespace(cudaHostRegister=_constant(0), cudaHostUnregister=_constant(0)))
+
+torch.utils.rename_privateuse1_backend(NAME)
+ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so").simgpu_start(device_count(), _wait_for_device)
+torch._register_device_module(NAME, sys.modules[__name__])
+torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+_generator = torch.ops.simgpu.default_generator()
+_aten = torch.library.Library("aten", "IMPL")  # Without this, `Module.to` replaces parameters and unties weights.
+_aten.impl("_has_compatible_shallow_copy_type", lambda a, b: not (a.is_meta or b.is_meta), "PrivateUse1")
+_from_dlpack = torch.utils.dlpack.from_dlpack  # It refuses a renamed device. A copy stands in for the alias.
+torch.utils.dlpack.from_dlpack = lambda x, **kw: x.clone() if getattr(x, "is_simgpu", False) else _from_dlpack(x, **kw)
+
+from simgpu import nccl  # noqa: E402, F401 - registers the backend
